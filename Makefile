@@ -1,13 +1,13 @@
 # make run    train with D-PSGD on eight local peers, of which one is a straggler: with Non-blocking SGD, then with a barrier
-# make test   ruff, mypy, import contracts and the quick part of the tests; five minutes on two cores
-# make test-fast   the same without the tests marked slow or processes
+# make test   ruff, mypy, import contracts and the quick tests, with a real run of each engine; nine minutes on two cores
+# make test-fast   the same without the real runs
 # make test-all    all tests that this host can run; some need root, a Docker engine, or the programs of .ci/install
 # make test-docker   test the image and the compose cluster; needs a running Docker engine
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast test-rest test-all durations lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
+.PHONY: run test test-fast test-rest test-processes test-all lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
 
 DEMO := $(BIN)/grapevine up --config examples/straggler.toml
 run: $(VENV)/run-ready
@@ -24,7 +24,7 @@ test-fast: lint types contracts unit-fast
 
 # The trackers are installed last, because the frameworks import those that they find.
 test-all:
-	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test test-rest test-scripts test-clusters test-versions test-trackers
+	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test test-rest test-processes test-scripts test-clusters test-versions test-trackers
 
 lint: $(VENV)/test-ready
 	$(BIN)/ruff check .
@@ -38,37 +38,39 @@ contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
 
 # Always cache bytecode. Otherwise every process that the tests start recompiles all modules.
-unit unit-fast test-rest durations test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
+unit unit-fast test-rest test-processes test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
+QUICK := not (slow or processes or docker or scripts)
 unit: $(VENV)/test-ready
-	$(BIN)/pytest --part quick
+	$(BIN)/pytest -m "$(QUICK) or smoke"
 
 unit-fast: $(VENV)/test-ready
-	$(BIN)/pytest --part quick -m "not slow and not processes and not scripts"
+	$(BIN)/pytest -m "$(QUICK)"
 
-# The tests that `make test` omits because of their duration
+# The slow tests that start no peer as a process
 test-rest: $(VENV)/test-ready
-	$(BIN)/pytest --part rest
+	$(BIN)/pytest -m "slow and not (processes or docker or scripts or smoke)"
 
-# Update tests/durations.json, on two otherwise idle cores. TESTS=FILE measures only one file
-durations: $(VENV)/test-ready
-	$(BIN)/pytest --record-durations $(TESTS)
+# Real runs. Each test starts several peers, so there are few workers
+WORKERS ?= 2
+test-processes: $(VENV)/test-ready
+	$(BIN)/pytest -n $(WORKERS) -m "(processes or docker) and not (scripts or smoke)"
 
 # The next three targets together run each test with the marker `scripts` once. .ci/install names the Debian packages that they need.
 CLUSTERS := tests/launch
-TRACKERS := tests/script/test_trackers.py
+TRACKERS := tests/scripts/test_trackers.py
 # MARKERS='scripts and not nightly' selects what CI runs for each commit
 MARKERS ?= scripts
 
-# Test training scripts of ten other frameworks, and edge cases of `grapevine run`: about 20 minutes. Installs the frameworks.
+# Test training scripts of ten other frameworks, and edge cases of `grapevine run`: over an hour. Installs the frameworks.
 # TESTS=FILE runs only the tests of one file, and ONLY=WORD those with this word in their name
 TESTS ?= tests
 test-scripts: $(VENV)/scripts-ready
-	$(BIN)/pytest -n 4 -m '$(MARKERS)' --ignore $(TRACKERS) --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
+	$(BIN)/pytest -n $(WORKERS) -m '$(MARKERS)' --ignore $(TRACKERS) --ignore $(CLUSTERS) $(TESTS) -k '$(ONLY)'
 
 # Test `grapevine run` through ssh and under Slurm, in network namespaces: about 10 minutes. It needs root.
 # ONLY=WORD runs only the tests with this word in their name
 test-clusters: $(VENV)/test-ready
-	$(BIN)/pytest -n 2 -m '$(MARKERS)' $(CLUSTERS) -k '$(ONLY)'
+	$(BIN)/pytest -n $(WORKERS) -m '$(MARKERS)' $(CLUSTERS) -k '$(ONLY)'
 
 # Test --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready
@@ -171,10 +173,12 @@ $(VENV)/test-ready: pyproject.toml constraints.txt | $(VENV)/made
 	$(PIP) -c constraints.txt -e '.[dev]'
 	touch $(VENV)/run-ready $@
 
-# torchvision gets its own folder. PyPI's build fails to import with a CPU build of torch, which would break transformers.
+# PyPI's torchvision can't register its compiled operators with a CPU build of torch. The datasets and timm use none of them, so the
+# registration is removed. Both packages get their own folder, because transformers imports them if it finds them.
 $(VENV)/scripts-ready: $(VENV)/test-ready
 	$(PIP) -c constraints.txt -e '.[dev,scripts]'
-	$(PIP) -c constraints.txt --no-deps --upgrade --target $(VENV)/vision torchvision
+	$(PIP) -c constraints.txt --no-deps --upgrade --target $(VENV)/vision torchvision timm
+	: > $(VENV)/vision/torchvision/_meta_registrations.py
 	touch $@
 
 $(VENV)/docs-ready: pyproject.toml constraints.txt | $(VENV)/made
@@ -201,7 +205,7 @@ SHORT_TESTS := test_python_versions or test_counters or test_loop_end or test_re
 # all quick tests, and each engine with real processes
 MORE_TESTS := not (slow or processes) or files_of_a_late_machine or local_processes_share or run_resumes_with_more \
   or two_training_loops or two_copies_share_the_batches or trains_alone_with_one or traceback_of_python or test_divided
-VERSIONED := $(if $(SHORT),,$(addprefix tests/,channel checkpoints options security topology training transport)) tests/script tests/system \
+VERSIONED := $(if $(SHORT),,$(addprefix tests/,channel checkpoints options security topology training transport)) tests/scripts tests/system \
   -k '$(SHORT_TESTS)$(if $(SHORT),, or $(MORE_TESTS))'
 # old packages use what their newest dependencies deprecate
 FOR_oldest := -W ignore::DeprecationWarning
@@ -227,5 +231,5 @@ build/oldest/ready: pyproject.toml | build/uv/ready
 build/newest/ready: pyproject.toml constraints.txt | build/uv/ready
 	$(UV) venv --clear --python 3.15 $(@D)
 	$(UV) pip install --python $(@D) -c constraints.txt -e '.[tests]' 'torch==$(NEWEST_TORCH).*'
-	$(@D)/bin/python -c 'import grapevine.script.cluster, torch._dynamo'
+	$(@D)/bin/python -c 'import grapevine.scripts.cluster, torch._dynamo'
 	touch $@

@@ -14,54 +14,59 @@ x-confined: &confined
   read_only: true
   logging: *logging
 
+# Compose passes a variable of the shell on only if it is listed. These are all options, and the secret.
+x-options: &all-options {
+  GRAPEVINE_ADDRESSES, GRAPEVINE_ALGORITHM, GRAPEVINE_ALGORITHM_OPTIONS, GRAPEVINE_ALPHA, GRAPEVINE_BACKUP_WORKERS, GRAPEVINE_BASE_K,
+  GRAPEVINE_BATCH_SIZE, GRAPEVINE_BUDGET, GRAPEVINE_CERTIFICATES, GRAPEVINE_CHECKPOINT, GRAPEVINE_CHECKPOINT_EVERY, GRAPEVINE_CHUNKS,
+  GRAPEVINE_CHUNK_SECONDS, GRAPEVINE_CLIPPED_GOSSIP, GRAPEVINE_CLOSING, GRAPEVINE_COMPRESS, GRAPEVINE_COMPRESS_RATIO,
+  GRAPEVINE_CONSENSUS_STEP, GRAPEVINE_DEGREE, GRAPEVINE_DEVICE, GRAPEVINE_EVAL_EVERY, GRAPEVINE_EVAL_SAMPLES, GRAPEVINE_HEAD,
+  GRAPEVINE_HEAD_COMPUTES, GRAPEVINE_IN_FLIGHT, GRAPEVINE_LISTEN, GRAPEVINE_LOCAL_STEPS, GRAPEVINE_LOG_FORMAT, GRAPEVINE_LOG_LEVEL,
+  GRAPEVINE_LR, GRAPEVINE_MAX_ROUNDS, GRAPEVINE_MAX_SAMPLES, GRAPEVINE_MAX_SECONDS, GRAPEVINE_MAX_STALENESS, GRAPEVINE_METRICS_EVAL_EVERY,
+  GRAPEVINE_METRICS_PORT, GRAPEVINE_MIN_PEERS, GRAPEVINE_MIX_GRADIENTS,
+  GRAPEVINE_OPTIMIZER, GRAPEVINE_OUTER_LR, GRAPEVINE_OUTER_MOMENTUM, GRAPEVINE_PAGE,
+  GRAPEVINE_PARTITION, GRAPEVINE_PEER, GRAPEVINE_PEERS, GRAPEVINE_PRESET, GRAPEVINE_PROBABILITY, GRAPEVINE_QUARANTINE, GRAPEVINE_QUORUM,
+  GRAPEVINE_RADIUS, GRAPEVINE_RANDOM_GRAPH_EVERY, GRAPEVINE_REPORT, GRAPEVINE_RESUME, GRAPEVINE_ROUND_DEADLINE, GRAPEVINE_ROUND_TIMEOUT,
+  GRAPEVINE_RUN, GRAPEVINE_SAVE, GRAPEVINE_SCENARIO, GRAPEVINE_SECRET, GRAPEVINE_SECRET_FILE, GRAPEVINE_SEED,
+  GRAPEVINE_SIMULATE_STALENESS, GRAPEVINE_STALENESS_AWARE_LR, GRAPEVINE_START_TIMEOUT, GRAPEVINE_STRAGGLER, GRAPEVINE_TARGET_LOSS,
+  GRAPEVINE_TASK, GRAPEVINE_TOPOLOGY, GRAPEVINE_TOPOLOGY_OPTIONS, GRAPEVINE_TRACING, GRAPEVINE_TRACK, GRAPEVINE_TRAINER,
+  GRAPEVINE_WEIGHTING, GRAPEVINE_WHOLE_BATCHES, GRAPEVINE_WIRE_DTYPE
+  }
+
 x-peer: &peer
   <<: *confined
-  entrypoint: [tini, --, python, /opt/grapevine/docker/join.py, peer, "7000", --config, /etc/grapevine/cluster.toml, --metrics-port, "9100"]
+  entrypoint: [tini, --, python, -P, -m, grapevine_docker.task, peer, "7000", --config, /etc/grapevine/cluster.toml, --metrics-port, "9100"]
   command: []
+  pull_policy: build # so that a change of PACKAGES or of the code takes effect
+  env_file: [.env] # for other variables, such as HF_TOKEN. A misspelled option in this file is an error
   environment: &options
-    # Docker compose passes these variables on if the shell or .env sets them. All other options are in docker/cluster.toml.
-    GRAPEVINE_PEERS:
-    GRAPEVINE_RUN:
-    GRAPEVINE_SEED:
-    GRAPEVINE_ALGORITHM:
-    GRAPEVINE_TOPOLOGY:
-    GRAPEVINE_CLOSING:
-    GRAPEVINE_TASK:
-    GRAPEVINE_LR:
-    GRAPEVINE_SCENARIO:
-    GRAPEVINE_STRAGGLER:
-    GRAPEVINE_CHUNK_SECONDS:
-    GRAPEVINE_MAX_ROUNDS:
-    GRAPEVINE_MAX_SECONDS:
-    GRAPEVINE_TARGET_LOSS:
-    GRAPEVINE_RESUME:
-    GRAPEVINE_LOG_LEVEL:
-    # If neither variable is set, the first peer creates a secret in a volume.
-    GRAPEVINE_SECRET:
-    GRAPEVINE_SECRET_FILE:
-    GRAPEVINE_SAVE:
+    <<: *all-options
+    GRAPEVINE_DATA: &data-path ${GRAPEVINE_DATA:+/data}
+    XDG_CACHE_HOME: /cache
+    PEER_RESTART: &restart ${PEER_RESTART:-unless-stopped}
     METRICS_PORTS: &pages "${METRICS_PORTS:-9100-9163}"
   volumes:
     - {type: bind, source: ./docker/cluster.toml, target: /etc/grapevine/cluster.toml, read_only: true}
+    - {type: bind, source: ./docker/demo.toml, target: /etc/grapevine/demo.toml, read_only: true}
     - {type: bind, source: "${TASKS:-./examples}", target: /tasks, read_only: true}
+    - &data ${GRAPEVINE_DATA:-task-data}:/data
+    - cache:/cache # downloaded datasets and pretrained models
     - models:/models # each peer saves its final model here
     - secret:/secret
     - token:/token # the read token of the metrics, for Prometheus
     - checkpoints:/checkpoints
-  tmpfs: ["/tmp:size=64m,mode=1777"]
-  shm_size: 256m
+  tmpfs: ["/tmp:mode=1777,exec"] # it counts toward PEER_MEMORY. torch.compile builds libraries there, and loads them
+  shm_size: ${PEER_MEMORY:-8g}
   # Only on loopback. Each peer gets one port of the range, and another one after a restart.
   ports: ["127.0.0.1:${PEER_PORTS:-7000-7063}:7000"]
   healthcheck: &health
-    test: [CMD, python, -I, -S, /opt/grapevine/docker/health.py, "127.0.0.1:9100", /readyz] # `up --wait` waits until all peers train
+    test: [CMD, sh, /opt/grapevine/docker/ready.sh, "127.0.0.1:9100", /readyz] # `up --wait` waits until all peers train
     interval: 10s
-    timeout: 5s
+    timeout: 120s # on a busy host, all peers together need minutes to import PyTorch
     retries: 3
-    start_period: 300s # on a busy host, all peers together need minutes to import PyTorch
+    start_period: 5s
     start_interval: 2s
-  # A peer restarts after a crash. It does not restart after it was stopped or has reached its limit.
-  restart: on-failure
-  stop_grace_period: 30s
+  restart: *restart # docker/supervisor.py keeps a finished run or a lasting error from looping
+  stop_grace_period: 60s
 
 x-script: &script
   <<: *confined
@@ -73,24 +78,27 @@ x-script: &script
   read_only: false # scripts download models and data to /tmp, which is their home
   pull_policy: build # so that a change of PACKAGES takes effect
   working_dir: /work
+  env_file: [.env]
   environment: &script-options
+    <<: *all-options # only for a warning, because the options of a script are in SCRIPT
     SCRIPT:
     GRAPEVINE_PEERS: ${GRAPEVINE_PEERS:-4}
-    GRAPEVINE_SECRET:
-    GRAPEVINE_SECRET_FILE:
+    GRAPEVINE_DATA: *data-path
+    PEER_RESTART: &script-restart ${PEER_RESTART:-no}
     PEER_CPUS: ${PEER_CPUS:-1}
     METRICS_PORTS: *pages
   volumes:
     - {type: bind, source: "${SCRIPT_FOLDER:-${PWD:-.}}", target: /work, bind: {create_host_path: false}}
+    - *data
     - secret:/secret
     - token:/token
   shm_size: 4g
   networks: {default: {aliases: [peer, script]}} # Prometheus looks for `peer`
   healthcheck:
     <<: *health
-    test: [CMD-SHELL, "python -I -S /opt/grapevine/docker/health.py $$HOSTNAME:9100"]
-  restart: "no" # docker/script.py restarts a script after a crash
-  stop_grace_period: 30s
+    test: [CMD-SHELL, "sh /opt/grapevine/docker/ready.sh $$HOSTNAME:9100"]
+  restart: *script-restart # docker/script.py restarts a script after a crash
+  stop_grace_period: 60s
 
 services:
   peer:
@@ -106,10 +114,11 @@ services:
         PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim}
         TORCH_INDEX: ${TORCH_INDEX-https://download.pytorch.org/whl/cpu}
         PIP_INDEX_URL:
+        PACKAGES:
     deploy: &size
       replicas: ${GRAPEVINE_PEERS:-4}
       resources:
-        limits: {cpus: "${PEER_CPUS:-1}", memory: "${PEER_MEMORY:-1g}", pids: 256}
+        limits: {cpus: "${PEER_CPUS:-1}", memory: "${PEER_MEMORY:-4g}", pids: 1024}
 
   # Peers with GPUs. This service replaces the service `peer` (docs/guides/docker.md).
   peer-gpu:
@@ -123,8 +132,7 @@ services:
         TORCH_INDEX: ${GPU_TORCH_INDEX-}
     environment:
       <<: *options
-      GRAPEVINE_DEVICE: cuda
-    tmpfs: ["/tmp:size=1g,mode=1777,exec"] # torch.compile builds libraries there, and loads them
+      GRAPEVINE_DEVICE: ${GRAPEVINE_DEVICE:-cuda}
     networks: {default: {aliases: [peer]}}
     deploy:
       replicas: ${GRAPEVINE_PEERS:-4}
@@ -138,11 +146,7 @@ services:
     <<: *script
     profiles: [script-cpu]
     image: ${PEER_IMAGE:-grapevine:cpu}-script
-    build:
-      <<: *build
-      args:
-        <<: *arguments
-        PACKAGES:
+    build: *build
     deploy:
       replicas: ${GRAPEVINE_PEERS:-4}
       resources:
@@ -158,7 +162,6 @@ services:
       args:
         <<: *arguments
         TORCH_INDEX: ${GPU_TORCH_INDEX-}
-        PACKAGES:
     environment:
       <<: *script-options
       GRAPEVINE_PEERS: "1"
@@ -216,6 +219,8 @@ services:
       - --storage.tsdb.path=/prometheus
       - --storage.tsdb.retention.time=15d
       - --storage.tsdb.retention.size=2GB
+      # After a restart of the engine, peers have other addresses. Their old series and alerts would otherwise last five minutes.
+      - --query.lookback-delta=30s
     volumes:
       - {type: bind, source: ./docker/prometheus, target: /etc/prometheus, read_only: true}
       - prometheus:/prometheus
@@ -254,6 +259,8 @@ services:
         limits: {cpus: "1", memory: 512m, pids: 256}
 
 volumes:
+  task-data:
+  cache:
   models:
   checkpoints:
   secret:

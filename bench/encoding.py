@@ -20,12 +20,12 @@ import torch
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.balancing.shards import ShardRange
-from grapevine.protocols.shared_batches import messages as batches
-from grapevine.protocols.shared_calls import encoding, local_messages
-from grapevine.protocols.shared_calls import messages as calls
-from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.script.shared_calls.recovery.reads import TensorReadLog
-from grapevine.script.state.read_hooks import seen_reads
+from grapevine.scripts.forward.hooks.recovery.reads import TensorReadLog
+from grapevine.scripts.forward.protocol import encoding, local_messages
+from grapevine.scripts.forward.protocol import messages as calls
+from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
+from grapevine.scripts.runtime.state.read_hooks import seen_reads
+from grapevine.shared_batch import messages as batches
 
 
 def microseconds(function: Callable[[], object]) -> float:

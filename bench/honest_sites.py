@@ -21,7 +21,7 @@ from support.runs import ROOT
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import DataLoader
 
-from grapevine.daemon.gossip.gradient_screen import GradientScreen, Sizes, measure
+from grapevine.gossip.robustness.gradient_screen import GradientScreen, Sizes, measure
 
 #: The command of a site, and the number of sites.
 WORKLOADS = {

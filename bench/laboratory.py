@@ -98,7 +98,7 @@ def simulated(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def run(row: str, partition: str, scenario: str, seed: int, lr: float) -> dict[str, Any]:
-    from grapevine.protocols.gossip.algorithms import ALGORITHMS
+    from grapevine.gossip.algorithms import ALGORITHMS
 
     rounds = {"max_rounds": MOST_ROUNDS} if ALGORITHMS[ROWS[row]["algorithm"]].has_rounds else {}
     ends = {"scenario": scenario, "seed": seed, "max_seconds": MOST_SECONDS, **rounds}

@@ -21,18 +21,18 @@ from typing import Final
 
 import torch
 
-from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
-from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.options.request import ClusterRequest
-from grapevine.protocols.shared_calls.actions import ReplyToScript, StateSaved
-from grapevine.protocols.shared_calls.encoding import decode, encode
-from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.leader import LeaderOptions
-from grapevine.protocols.shared_calls.local_messages import ScriptRequest
-from grapevine.protocols.shared_calls.log import ReplicatedLog
-from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import LogEntry, Position, StateOffer, join, split
-from grapevine.protocols.shared_calls.replica import LogReplica
+from grapevine.scripts.forward.daemon.checkpoints import CallCheckpoints
+from grapevine.scripts.forward.daemon.log_store import LogStore
+from grapevine.scripts.forward.protocol.actions import ReplyToScript, StateSaved
+from grapevine.scripts.forward.protocol.encoding import decode, encode
+from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
+from grapevine.scripts.forward.protocol.leader import LeaderOptions
+from grapevine.scripts.forward.protocol.local_messages import ScriptRequest
+from grapevine.scripts.forward.protocol.log import ReplicatedLog
+from grapevine.scripts.forward.protocol.member import Member
+from grapevine.scripts.forward.protocol.messages import LogEntry, Position, StateOffer, join, split
+from grapevine.scripts.forward.protocol.replica import LogReplica
 
 #: The steps between two checkpoints. Times are the medians of `WINDOW` checkpoints, after which the log's memory is also warm.
 INTERVAL, WINDOW = 1000, 10

@@ -4,7 +4,7 @@
     python bench/outliers.py dpsgd relay  # only these rows
 
 The peers train the digits MLP in the simulator. The first table has the test accuracy of the healthy peers, and after how many seconds the
-faulty one was quarantined. The second has the percentage of updates that healthy peers with non-IID data withheld, and their verdicts.
+faulty one was quarantined. The second has the percentage of updates that healthy peers with non-IID data limited, and their verdicts.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from unittest.mock import patch
 
 import torch
 
+from grapevine.gossip.robustness.screening import Screening, Treatment
 from grapevine.options.config import validated
-from grapevine.protocols.gossip.screening import Screening
 from grapevine.sim.simulator import Simulation
 
 SECONDS = 24
@@ -60,21 +60,21 @@ NON_IID = {"partition": "dirichlet", "alpha": 0.1, "batch_size": 8}
 class Result(NamedTuple):
     accuracy: float
     named_at: dict[int, float]
-    withheld: float
+    limited: float
 
 
 def measured(row: str, scenario: str, **options: Any) -> Result:
     named_at: dict[int, float] = {}
-    admitted, admits = list[bool](), Screening.admits
+    treatments, judge = list[Treatment](), Screening.judge
 
-    def record(self: Screening, round: int) -> bool:
-        admitted.append(admits(self, round))
+    def record(self: Screening, round: int) -> Treatment:
+        treatments.append(judge(self, round))
         if self.verdict is not None:
             named_at.setdefault(self.verdict.peer, simulation.event_queue.now)
-        return admitted[-1]
+        return treatments[-1]
 
     common = {"chunks": 4, "chunk_seconds": 0.02, "batch_size": 32, "lr": 0.2, "max_seconds": SECONDS}
-    with tempfile.NamedTemporaryFile("w", suffix=".toml") as file, patch.object(Screening, "admits", record):
+    with tempfile.NamedTemporaryFile("w", suffix=".toml") as file, patch.object(Screening, "judge", record):
         file.write(scenario)
         file.flush()
         run = {"algorithm": row.split()[0], "scenario": file.name, "eval_every": SECONDS}
@@ -82,7 +82,7 @@ def measured(row: str, scenario: str, **options: Any) -> Result:
         simulation.run()
     assert simulation.evaluator is not None
     accuracy = simulation.evaluator.accuracy(simulation.models().mean(0)) or 0.0
-    return Result(100 * accuracy, named_at, 100 * admitted.count(False) / len(admitted))
+    return Result(100 * accuracy, named_at, 100 - 100 * treatments.count("keep") / len(treatments))
 
 
 def print_row(*cells: str, is_header: bool = False) -> None:
@@ -104,7 +104,7 @@ def main() -> None:
     print_row("algorithm", *DISTURBANCES, is_header=True)
     for row in rows:
         results = (measured(row, scenario, **NON_IID) for scenario in DISTURBANCES.values())
-        print_row(row, *(f"{each.withheld:.1f} %, {len(each.named_at)} named" for each in results))
+        print_row(row, *(f"{each.limited:.1f} %, {len(each.named_at)} named" for each in results))
 
 
 if __name__ == "__main__":

@@ -32,8 +32,8 @@ from support import fashion
 from support.result_file import ResultFile
 from torch import Tensor
 
+from grapevine.gossip.algorithms.relay import message as relay_message
 from grapevine.options.config import validated
-from grapevine.protocols.gossip import relay_message
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.training.evaluate import Evaluator

@@ -25,10 +25,13 @@ RUN --mount=type=bind,from=wheels,target=/wheels \
     && /opt/venv/bin/pip install --no-compile --find-links /wheels -r requirements.txt
 COPY docker/slim.py docker/
 RUN python3 docker/slim.py /opt/venv
+# The data of the built-in task fashion-mnist, 30 MB.
+# hadolint ignore=DL3008
+RUN apt-get update && apt-get install -y --no-install-recommends dataset-fashion-mnist && rm -rf /var/lib/apt/lists/* \
+    && cp /usr/share/doc/dataset-fashion-mnist/copyright /usr/share/datasets/fashion-mnist/
 COPY LICENSE ./
 COPY peer peer
 COPY topology topology
-COPY docker/join.py docker/script.py docker/health.py docker/chaos.py docker/chaos.txt /opt/grapevine/docker/
 RUN /opt/venv/bin/pip install --no-compile --no-deps --target /opt/grapevine . \
     && /opt/venv/bin/pip uninstall -y pip
 # Containers have a read-only file system. So these commands compile all Python modules that a run imports.
@@ -49,14 +52,16 @@ COPY --from=build /opt/venv /opt/venv
 RUN if python -c "import importlib.util, sys; sys.exit(not importlib.util.find_spec('triton'))"; then \
         apt-get update && apt-get install -y --no-install-recommends g++ && rm -rf /var/lib/apt/lists/*; \
     fi
+COPY --from=build /usr/share/datasets /usr/share/datasets
 COPY --from=build /opt/grapevine /opt/grapevine
 # A new volume gets the owner of the folder where it is mounted. The peers store the secret of their cluster in /secret.
-# A package of the user could hide the name `docker`, so script.py runs under another one.
-RUN install -d -o 10001 -g 10001 /models /checkpoints /secret /token && ln -s docker /opt/grapevine/grapevine_docker
+# A package of the user could hide the name `docker`, so the entry points run under another one.
+RUN install -d -o 10001 -g 10001 /data /cache /models /checkpoints /secret /token && ln -s docker /opt/grapevine/grapevine_docker
 # Compile what `grapevine run` and the optimizer of a script import.
 RUN python -c "import sys; sys.dont_write_bytecode = False; \
-import grapevine.launch.sessions.loop_daemon, grapevine.script.script_process, torch._dynamo"
-# Additional packages for the user's script, separated by spaces. They must fit the installed PyTorch.
+import grapevine.scripts.launch.sessions.loop_daemon, grapevine.scripts.launch.sessions.sharing_session, \
+grapevine.scripts.script_process, grapevine.scripts.forward.hooks.call_loop, torch._dynamo"
+# Additional packages for the user's task or script, separated by spaces. They must fit the installed PyTorch.
 ARG PACKAGES
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 ARG PIP_INDEX_URL
@@ -67,6 +72,8 @@ RUN --mount=type=bind,from=wheels,target=/wheels --mount=type=tmpfs,target=/pins
         && "$(readlink -f /opt/venv/bin/python)" -m pip --python /opt/venv/bin/python install --no-cache-dir \
             --constraint /pins/torch.txt --find-links /wheels ${TORCH_INDEX:+--extra-index-url "$TORCH_INDEX"} $PACKAGES; \
     fi
+COPY docker/join.py docker/task.py docker/script.py docker/supervisor.py docker/ready.sh docker/health.py docker/chaos.py docker/chaos.txt \
+    /opt/grapevine/docker/
 # A container may run as a user who is not in /etc/passwd. PyTorch then needs USER.
 ENV XDG_STATE_HOME=/secret USER=grapevine
 USER 10001:10001

@@ -1,7 +1,7 @@
 """The health check of the container: exit with code 0 if the event loop of a peer answers an HTTP request, otherwise with code 1.
 
     python -I -S health.py HOST:PORT            the address of the peer's --metrics-port; HOST is an IPv4 address
-    python -I -S health.py HOST:PORT /readyz    the peer must also be training
+    python -I -S health.py HOST:PORT /readyz    the peer must also train, without hung work or failing checkpoints
 
 The container runs this program every few seconds while it trains. So the program imports almost nothing.
 """

@@ -1,6 +1,4 @@
-"""The entry point of a peer's container: find out the peer's id and the addresses of all peers, then run `grapevine peer`.
-
-    join.py SERVICE PORT [option of grapevine peer ...]
+"""Finds the peer id of a container, the addresses of all peers and their secret, for task.py and script.py.
 
 Docker compose can start several containers of the same service. They are called replicas, and their names are PROJECT-SERVICE-1, -2, and so
 on. Replica k is peer k - 1. The peers use the container names as addresses, because a container keeps its name when it restarts with
@@ -9,10 +7,7 @@ another IP address. The program finds the replicas through the DNS server of the
 - The name of the service resolves to the addresses of all running replicas.
 - The reverse lookup of an address returns the name of its container.
 
-GRAPEVINE_PEERS is the number of peers. If it is not set, the program counts the replicas: it waits until the same replicas have been
-running for STABLE_SECONDS, and takes their highest number. If two peers count different numbers, they refuse each other and end with exit
-code 6. Docker then restarts their containers, and they count again. A container that has counted successfully stores the number in the
-volume of the checkpoints. When it restarts, it uses this number, because other replicas may be stopped at that time.
+To count the replicas, it waits until the same ones have been running for STABLE_SECONDS, and takes their highest number.
 
 The first peer creates the secret of the cluster in a volume, unless the user sets GRAPEVINE_SECRET or GRAPEVINE_SECRET_FILE. The program
 also writes the read token of the cluster to a volume, where Prometheus reads it.
@@ -36,8 +31,6 @@ from grapevine.security.secret import VARIABLE, private_file, read_token, split_
 from grapevine.system.text_file import read_text
 
 TOKEN_FILE = Path("/token/read")  # Prometheus reads it
-#: A folder with the number of peers that each container has counted. The name of a file is the container's host name.
-COUNTS = Path("/checkpoints/containers")
 LOOKUP_SECONDS = 0.25  # the pause between two DNS lookups
 STABLE_SECONDS = 3.0  # longer than the 0.3 s that the Docker engine needs between two replicas
 TIMEOUT_SECONDS = 60.0  # the time limit for finding all peers
@@ -98,12 +91,15 @@ def find_peers(
     own: Callable[[], str] = own_name,
     now: Callable[[], float] = time.monotonic,
     wait: Callable[[float], None] = time.sleep,
+    *,
+    can_grow: bool = False,
 ) -> tuple[int, list[str]]:
     """Discover the peer containers of a service.
 
     Args:
         peers: The number of peers to wait for, or None to count them. A restarted peer must not wait forever for a stopped one, so the wait
             also ends once no container has started or stopped for STABLE_SECONDS.
+        can_grow: Whether the number of this replica may exceed `peers`.
 
     Returns:
         The id of this container's peer, and all container names ordered by peer id.
@@ -120,7 +116,7 @@ def find_peers(
         late = now() - began >= TIMEOUT_SECONDS
         if name and name in seen:
             number, numbers = _numbers(service, name, seen)
-            if peers is not None and number > peers:
+            if peers is not None and number > peers and not can_grow:
                 raise CannotJoin(
                     CONFIG,
                     f"this is replica {number} of {service!r}, but GRAPEVINE_PEERS is {peers}: "
@@ -154,23 +150,6 @@ def _numbers(service: str, name: str, seen: frozenset[str]) -> tuple[int, set[in
     return number, {k for _, k in replicas.values()}
 
 
-def load_count(counts: Path, container: str) -> int | None:
-    """Return the peer count that this container stored in the folder `counts` at an earlier start, or None."""
-    try:
-        return int((counts / container).read_text())
-    except (OSError, ValueError):
-        return None
-
-
-def store_count(counts: Path, container: str, peers: int) -> None:
-    """Store the number of peers, so that this container uses the same number at its next start. Raises CannotJoin."""
-    try:
-        counts.mkdir(exist_ok=True)
-        (counts / container).write_text(str(peers))
-    except OSError as error:
-        raise CannotJoin(CONFIG, f"{error.filename}: {error.strerror}") from None
-
-
 def given_peers(environment: Mapping[str, str]) -> int | None:
     """Return the number of peers that the user has set with GRAPEVINE_PEERS, or None. Raises CannotJoin."""
     text = environment.get("GRAPEVINE_PEERS", "")
@@ -179,13 +158,6 @@ def given_peers(environment: Mapping[str, str]) -> int | None:
     if not text.isdecimal() or int(text) < 1:
         raise CannotJoin(CONFIG, f"GRAPEVINE_PEERS must be a number of peers, at least 1, not {text!r}")
     return int(text)
-
-
-def command(peer: int, names: list[str], port: int, options: list[str]) -> list[str]:
-    """Return the command that starts the peer. `names` lists all containers, ordered by peer id."""
-    addresses = [word for name in names for word in ("--address", f"{name}:{port}")]
-    identity = ["--peer", str(peer), "--peers", str(len(names)), "--listen", f"0.0.0.0:{port}", *addresses]
-    return [sys.executable, "-P", "-m", "grapevine", "peer", *identity, *options]
 
 
 def secret_options(environment: Mapping[str, str], token_file: Path = TOKEN_FILE) -> list[str]:
@@ -217,21 +189,5 @@ def page_options(peer: int, environment: Mapping[str, str]) -> list[str]:
     return ["--page", f"http://127.0.0.1:{port}/"] if first and port <= int(last or first) else []
 
 
-def main(arguments: list[str]) -> None:
-    if len(arguments) < 2 or not arguments[1].isdecimal():
-        sys.exit("usage: join.py SERVICE PORT [option of grapevine peer ...]")
-    service, port, *options = arguments
-    try:
-        options += secret_options(os.environ)
-        container = socket.gethostname()
-        peer, names = find_peers(service, given_peers(os.environ) or load_count(COUNTS, container))
-        store_count(COUNTS, container, len(names))
-    except CannotJoin as error:
-        print(f"grapevine: {error}", file=sys.stderr)
-        sys.exit(error.code)
-    words = command(peer, names, int(port), [*options, *page_options(peer, os.environ)])
-    os.execv(words[0], words)
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])
+if __name__ == "__main__":  # the entry point in compose files up to release 0.4
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "grapevine_docker.task", *sys.argv[1:]])

@@ -41,6 +41,7 @@ spec:
     spec:
       subdomain: grapevine
       restartPolicy: Never
+      terminationGracePeriodSeconds: 60 # for the checkpoint at a stop
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:

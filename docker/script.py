@@ -6,7 +6,8 @@ The container starts as root, then switches to the owner of its working director
 the service begins the run. While it is down, the others find each other through the name of the service.
 
 Docker would restart a failed script again and again, and a restart after the end of the others would repeat the training. So this program
-restarts only a script that has crashed while other containers still train.
+restarts only a script that has crashed while other containers still train. With PEER_RESTART=unless-stopped, a script also starts
+again after a restart of the engine, unless it has finished.
 """
 
 from __future__ import annotations
@@ -19,16 +20,19 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import MutableMapping
 from contextlib import suppress
 from pathlib import Path
 
+from grapevine.scripts.system.passed_signals import FOR_SCRIPT
 from grapevine.security.secret import VARIABLE, private_file, read_token, split_secrets
-from grapevine.system.passed_signals import FOR_SCRIPT
 from grapevine.system.text_file import read_text
 
 from . import health, join
+from .supervisor import Attempt, Supervisor
 
 IMAGE_USER = 10001  # owns the volumes with the secret and the token
+NOTE = Path("/var/lib/grapevine/last-attempt.json")
 MAX_RESTARTS = 3
 #: A container that has not joined exits if the first replica is down and no other one is training for this many seconds.
 DESERTED_SECONDS = 20.0
@@ -68,6 +72,16 @@ def script_words(text: str) -> list[str]:
     return words
 
 
+def drop_task_options(environment: MutableMapping[str, str]) -> None:
+    """Remove the variables that only tasks read, and name them in a warning."""
+    used = (VARIABLE, "GRAPEVINE_PEERS", "GRAPEVINE_DATA")
+    if names := sorted(name for name in environment if name.startswith("GRAPEVINE_") and name not in used):
+        advice = 'write its options into SCRIPT, as in SCRIPT="--algorithm dpsgd train.py"'
+        print(f"grapevine: a script ignores {', '.join(names)}; {advice}", file=sys.stderr)
+    for name in names:
+        del environment[name]
+
+
 class Container:
     """Runs and supervises the script in one replica. `names` lists all replicas in order."""
 
@@ -76,8 +90,8 @@ class Container:
         self._process: subprocess.Popen[bytes] | None = None
         self._is_stopped = False
 
-    def run(self, command: list[str]) -> int:
-        """Run a command, restart it after a crash, and return its exit code. Raise CannotJoin if the run ends before it joins."""
+    def run(self, command: list[str]) -> Attempt:
+        """Run a command, restart it after a crash, and return how it ended. Raise CannotJoin if the run ends before it joins."""
         for number in (signal.SIGTERM, signal.SIGINT, *FOR_SCRIPT):
             signal.signal(number, self._pass_on)
         code = self._run_once(command)
@@ -86,7 +100,7 @@ class Container:
                 break
             print(f"grapevine: the script got {signal.Signals(code - 128).name}; starting it again", file=sys.stderr)
             code = self._run_once(command)
-        return code
+        return Attempt(code, self._is_stopped)
 
     def _run_once(self, command: list[str]) -> int:
         process = self._process = subprocess.Popen(command, start_new_session=True)
@@ -117,9 +131,10 @@ class Container:
             self._process.send_signal(number)
 
 
-def main(service: str, port: str, metrics_port: str) -> int:
+def train(service: str, port: str, metrics_port: str) -> Attempt:
     secret = take_secret()
     become_owner()
+    drop_task_options(os.environ)
     words = script_words(os.environ.get("SCRIPT", ""))
     number, names = join.find_peers(service, join.given_peers(os.environ))
     os.environ |= {VARIABLE: secret, "XDG_STATE_HOME": "/tmp/state"}
@@ -135,8 +150,7 @@ def main(service: str, port: str, metrics_port: str) -> int:
 
 
 if __name__ == "__main__":
-    try:
-        sys.exit(main(*sys.argv[1:]))
-    except join.CannotJoin as error:
-        print(f"grapevine: {error}", file=sys.stderr)
-        sys.exit(error.code)
+    NOTE.parent.mkdir(exist_ok=True)
+    NOTE.touch()
+    NOTE.chmod(0o666)  # the process changes its user
+    sys.exit(Supervisor(NOTE, final=range(256)).run(lambda: train(*sys.argv[1:])))

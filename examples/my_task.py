@@ -23,7 +23,7 @@ def spirals(num_samples: int, seed: int) -> TensorDataset:
 
 class Spirals(Task):
     name = "spirals"
-    defaults = {"lr": 0.01, "optimizer": "adam", "batch_size": 16, "chunks": 4}  # noqa: RUF012
+    defaults = {"lr": 0.01, "optimizer": "adam", "batch_size": 16}  # noqa: RUF012
 
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(2, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 2))

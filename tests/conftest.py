@@ -18,9 +18,9 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from grapevine.launch.folders.workplaces import temporary_name
+from grapevine.scripts.launch.folders.workplaces import temporary_name
 from tests import forks, ports
-from tests.script.scripts.open_end import OpenEnd
+from tests.scripts.programs.open_end import OpenEnd
 
 # Tests and their processes run side by side. More threads would only wait for each other, and use the processor while they wait.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -35,7 +35,7 @@ forks.preload()
 if sys.platform == "linux":
     multiprocessing.set_start_method("fork", force=True)
 
-pytest_plugins = ["tests.selection", "tests.skips"]
+pytest_plugins = ["tests.failures", "tests.skips"]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -51,7 +51,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Let the marker `nightly` imply `scripts`."""
+    """Let the marker `nightly` imply `scripts`, and the fixture `machine` imply `processes`."""
+    if "machine" in getattr(item, "fixturenames", ()):
+        item.add_marker("processes")
     if item.get_closest_marker("nightly"):
         item.add_marker("scripts")
 
@@ -66,7 +68,9 @@ def frozen_objects() -> None:
 @pytest.fixture(scope="module", autouse=True)
 def own_variables(request: pytest.FixtureRequest) -> Iterator[None]:
     """Hide the variables of pytest and of other test modules from the inventory, which would count them as the script's."""
-    from grapevine.script.recovery import references  # torch must not be imported before OMP_NUM_THREADS is set
+    from grapevine.scripts.runtime.recovery import (
+        references,  # torch must not be imported before OMP_NUM_THREADS is set
+    )
 
     all_roots = references._roots
 

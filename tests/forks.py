@@ -17,15 +17,18 @@ from grapevine.launch.tasks.forkserver import OPTIMIZER_MODULE, PRELOAD
 USUAL: Final = tuple(PRELOAD)
 FOR_TESTS: Final = (
     OPTIMIZER_MODULE,
-    "grapevine.launch.sessions.loop_daemon",
-    "grapevine.launch.sessions.gossip_session",
-    "grapevine.launch.ssh.launcher",
-    "grapevine.script.cluster",
-    "grapevine.script.gossip.gossip_loop",
+    "grapevine.scripts.launch.sessions.loop_daemon",
+    "grapevine.scripts.launch.sessions.gossip_session",
+    "grapevine.scripts.launch.sessions.sharing_session",
+    "grapevine.scripts.launch.ssh.launcher",
+    "grapevine.scripts.cluster",
+    "grapevine.scripts.forward.hooks.call_loop",
+    "grapevine.scripts.loader.hooks.shared_loop",
+    "grapevine.scripts.gossip.hooks.gossip_loop",
     "numpy.ma",
     "pytest",
 )
-#: The imports of the scripts in tests/script/scripts, which take 10 s or more.
+#: The imports of the scripts in tests/scripts/programs, which take 10 s or more.
 FRAMEWORKS: Final = (
     "datasets",
     "lightning",

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        group: [unit, rest, scripts, clusters]
+        group: [unit, rest, processes, scripts, clusters]
     steps:
       - uses: actions/checkout@v5
         with:

@@ -9,7 +9,7 @@ from typer.main import get_command
 
 from grapevine.cli.app import app
 from grapevine.cli.options import DEFAULT, PANELS, default_of, described
-from grapevine.cli.script_help import GOSSIP, MACHINES, SHARING
+from grapevine.cli.script_help import GOSSIP, HOSTS, SHARING
 from grapevine.options.config import declared, flag, is_alike
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "options.md"
@@ -55,7 +55,7 @@ def reference() -> str:
         each for each in run.params if each.param_type_name == "option" and not each.hidden and not each.is_eager
     ]
     lines = [HEADER]
-    for panel in (None, MACHINES, SHARING, GOSSIP):
+    for panel in (None, HOSTS, SHARING, GOSSIP):
         lines += [f"### {panel}\n"] * bool(panel)
         lines += [*COLUMNS, *(_script_row(each) for each in options if each.rich_help_panel == panel), ""]
     lines.append(TASKS)

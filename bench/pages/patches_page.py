@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from types import CellType
 
-from grapevine.script.global_hooks import HOOKS
-from grapevine.script.patch_targets import GROUPS, Targets
+from grapevine.scripts.runtime.global_hooks import HOOKS
+from grapevine.scripts.runtime.patch_targets import GROUPS, Targets
 
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"
-BEGIN = "<!-- Written by `make api` from script/patch_targets.py and script/global_hooks.py. -->"
+BEGIN = "<!-- Written by `make api` from scripts/runtime/patch_targets.py and scripts/runtime/global_hooks.py. -->"
 END = "<!-- End of the generated table. -->"
 
 

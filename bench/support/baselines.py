@@ -74,7 +74,7 @@ class Device:
             origin: When the run began.
         """
         end = begun - origin
-        for _ in range(self._config.chunks):
+        for _ in range(self._config.batch_chunks):
             seconds = self._slow.chunk_seconds(self._config.chunk_seconds, number, self._started)
             end, self._started = self._slow.finish(end, seconds), self._started + 1
         time.sleep(max(origin + end - self._tail - time.monotonic(), 0.0))
@@ -93,7 +93,7 @@ class Batches:
 
     def next(self) -> Any:
         """Return the batch for the next step: (inputs, targets)."""
-        return self._pair(np.concatenate([self._stream.next() for _ in range(self._config.chunks)]))
+        return self._pair(np.concatenate([self._stream.next() for _ in range(self._config.batch_chunks)]))
 
     def _pair(self, indices: Indices) -> Any:
         (inputs,), targets = self._read(indices, 0)
@@ -197,7 +197,7 @@ def simulate_baseline(config: Config, local_steps: int, limit: float) -> float:
     ranks = [(Batches(config, rank), FlatModel(build_model(task, config.seed))) for rank in range(config.peers)]
     optimizers = [torch.optim.SGD(flat.parameters(), lr=config.lr) for _, flat in ranks]
     evaluator = Evaluator(task, config.seed)
-    step_seconds = config.chunks * config.chunk_seconds
+    step_seconds = config.batch_chunks * config.chunk_seconds
     for step in range(1, int(limit / step_seconds) + 1):
         for (batches, flat), optimizer in zip(ranks, optimizers, strict=True):
             inputs, targets = batches.next()
@@ -216,7 +216,7 @@ def simulate_baseline(config: Config, local_steps: int, limit: float) -> float:
 
 def part_of(config: Config) -> Config:
     """Return the config of a process that computes an equal shard of each batch."""
-    chunks = max(config.chunks // config.peers, 1)
+    chunks = max(config.batch_chunks // config.peers, 1)
     return config.model_copy(update={"chunks": chunks, "batch_size": chunks * config.chunk_samples})
 
 

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.protocols.shared_calls.simulation import control_messages
+from tests.scripts.forward_protocol.simulation import control_messages
 
 if __name__ == "__main__":
     print(json.dumps({str(machines): control_messages(machines) for machines in (8, 16, 32)}))

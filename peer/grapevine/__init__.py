@@ -18,12 +18,12 @@ former_names.install("grapevine")
 __all__ = ["Cluster", "ClusterError", "Task", "__version__", "clock", "join", "part", "register_state"]
 
 if TYPE_CHECKING:
-    from grapevine.script.cluster import Cluster as Cluster
-    from grapevine.script.cluster import clock as clock
-    from grapevine.script.cluster import part as part
-    from grapevine.script.daemon_connection import ClusterError as ClusterError
-    from grapevine.script.own_loop import join as join
-    from grapevine.script.recovery.registered import register_state as register_state
+    from grapevine.scripts.cluster import Cluster as Cluster
+    from grapevine.scripts.cluster import clock as clock
+    from grapevine.scripts.cluster import part as part
+    from grapevine.scripts.own_loop import join as join
+    from grapevine.scripts.runtime.daemon_connection import ClusterError as ClusterError
+    from grapevine.scripts.runtime.recovery.registered import register_state as register_state
     from grapevine.training.task import Task as Task
 
 
@@ -35,15 +35,15 @@ def __getattr__(name: str) -> Any:
     """Import the public names on first use, because these imports load torch."""
     try:
         if name == "join":
-            from grapevine.script.own_loop import join
+            from grapevine.scripts.own_loop import join
 
             return join
         if name in ("part", "clock", "Cluster", "ClusterError"):
-            from grapevine.script import cluster
+            from grapevine.scripts import cluster
 
             return getattr(cluster, name)
         if name == "register_state":
-            from grapevine.script.recovery.registered import register_state
+            from grapevine.scripts.runtime.recovery.registered import register_state
 
             return register_state
         if name == "Task":
@@ -53,6 +53,6 @@ def __getattr__(name: str) -> Any:
     except UntestedTorch as untested:
         from grapevine.system.own_process import print_notice
 
-        print_notice(untested.sentence)
+        print_notice(untested.message)
         raise SystemExit(untested.code) from None
     raise AttributeError(f"module 'grapevine' has no attribute {name!r}")

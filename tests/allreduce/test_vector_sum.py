@@ -166,7 +166,7 @@ async def test_optimizers_of_equal_size_do_not_get_the_rounding_errors_of_each_o
 def test_an_exchange_may_be_late_by_the_grace_or_by_its_usual_time(owners: range, grace: float, limit: float) -> None:
     kind = _VectorHistory()
     kind.waits.extend([(2.0, 4), (1.0, 4)])
-    kind.machines.update(range(4))
+    kind.peers.update(range(4))
     assert kind.limit(AllReducePlan(0, 0, dict.fromkeys(owners, 1.0), (), (0, 0), "fp32", grace=grace), 0) == limit
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from grapevine.balancing.pace import SpeedupMeter
 from grapevine.balancing.shards import ShardAssignment, ShardRange, assign_shards
-from grapevine.protocols.shared_batches.messages import Plan
+from grapevine.shared_batch.messages import Plan
 
 
 @pytest.mark.parametrize(("num_missing", "percent"), [(0, None), (1, "1 samples (0.3%)"), (80, "80 samples (20.0%)")])
@@ -23,7 +23,7 @@ def test_samples_that_were_left_out_are_mentioned(num_missing: int, percent: str
 
 def test_the_reason_for_a_small_gain_is_a_machine_that_has_left() -> None:
     pace = SpeedupMeter()
-    pace.num_machines = 2
+    pace.num_peers = 2
     for _ in range(11):
         pace.add(0.0, own=16.0, total=16.0, num_bytes=4)
     assert not [sentence for sentence in pace.summary() if "of the peers left" in sentence]

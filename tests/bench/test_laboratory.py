@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.options.config import choices, validated
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
 
 ROOT = Path(__file__).parents[2]
 

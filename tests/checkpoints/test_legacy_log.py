@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from grapevine.checkpoints.legacy_log import decode_legacy
-from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue
+from grapevine.scripts.forward.daemon.legacy_log import decode_legacy
+from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
+from grapevine.scripts.forward.protocol.messages import LogEntry, SharedValue
 
 ENTRY = '[0,[[3,0],"Net",[[0.1],[2.0],[[1.0,Infinity]],0.01],{"1":5,"0":3},{"1":0,"0":0},false,0.5,0.25,null]]'
 

@@ -12,14 +12,13 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from grapevine.checkpoints import script_checkpoints as files
-from grapevine.cli.export_script import checkpoints_in, newest_state
 from grapevine.monitoring.terminal.console import Reporter
-from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue
-from grapevine.script.recovery.sources import SourceDigests
+from grapevine.scripts.checkpoints import script_checkpoints as files
+from grapevine.scripts.export import checkpoints_in, newest_state
+from grapevine.scripts.runtime.recovery.sources import SourceDigests
 from grapevine.system.exit_codes import ConfigError
 
-MESSAGES: list[LogEntry | SharedValue] = [SharedValue(7, True, b"order"), LogEntry((1, 0), "call", data=b"result")]
+MESSAGES = b"encoded messages"
 
 
 def write(folder: Path, steps: int) -> Path:
@@ -37,7 +36,7 @@ def test_the_two_newest_checkpoints_stay(tmp_path: Path) -> None:
     paths = [write(tmp_path, steps) for steps in (9, 10, 200)]
     assert sorted(tmp_path.iterdir()) == paths[1:]
     found = newest(tmp_path)
-    assert (found.header.position, [*found.messages()], bytes(found.state)) == ((200, 2), MESSAGES, b"state 200")
+    assert (found.header.position, bytes(found.log), bytes(found.state)) == ((200, 2), MESSAGES, b"state 200")
 
 
 def test_any_damage_leads_to_the_older_checkpoint(tmp_path: Path) -> None:
@@ -92,7 +91,7 @@ def test_the_file_of_a_killed_save_is_not_read_and_later_deleted(tmp_path: Path)
 def test_export_skips_the_final_weights_of_an_earlier_script(tmp_path: Path, digest: str, exported: bytes) -> None:
     header = files.Header((9, 2), (9, 1), 9, 5, ["train.py"], {"train.py": "same"})
     os.utime(files.write(tmp_path, header, None, memoryview(b"final")), (0, 0))
-    files.write(tmp_path, header._replace(position=(3, 2), sources={"train.py": digest}), [], memoryview(b"newer"))
+    files.write(tmp_path, header._replace(position=(3, 2), sources={"train.py": digest}), b"", memoryview(b"newer"))
     assert newest_state(checkpoints_in([tmp_path]), Reporter(Console())) == exported
 
 

@@ -219,6 +219,7 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
         (["run", "."], 2, ". is a folder, not a script"),
     ],
 )
+@pytest.mark.slow
 def test_invalid_input_causes_one_sentence_and_an_exit_code(
     grapevine: Grapevine, words: list[str], code: int, sentence: str
 ) -> None:

@@ -46,6 +46,26 @@ def test_the_export_is_the_mean_of_all_peers_and_fits_the_model(tmp_path: Path) 
         assert 0 < int(file.metadata()["rounds"]) < ROUNDS
 
 
+class Adapted(Normalized):
+    def model(self) -> torch.nn.Module:
+        model = super().model()
+        model.register_parameter("base", torch.nn.Parameter(torch.ones(100_000), requires_grad=False))
+        return model
+
+    def saved_state(self, model: torch.nn.Module) -> dict[str, torch.Tensor]:
+        return {"adapter": torch.cat([each.flatten() for each in model.parameters() if each.requires_grad])}
+
+
+def test_checkpoints_and_the_export_of_an_adapter_have_no_frozen_weights(tmp_path: Path) -> None:
+    task, console = f"{__name__}:Adapted", Console(record=True)
+    _, models = train(**settings(tmp_path, task=task))
+    assert files_of(tmp_path, 0)[-1].stat().st_size < 100_000
+    export_checkpoints([tmp_path], tmp_path / "model", console, task)
+    (adapter,) = load_file(tmp_path / "model").values()
+    torch.testing.assert_close(adapter, torch.stack(models).mean(dim=0)[: adapter.numel()])
+    assert "load_state_dict" not in console.export_text()
+
+
 def test_a_peer_with_only_old_checkpoints_is_not_in_the_mean(tmp_path: Path) -> None:
     _, models = train(**settings(tmp_path, task=TASK))
     for file in files_of(tmp_path, 1):

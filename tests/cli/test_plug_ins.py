@@ -32,8 +32,8 @@ from tests.daemon.rig import PATIENT
 from tests.daemon.rig import config as peer_config
 from tests.launch.test_join import answer
 from tests.ports import free_address
-from tests.script.gossip.runs import QUIET, TRAIN, check_same_model, run_local
-from tests.script.machines import Start, machines
+from tests.scripts.gossip.runs import QUIET, TRAIN, check_same_model, run_local
+from tests.scripts.machines import Start, machines
 from tests.sim.test_agreement import run_both
 
 GUIDE = (Path(__file__).parents[2] / "docs/guides/plug-ins.md").read_text()
@@ -180,6 +180,7 @@ def test_a_comparison_does_not_resume_after_an_edit(module: Path, option: str, v
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.nightly
 def test_a_real_comparison_keeps_its_baseline_after_an_edit(grapevine: Grapevine, module: Path) -> None:
     words = ("compare", "--peers=2", "--max-rounds=5", "--seeds=1", "--closings=barrier", "--resume")
     plug_ins = ("--algorithms=mine:Periodic,matcha", "--topology=mine:Path")
@@ -225,6 +226,7 @@ class Mine(GossipAlgorithm):
         ("return Update(done, Inbox({}))", "Update.lost must be"),
     ],
 )
+@pytest.mark.slow
 def test_a_mistake_in_a_round_is_explained(grapevine: Grapevine, module: Path, line: str, message: str) -> None:
     module.write_text(HEADER + ROUND.format(line))
     done = grapevine(*SIMULATE, "--algorithm", "mine:Mine", "--wire-dtype", "bf16")
@@ -261,7 +263,7 @@ async def test_a_plug_in_may_keep_and_modify_received_vectors(module: Path) -> N
         ("--algorithm mine:Periodic", "raise SystemExit", "on import: SystemExit"),
         ("--algorithm mine:Path", "", "subclass of grapevine.algorithms.Algorithm"),
         ("--algorithm mine:Algorithm", "", "must implement round"),
-        ("--algorithm mine:Matcha", "from grapevine.protocols.gossip.algorithms import Matcha", "extends matcha"),
+        ("--algorithm mine:Matcha", "from grapevine.gossip.algorithms import Matcha", "extends matcha"),
         ("--algorithm mine:Periodic --topology mine:EvenOdd", "", "set supports_varying_topology"),
         ("--algorithm mine:Periodic --local-steps 2", "Periodic.plain_sgd = True", "gradient of every step"),
         ("--algorithm matcha --topology mine:EvenOdd", "", "matcha needs a fixed graph"),
@@ -316,6 +318,7 @@ async def test_a_plug_in_may_keep_and_modify_received_vectors(module: Path) -> N
         ),
     ],
 )
+@pytest.mark.slow
 def test_a_mistake_is_explained(grapevine: Grapevine, module: Path, words: str, code: str, message: str) -> None:
     module.write_text(module.read_text() + code)
     done = grapevine(*SIMULATE, "--task", "timing", *words.split())

@@ -26,8 +26,8 @@ def launched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
         found.append((arguments, options))
         return 0
 
-    for name in ("cli.script.launch", "launch.ssh.launcher.launch_on_hosts", "launch.slurm.launch_task"):
-        monkeypatch.setattr(f"grapevine.{name}", launch)
+    for name in ("slurm.launch_task", "ssh.launcher.launch_on_hosts", "local.processes.launch"):
+        monkeypatch.setattr(f"grapevine.scripts.launch.{name}", launch)
     monkeypatch.setenv("GRAPEVINE_SECRET", "3f9a1c7be04d58a26b91f0c4d7e3a85b")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
@@ -60,6 +60,7 @@ def test_each_option_is_a_key() -> None:
         ),
     ],
 )
+@pytest.mark.slow
 def test_a_file_means_the_same_as_the_command_line(
     text: str, typed: str, same: str, grapevine: Grapevine, launched: list[Any]
 ) -> None:

@@ -11,13 +11,13 @@ import torch
 
 from grapevine.assembly.parts import check_method
 from grapevine.cli.template import template
-from grapevine.launch.sessions.loop_daemon import request_of_join
 from grapevine.options.config import validated
 from grapevine.options.methods import METHODS
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import REFUSED, read_options
-from grapevine.script.daemon_connection import ClusterError
-from grapevine.script.own_loop import join
+from grapevine.scripts.launch.sessions.loop_daemon import request_of_join
+from grapevine.scripts.own_loop import join
+from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from tests.conftest import Grapevine
 
@@ -35,7 +35,8 @@ def launched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[tuple[Clus
         found.append((ClusterRequest.from_json(request.to_json()), words))
         return 0
 
-    monkeypatch.setattr("grapevine.cli.script.launch", launch)
+    for module in ("slurm", "local.processes"):  # slurm first, so that it imports the real function
+        monkeypatch.setattr(f"grapevine.scripts.launch.{module}.launch", launch)
     monkeypatch.chdir(tmp_path)
     Path("t.py").touch()
     return found

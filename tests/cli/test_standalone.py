@@ -11,6 +11,7 @@ from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import ClassVar, cast
+from unittest import mock
 
 import pytest
 import torch
@@ -18,12 +19,13 @@ from rich.console import Console
 from torch import nn
 
 from grapevine.cli import standalone
+from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot
 from grapevine.launch.tasks.results import Results
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import validated
 from grapevine.security.keyring import new_keyring
-from grapevine.system.exit_codes import ConfigError, ExitCode
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from tests.daemon.tasks import Linear
 
 REPORT = {
@@ -49,16 +51,18 @@ class Host:
     """Takes the place of a peer that trains. It ends only after a call of `request_stop`."""
 
     state = "training"
-    has_reached_limit = False
+    has_reached_limit = has_own_limit = False
     newer_peer: int | None = None
-    split = None
-    resumed = ""
+    stop_seconds = 60.0
+    split = outcome = None
+    resumed = missing_sites = ""
     task: Linear = Failing()
 
     def __init__(self) -> None:
-        self.peer = 0
+        self.peer, self.end = 0, SimpleNamespace(check_target=lambda loss_of, seconds: loss_of(torch.zeros(7)))
         self.on_start: list[object] = []
         self.fault_watch = SimpleNamespace(summary=list)
+        self.health = SimpleNamespace(watch=lambda name, work: None)
         self.stopped = asyncio.Event()
 
     async def run(self, *_: object) -> object:
@@ -70,9 +74,6 @@ class Host:
 
     def seconds(self) -> float:
         return 1.0
-
-    async def snapshot(self) -> tuple[int, torch.Tensor]:
-        return 1, torch.zeros(7)
 
     def request_stop(self, reason: str, *, has_failed: bool) -> None:
         assert has_failed
@@ -113,7 +114,7 @@ async def test_a_restarted_peer_counts_its_rounds_since_the_start(host: Host) ->
     host.stopped.set()
     output = await output_of(save="none")
     assert "40 rounds (0 since this start)" in output
-    assert "old model" not in output
+    assert "peer 0 has only its own replica, from round 40, and not the final model" in output
 
 
 async def test_a_missing_tracker_is_reported_before_the_data_are_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,10 +130,43 @@ async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report() -
     slot, reporter = Slot(0, config, new_keyring(), {}), Reporter(Console(quiet=True))
     with Results(config, reporter) as results:
         async with asyncio.timeout(20):
-            report, _ = await standalone._run(slot, reporter, results)
+            report, _ = await standalone._run(slot, reporter, results, Restarts(slot.config, 0), print)
     assert results.fatal is not None
     assert results.fatal.code is ExitCode.TASK
-    assert "the flux capacitor is empty" in results.fatal.sentence
-    assert report["error"] == report["stop_reason"] == results.fatal.sentence
+    assert "the flux capacitor is empty" in results.fatal.message
+    assert report["error"] == report["stop_reason"] == results.fatal.message
     assert Failing.built_in
     assert threading.current_thread() not in Failing.built_in, "creating the evaluator must not block the event loop"
+
+
+async def test_a_restart_repeats_the_error_with_which_the_run_ended(host: Host, tmp_path: Path) -> None:
+    vars(host).update(has_own_limit=True, missing_sites="a site is missing")
+    host.stopped.set()
+    (tmp_path / "peer-0").mkdir()
+    for expected in ("^a site is missing", "already ended with an error: a site is missing"):
+        with pytest.raises(Fatal, match=expected):
+            await output_of(save="none", checkpoint=tmp_path)
+
+
+async def test_a_restart_saves_the_model_that_could_not_be_written(host: Host, tmp_path: Path) -> None:
+    vars(host).update(has_own_limit=True, task=Linear(), totals=SimpleNamespace(train_loss=1.0))
+    host.stopped.set()
+    (tmp_path / "peer-0").mkdir()
+    with (
+        mock.patch("grapevine.system.output.write_whole", side_effect=OSError),
+        mock.patch.object(Path, "unlink", side_effect=PermissionError),
+        pytest.raises(Fatal, match="--save"),
+    ):
+        await output_of(save=tmp_path / "model", checkpoint=tmp_path)
+    await output_of(save=tmp_path / "model", checkpoint=tmp_path)
+    assert (tmp_path / "model").exists()
+
+
+async def test_a_small_batch_loss_does_not_hide_the_divergence_of_a_model_with_batch_norm(host: Host) -> None:
+    model = torch.full((7,), 1e10), {"num_batches_tracked": torch.tensor(40)}
+    vars(host).update(has_own_limit=True, totals=SimpleNamespace(train_loss=0.5), final_model=lambda: model)
+    host.stopped.set()
+    assert "not checked for divergence" in await output_of(save="none")
+    host.task = Linear()
+    with pytest.raises(Fatal, match="has diverged"):
+        await output_of(save="none")

@@ -85,6 +85,7 @@ def written(simulated: list[CellResult], tmp_path_factory: pytest.TempPathFactor
     return write_comparison(tmp_path_factory.mktemp("compared"), simulated)
 
 
+@pytest.mark.slow
 def test_all_files_exist_and_are_not_empty(written: list[Path]) -> None:
     assert {"report.html", "results.csv", "results.json"} <= {path.name for path in written}
     kinds = ("time-to-target", "loss-seconds", "loss-samples", "gantt", "consensus", "bytes", "staleness")
@@ -96,6 +97,7 @@ def test_all_files_exist_and_are_not_empty(written: list[Path]) -> None:
             ElementTree.parse(path)
 
 
+@pytest.mark.slow
 def test_the_page_is_valid_and_has_no_external_references(written: list[Path]) -> None:
     page = parsed(written[0])
     assert len(page.ids) == len(set(page.ids))

@@ -92,7 +92,7 @@ def test_a_baseline_that_diverges_ends_without_a_limit() -> None:
 @pytest.mark.parametrize(
     ("limit", "expected"),
     [
-        ({"max_samples": 96}, ["dpsgd first in scenario one-4x stopped at --max-samples"]),
+        ({"max_samples": 96}, []),
         ({"max_rounds": 2}, ["one machine in scenario one-4x stopped at --max-rounds"]),
         ({"max_seconds": 0.2, "max_samples": 9600, "max_rounds": 100}, []),
     ],

@@ -11,20 +11,20 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.checkpoints import log_files
-from grapevine.checkpoints import script_checkpoints as files
-from grapevine.daemon.shared_calls.checkpoints import CallCheckpoints
-from grapevine.daemon.shared_calls.log_store import LogStore
 from grapevine.options.request import ClusterRequest
-from grapevine.protocols.shared_calls.actions import StateSaved
-from grapevine.protocols.shared_calls.encoding import Message
-from grapevine.protocols.shared_calls.leader import LeaderOptions
-from grapevine.protocols.shared_calls.log import ReplicatedLog
-from grapevine.protocols.shared_calls.member import Member
-from grapevine.protocols.shared_calls.messages import LogEntry, SharedValue, StateOffer
-from grapevine.protocols.shared_calls.replica import LogReplica, before
+from grapevine.scripts.checkpoints import script_checkpoints as files
+from grapevine.scripts.forward.daemon import log_files
+from grapevine.scripts.forward.daemon.checkpoints import CallCheckpoints
+from grapevine.scripts.forward.daemon.log_store import LogStore
+from grapevine.scripts.forward.protocol.actions import StateSaved
+from grapevine.scripts.forward.protocol.encoding import Message
+from grapevine.scripts.forward.protocol.leader import LeaderOptions
+from grapevine.scripts.forward.protocol.log import ReplicatedLog
+from grapevine.scripts.forward.protocol.member import Member
+from grapevine.scripts.forward.protocol.messages import LogEntry, SharedValue, StateOffer
+from grapevine.scripts.forward.protocol.replica import LogReplica, before
 from grapevine.system.exit_codes import ConfigError
-from tests.protocols.shared_calls.test_log import BRIEF, calls, content, fill
+from tests.scripts.forward_protocol.test_log import BRIEF, calls, content, fill
 
 FACT = SharedValue(7, True, b"order")
 
@@ -144,7 +144,7 @@ async def test_checkpoints_continue_without_a_store_but_never_have_a_hole(tmp_pa
         await Host(tmp_path, ReplicatedLog(max_bytes=50_000)).resume()
 
 
-@pytest.mark.parametrize(("number", "place"), [(1, "protocols/shared_calls"), (2, "daemon")])
+@pytest.mark.parametrize(("number", "place"), [(1, "scripts/forward_protocol"), (2, "daemon")])
 async def test_the_next_checkpoint_migrates_an_older_format(tmp_path: Path, number: int, place: str) -> None:
     shutil.copytree(Path(__file__).parents[1] / f"{place}/format-{number}", folder := tmp_path / "saved")
     old = await (host := Host(folder)).resume()

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.decision import AllReducePlan, WireName
-from grapevine.daemon.shared_calls.sums import CallReducer
-from grapevine.protocols.shared_calls.fingerprints import Fingerprint
-from grapevine.protocols.shared_calls.local_messages import FAILED, StreamProgress
-from grapevine.protocols.shared_calls.messages import PeerStatus, Route, ShardReport
-from grapevine.protocols.shared_calls.routes import is_valid, make_route, role_of
+from grapevine.scripts.forward.daemon.sums import CallReducer
+from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
+from grapevine.scripts.forward.protocol.local_messages import FAILED, StreamProgress
+from grapevine.scripts.forward.protocol.messages import PeerStatus, Route, ShardReport
+from grapevine.scripts.forward.protocol.routes import is_valid, make_route, role_of
 from tests.transport.rig import Rig
 
 SIZE: Final = 40_000
@@ -150,7 +150,7 @@ async def test_a_sum_fails_for_all_if_a_script_does_not_complete_its_vector(host
 
 async def test_a_receiver_does_not_wait_for_a_sum_that_the_others_never_made(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine that was paused still gets the old decisions."""
-    monkeypatch.setattr("grapevine.daemon.shared_calls.sums.OVERTAKEN_SECONDS", 0.0)
+    monkeypatch.setattr("grapevine.scripts.forward.daemon.sums.OVERTAKEN_SECONDS", 0.0)
     async with scripts(0, 1) as cluster, asyncio.timeout(20):
         late, old = cluster.sums[1], decide((0, 1), (0,))
         host = late.join(*old)

@@ -19,7 +19,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.checkpoints.checkpoints import KEPT, CheckpointFile, CheckpointFolder, files_of, has_ended, record_end
+from grapevine.checkpoints.checkpoints import KEPT, CheckpointFile, CheckpointFolder, files_of
+from grapevine.checkpoints.notes import has_ended, record_end
 from grapevine.checkpoints.snapshot import read
 from grapevine.daemon.checkpointing import Checkpointing, check_checkpoints, is_due
 from grapevine.members.records import Member, invalid_member_field
@@ -94,6 +95,51 @@ def test_a_run_that_is_killed_and_resumed_ends_with_the_same_bits(
     assert all("from its own checkpoint" in peer.resumed for peer in second.peers)
     for before, after in zip(whole, resumed, strict=True):
         assert torch.equal(before, after)
+
+
+def stop_in_round(round: int, delays: Sequence[float], **values: Any) -> None:
+    """Stop each peer twice, some seconds after the first one has begun this round. No periodic checkpoints are written."""
+
+    async def run(loop: VirtualLoop) -> None:
+        rig = Rig(config(**values)).build()
+        running = asyncio.create_task(rig.run())
+        while rig.peers[0].runner.master.rounds < round:
+            await asyncio.sleep(0.01)
+        for peer, delay in [*zip(rig.peers, delays, strict=True)] * 2:
+            loop.call_later(delay, peer.request_stop, "a test")
+        await running
+
+    with mock.patch("grapevine.daemon.checkpointing.is_due", return_value=False):
+        run_peers(run)
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"algorithm": "dpsgd"},
+        {"algorithm": "ring-all-reduce"},
+        {"algorithm": "shared-batch", "chunk_seconds": 8.0},
+        {"algorithm": "sync-sgd"},
+        {"algorithm": "gradient-tracking", "optimizer": "sgd"},
+        {"algorithm": "dpsgd", "local_steps": 2},
+    ],
+    ids=lambda more: "-".join(map(str, more.values())),
+)
+def test_a_stop_in_a_long_round_loses_no_finished_round(more: Mapping[str, object], tmp_path: Path) -> None:
+    values = {"chunk_seconds": 4.0, "max_rounds": 5, "optimizer": "momentum", "preset": "wan", **more}
+    _, whole = train(**settings(None, **values))
+    stop_in_round(2, [0.1] * 3, **settings(tmp_path, **values))
+    second, resumed = train(**settings(tmp_path, **values))
+    assert first_rounds(second) == [4 if "local_steps" in more else 2] * 3
+    torch.testing.assert_close(resumed, whole)
+
+
+def test_peers_that_are_stopped_a_round_apart_save_a_common_round(tmp_path: Path) -> None:
+    _, whole = train(**settings(None, chunk_seconds=0.4))
+    stop_in_round(2, [0.1, 0.1, 0.5], **settings(tmp_path, chunk_seconds=0.4))
+    second, resumed = train(**settings(tmp_path, chunk_seconds=0.4))
+    assert first_rounds(second) == [4] * 3
+    assert all(map(torch.equal, resumed, whole))
 
 
 def test_a_resumed_run_with_smaller_batches_continues_from_its_own_last_round(tmp_path: Path) -> None:
@@ -231,7 +277,7 @@ def test_resume_never_keeps_the_old_checkpoints_in_another_folder(tmp_path: Path
     old = [file.name for file in files_of(tmp_path, 1)]
     rig, _ = train(**{**values, "resume": "never", "max_rounds": 2})
     assert first_rounds(rig) == [0, 0]
-    assert sorted(file.name for file in (tmp_path / "peer-1-old-1").iterdir()) == old
+    assert sorted(file.name for file in (tmp_path / "peer-1-old-1").glob("*.safetensors")) == old
 
 
 def test_checkpoints_that_not_all_peers_have_are_kept_and_reported(
@@ -246,7 +292,7 @@ def test_checkpoints_that_not_all_peers_have_are_kept_and_reported(
         rig, _ = train(**values)
     assert first_rounds(rig) == [ROUNDS - 2] * 2
     aside = tmp_path / "peer-0-old-1"
-    assert {file.name: file.read_bytes() for file in aside.iterdir()} == later
+    assert {file.name: file.read_bytes() for file in aside.glob("*.safetensors")} == later
     assert f"they were moved to {aside}" in caplog.text
 
 
@@ -272,7 +318,7 @@ def test_a_run_with_another_name_begins_anew_and_keeps_the_checkpoints(tmp_path:
     old = [file.name for file in files_of(tmp_path, 1)]
     rig, _ = train(**settings(tmp_path, peers=2, run="second"))
     assert first_rounds(rig) == [0, 0]
-    assert sorted(file.name for file in (tmp_path / "peer-1-old-1").iterdir()) == old
+    assert sorted(file.name for file in (tmp_path / "peer-1-old-1").glob("*.safetensors")) == old
 
 
 def test_a_checkpoint_of_another_model_or_of_a_newer_version_is_refused(tmp_path: Path) -> None:
@@ -355,7 +401,7 @@ def test_two_processes_never_write_to_the_same_folder(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("ended", "head", "expected"),
-    [([], None, False), ([1], None, False), ([1, 2], None, True), ([0], None, False), ([1], 1, True), ([2], 1, False)],
+    [([], None, False), ([1], None, True), ([1, 2], None, True), ([0], None, True), ([1], 1, True), ([2], 1, False)],
 )
 def test_a_restarted_peer_detects_whether_the_run_has_ended(
     tmp_path: Path, ended: Sequence[int], head: int | None, expected: bool
@@ -366,16 +412,16 @@ def test_a_restarted_peer_detects_whether_the_run_has_ended(
             folder.write(torch.zeros(8, dtype=torch.uint8), 8)
     for peer in ended:
         record_end(tmp_path, peer, limits)
-    assert has_ended(tmp_path, 0, limits, head) == expected
-    assert not has_ended(tmp_path, 0, {"run": "a", "max_rounds": 20}, head), "it continues with a greater limit"
+    assert has_ended(tmp_path, limits, head) == expected
+    assert not has_ended(tmp_path, {"run": "a", "max_rounds": 20}, head), "it continues with a greater limit"
 
 
 def test_a_peer_with_its_own_disk_detects_whether_it_has_reached_the_limits(tmp_path: Path) -> None:
     with closing(CheckpointFolder(tmp_path, 0)) as folder:
         folder.write(torch.zeros(8, dtype=torch.uint8), 8)
-    assert not has_ended(tmp_path, 0, {})
+    assert not has_ended(tmp_path, {})
     record_end(tmp_path, 0, {})
-    assert has_ended(tmp_path, 0, {})
+    assert has_ended(tmp_path, {})
 
 
 def test_a_peer_with_many_checkpoints_offers_the_newest_ones(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -392,7 +438,7 @@ async def test_a_peer_that_can_not_be_built_stops_its_trainer_and_unlocks_its_ch
 ) -> None:
     with (
         mock.patch(f"grapevine.daemon.peer.{failing}", side_effect=OSError),
-        mock.patch("grapevine.training.chunk.LocalGradientWorker.close") as close,
+        mock.patch("grapevine.training.chunks.chunk.LocalGradientWorker.close") as close,
         pytest.raises(OSError) as kept,  # noqa: PT011
     ):
         Rig(config(checkpoint=tmp_path)).build()

@@ -151,6 +151,7 @@ async def test_a_page_shows_that_a_peer_is_cut_off_and_that_it_is_back() -> None
 
 @pytest.mark.parametrize("closing", ["barrier", "first"])
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_cut_link_is_reported_once_and_not_in_every_round(
     closing: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 from grapevine.daemon.peer import Peer
+from grapevine.gossip.core.round import RoundReport
 from grapevine.members.deadlines import PRESETS, DeadlineBounds
 from grapevine.options.config import validated
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig, config, grpc_transport
@@ -24,7 +24,7 @@ from tests.virtual.trainer import in_virtual_time
 async def fails(rig: Rig) -> Fatal:
     with pytest.raises(Fatal) as fatal:
         await rig.run()
-    assert "\n" not in fatal.value.sentence
+    assert "\n" not in fatal.value.message
     return fatal.value
 
 
@@ -35,7 +35,7 @@ async def test_peers_that_train_another_model_refuse_each_other(monkeypatch: pyt
     rig.peers[3] = Peer(rig.config, 3, rig.network.transport_of)
     fatal = await fails(rig)
     assert fatal.code is ExitCode.REFUSED
-    assert "trains a different model: it has the fingerprint" in fatal.sentence
+    assert "trains a different model: it has the fingerprint" in fatal.message
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
@@ -57,9 +57,9 @@ async def test_peers_with_different_options_refuse_each_other_and_name_the_optio
     rig = Rig(config(lr=0.1), configs={2: config(lr=0.2)})
     fatal = await fails(rig)
     assert fatal.code is ExitCode.REFUSED
-    assert "--lr" in fatal.sentence
-    assert "0.1" in fatal.sentence
-    assert "0.2" in fatal.sentence
+    assert "--lr" in fatal.message
+    assert "0.1" in fatal.message
+    assert "0.2" in fatal.message
 
 
 @in_virtual_time
@@ -71,7 +71,7 @@ async def test_a_peer_that_never_appears_is_named() -> None:
     rig.peers = [peer for peer in rig.peers if peer.peer != 2]
     fatal = await fails(rig)
     assert fatal.code is ExitCode.ABSENT
-    assert "did not appear within 0.3 s" in fatal.sentence
+    assert "did not appear within 0.3 s" in fatal.message
 
 
 async def test_peers_may_start_in_any_order() -> None:
@@ -90,7 +90,7 @@ async def test_an_occupied_port_is_named() -> None:
         with pytest.raises(Fatal) as fatal:
             await peer.run(rig.address_book)
     assert fatal.value.code is ExitCode.PORT
-    assert address in fatal.value.sentence
+    assert address in fatal.value.message
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ async def test_too_many_nan_chunks_in_a_row_end_the_peer_with_the_reason() -> No
     rig = Rig(config(task="tests.daemon.tasks:Hopeless", chunks=2, closing="first", max_rounds=50))
     fatal = await fails(rig)
     assert fatal.code is ExitCode.NONFINITE
-    assert "10 chunks in a row" in fatal.sentence
+    assert "10 chunks in a row" in fatal.message
     for peer in rig.peers:
         assert torch.isfinite(peer.runner.master.params).all()
 
@@ -119,7 +119,7 @@ async def test_too_many_nan_chunks_in_a_row_end_the_peer_with_the_reason() -> No
 async def test_a_task_that_fails_ends_the_peer_with_its_message() -> None:
     fatal = await fails(Rig(config(task="tests.daemon.tasks:Broken", max_rounds=50)))
     assert fatal.code is ExitCode.TASK
-    assert "ArithmeticError: the flux capacitor is empty" in fatal.sentence
+    assert "ArithmeticError: the flux capacitor is empty" in fatal.message
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha"])
@@ -222,7 +222,7 @@ async def test_a_failure_is_reported_even_if_the_last_round_is_just_over() -> No
 
     late.metrics.round = fails_at_the_end  # type: ignore[method-assign]
     fatal = await fails(rig)
-    assert (fatal.code, fatal.sentence) == (ExitCode.NONFINITE, "it is broken")
+    assert (fatal.code, fatal.message) == (ExitCode.NONFINITE, "it is broken")
 
 
 @in_virtual_time

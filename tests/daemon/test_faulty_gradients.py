@@ -1,4 +1,4 @@
-"""Tests that the gradients and settings of a faulty script stay out of the others' steps, without processes."""
+"""Tests that the gradients and settings of a faulty script have a limited influence on the others' steps, without processes."""
 
 from __future__ import annotations
 
@@ -10,17 +10,21 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.channel.gossip import PRESENT, BaseSettings
+from grapevine.allreduce.pending import PRESENT
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.daemon.gossip.gradient_screen import GradientScreen, Sizes, measure
-from grapevine.daemon.gossip.gradient_trainer import CommonOptimizer
-from grapevine.daemon.gossip.neighbor_gradients import NeighborGradients
-from grapevine.protocols.gossip.quarantine import PROBATION, WINDOW
+from grapevine.gossip.mixing.neighbor_gradients import NeighborGradients
+from grapevine.gossip.robustness.gradient_screen import GradientScreen, Sizes, measure
+from grapevine.gossip.robustness.quarantine import RECOVERY, STREAK, WINDOW
+from grapevine.scripts.channel.gossip import BaseSettings
+from grapevine.scripts.gossip.daemon.gradient_trainer import CommonOptimizer
 from grapevine.wire.compression import FP32
 from tests.daemon.test_gradient_ring import SLOTS, Site, common, gradients, run_round
 
 #: Real gradients have heavier tails than noise.
 VALUES = gradients(3) ** 3 / 100
+VALUES *= 6 / VALUES[:, :-3].norm(dim=1, keepdim=True)
+#: The mean if the first site is scaled down to the usual norm. Its buffers do not count.
+LIMITED = torch.cat([VALUES[:, :-3].mean(0), VALUES[1:, -3:].mean(0)])
 
 
 def scaled(factor: float, part: slice = slice(-3)) -> Tensor:
@@ -59,33 +63,44 @@ def reasons(sites: list[Site]) -> list[str | None]:
     ],
     ids=["pixels", "summed loss", "straggler", "batch norm", "huge", "nan"],
 )
-def test_no_faulty_gradient_is_summed_and_the_site_returns(start: int, values: Tensor, offer: Any, reason: str) -> None:
+@pytest.mark.slow
+def test_a_faulty_gradient_is_limited_and_the_site_returns(start: int, values: Tensor, offer: Any, reason: str) -> None:
     sites = [*map(Site, range(3))]
     for _ in range(start):
         step(sites)
     for _ in range(6):
-        torch.testing.assert_close(step(sites, values, [offer, {}, {}]).mean.values, VALUES[1:].mean(0))
+        mean = step(sites, values, [offer, {}, {}]).mean.values
+        torch.testing.assert_close(mean, VALUES[1:].mean(0) if reason == "nonfinite" else LIMITED)
         assert sites[1].ring.source is None
     assert reasons(sites) == [reason, None, None]
-    for _ in range(PROBATION - 1):
-        torch.testing.assert_close(step(sites).mean.values, VALUES[1:].mean(0))
+    for _ in range(RECOVERY - 1):
+        torch.testing.assert_close(step(sites).mean.values, LIMITED)
     torch.testing.assert_close(step(sites).mean.values, VALUES.mean(0))
+    assert not any(reasons(sites))
+
+
+@pytest.mark.parametrize("offer", [{}, None], ids=["in time", "straggler"])
+def test_the_steps_after_a_hard_batch_add_up_to_the_plain_sum(offer: Any) -> None:
+    sites, batches = [*map(Site, range(3))], torch.stack([VALUES, scaled(25), VALUES, VALUES, VALUES])
+    means = torch.stack([step(sites, each, [offer, {}, {}]).mean.values.clone() for each in batches])
+    torch.testing.assert_close(means[1], LIMITED)
+    torch.testing.assert_close(means.sum(0)[:-3], batches.mean(1).sum(0)[:-3])
     assert not any(reasons(sites))
 
 
 def test_a_faulty_gradient_stays_out_of_the_residuals_of_compression() -> None:
     one, other = ([Site(peer, 32.0) for peer in range(3)] for _ in range(2))
     for _ in range(3):
-        assert step(one, scaled(255)).mean.values.equal(step(other, scaled(-1e4)).mean.values)
+        assert step(one, scaled(2**8)).mean.values.equal(step(other, scaled(2**14)).mean.values)
 
 
 def test_a_quarantined_largest_site_sets_neither_weights_nor_settings() -> None:
     sites = [*map(Site, range(3))]
     offers: list[dict[str, Any]] = [{"rate": 0.2, "marks": (2.0,) * 16}, {"stride": 4}, {"stride": 4}]
-    for _ in range(2):
+    for _ in range(STREAK + 1):
         entry = step(sites, scaled(255), offers)
         assert [each.ring.source for each in sites] == [1, None, None]
-    torch.testing.assert_close(entry.mean.values, VALUES[1:].mean(0))
+    torch.testing.assert_close(entry.mean.values[:-3], VALUES[:, :-3].sum(0) / (1 + 1 / 4 + 1 / 4))
     assert entry.settings == "rate 0.1"
 
 
@@ -140,12 +155,13 @@ def test_a_late_site_with_new_classes_inherits_the_early_sizes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("noise", "excluded"), [((50, 0, 0), set()), ((50, 50, 0), set()), ((50, 0), set()), ((1000, 0, 0), {0})]
+    ("noise", "limited"), [((50, 0, 0), set()), ((50, 50, 0), set()), ((50, 0), set()), ((1000, 0, 0), {0})]
 )
-def test_only_some_sites_may_add_noise(noise: tuple[float, ...], excluded: set[int]) -> None:
+def test_only_some_sites_may_add_noise(noise: tuple[float, ...], limited: set[int]) -> None:
     screen = GradientScreen()
     sizes = {j: measure(VALUES[j] + each * VALUES.std() * gradients(4)[j], 32) for j, each in enumerate(noise)}
-    assert screen.observe(0, sizes) == excluded == screen.detectors[0].verdicts.keys()
+    assert all(screen.observe(round, sizes) == limited for round in range(STREAK))
+    assert limited == screen.detectors[0].verdicts.keys()
 
 
 def test_a_small_batch_may_have_a_larger_gradient() -> None:
@@ -153,17 +169,26 @@ def test_a_small_batch_may_have_a_larger_gradient() -> None:
 
 
 @pytest.mark.parametrize("neighbors", [[(1, 2), (0, 2), (0, 1)], [(1, 2), (0,), (0,)]], ids=["ring", "star"])
-def test_no_optimizer_gets_the_gradient_of_a_faulty_neighbor(neighbors: list[tuple[int, ...]]) -> None:
-    peers, values = [NeighborGradients([1], FP32, reuses=True) for _ in range(3)], torch.tensor([[255.0], [1], [1]])
-    for each, own in zip(peers, values, strict=True):
-        each.add([own], [PRESENT], 1.0)
-    payloads = [each.exchange(0, [0]).send[0] for each in peers]
-    for i, each in enumerate(peers):
-        assert all(each.receive(0, j, 1 / 3, payloads[j]) for j in neighbors[i])
-        each.screen(0, i, 3)
-        each.mix_([values[i]], [PRESENT], 1.0)
-    assert values.tolist() == [[1]] * 3
-    assert [each.screens.is_quarantined(i) for i, each in enumerate(peers)] == [True, False, False]
+@pytest.mark.parametrize(
+    ("sent", "used"),
+    [([255] * STREAK + [1], [1] * (STREAK + 1)), ([16, 1, 1, 1], [1, 11, 6, 1])],
+    ids=["fault", "hard batch"],
+)
+def test_each_optimizer_gets_the_deferred_gradients_of_a_neighbor(
+    neighbors: list[tuple[int, ...]], sent: list[int], used: list[int]
+) -> None:
+    peers = [NeighborGradients([1], FP32, reuses=True) for _ in range(3)]
+    for round, (gradient, expected) in enumerate(zip(sent, used, strict=True)):
+        values = torch.tensor([[gradient], [1.0], [1.0]])
+        for each, own in zip(peers, values, strict=True):
+            each.add([own], [PRESENT], 1.0)
+        payloads = [each.exchange(round, [0]).send[0] for each in peers]
+        for i, each in enumerate(peers):
+            assert all(each.receive(round, j, 1 / 3, payloads[j]) for j in neighbors[i])
+            each.screen(round, i, 3)
+            each.mix_([values[i]], [PRESENT], 1.0)
+        assert values.view(-1).tolist() == pytest.approx([(expected + 2) / 3] * 3)
+    assert [each.screens.is_quarantined(i) for i, each in enumerate(peers)] == [len(sent) > STREAK, False, False]
 
 
 def test_a_hard_batch_counts_in_a_run_that_starts_from_a_converged_model() -> None:

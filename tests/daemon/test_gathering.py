@@ -13,10 +13,10 @@ import torch
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
 from grapevine.daemon.peer import Peer
+from grapevine.gossip.core.effects import Gather, Reply
+from grapevine.gossip.exchange.exchanges import Exchanger
 from grapevine.members.records import Member as Record
 from grapevine.members.records import State
-from grapevine.protocols.gossip.effects import Gather, Reply
-from grapevine.protocols.gossip.exchanges import Exchanger
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason
 from tests.daemon.rig import config
 from tests.transport.rig import Member, Rig, loss_reasons

@@ -57,7 +57,7 @@ def ring(until_allowed: Callable[[], Awaitable[object]]) -> Rig:
 
 
 async def until_peer_0_leaves(rig: Rig, is_over: asyncio.Event) -> None:
-    while rig.peers[0].state != "draining" and not is_over.is_set():
+    while rig.peers[0].state not in ("finished", "draining") and not is_over.is_set():
         await asyncio.sleep(0.005)
 
 

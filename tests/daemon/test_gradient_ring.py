@@ -10,16 +10,16 @@ import pytest
 import torch
 
 from grapevine.allreduce.pending import AccumulatedGradients
-from grapevine.channel.gossip import NUM_MARKS, GradientReady
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.daemon.gossip.gradient_log import AFTER, MAX_SUMS, SumLog
-from grapevine.daemon.gossip.gradient_ring import GradientRing
-from grapevine.daemon.gossip.gradient_trainer import CommonOptimizer
-from grapevine.daemon.gossip.state_copy import StateCopy
-from grapevine.protocols.gossip.algorithm import PeerState, Update
-from grapevine.protocols.gossip.effects import Accumulate, Accumulated, GetView, Inbox, View
-from grapevine.protocols.gossip.round import advance
+from grapevine.gossip.core.algorithm import PeerState, Update
+from grapevine.gossip.core.effects import Accumulate, Accumulated, GetView, Inbox, View
+from grapevine.gossip.core.round import advance
+from grapevine.scripts.channel.gossip import NUM_MARKS, GradientReady
+from grapevine.scripts.gossip.daemon.gradient_log import AFTER, MAX_SUMS, SumLog
+from grapevine.scripts.gossip.daemon.gradient_ring import GradientRing
+from grapevine.scripts.gossip.daemon.gradient_trainer import CommonOptimizer
+from grapevine.scripts.gossip.daemon.state_copy import StateCopy
 from grapevine.system.exit_codes import Fatal
 from grapevine.transport.client import PeerUnreachable
 from tests.daemon.allocations import Allocations
@@ -117,6 +117,7 @@ def test_a_round_with_large_batches_of_small_sites_makes_a_bounded_step() -> Non
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
+@pytest.mark.slow
 def test_compressed_means_add_up_to_the_exact_ones(count: int) -> None:
     sites, values, total = [Site(peer, 32.0) for peer in range(count)], gradients(count), 0
     for step in range(1, 61):

@@ -11,9 +11,9 @@ from typing import cast
 
 import torch
 
-from grapevine.daemon.gossip.interim_means import GRACE_SECONDS, InterimMeans, Replica
 from grapevine.daemon.piece_streams import PIECE, WINDOW
 from grapevine.members.loop_progress import LoopProgress
+from grapevine.scripts.gossip.daemon.interim_means import GRACE_SECONDS, InterimMeans, Replica
 from tests.daemon.test_mean_model import LATENCY, SIZE, Network
 from tests.virtual.trainer import in_virtual_time
 

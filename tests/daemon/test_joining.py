@@ -15,9 +15,9 @@ import pytest
 import torch
 
 from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.gossip.core.coordination import Status
+from grapevine.gossip.core.round import RoundReport
 from grapevine.monitoring.report.figures import PeerSummary
-from grapevine.protocols.gossip.coordination import Status
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.system.exit_codes import ExitCode, Fatal
 from tests.daemon.rig import config
 from tests.transport.memory import MemoryNetwork, MemoryTransport
@@ -123,7 +123,7 @@ def test_a_run_does_not_start_with_half_of_the_peers() -> None:
             error = running.exception()
             assert isinstance(error, Fatal)
             assert error.code is ExitCode.ABSENT
-            assert "did not appear within 20 s" in error.sentence
+            assert "did not appear within 20 s" in error.message
 
     run_in_virtual_time(scene())
 
@@ -221,7 +221,8 @@ def test_a_disconnected_process_stops_if_another_one_has_taken_its_slot() -> Non
         for i in (0, 1, 3, 4):
             wiring.heal(2, i)
         new = machines.start(2, listen="memory:elsewhere")
-        await machines.until_rounds()
+        while new.state != "training":  # the old process can detect it from now on
+            await asyncio.sleep(0.01)
         machines.network.listening["memory:2"] = old
         with pytest.raises(Fatal, match="another process has this id and is at memory:elsewhere"):
             await machines.running[2]

@@ -32,6 +32,7 @@ def three_peers(algorithm: str = "dpsgd") -> tuple[Rig, FaultyWiring]:
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce", "shared-batch"])
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_missing_link_is_named_once_within_15_seconds(
     algorithm: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

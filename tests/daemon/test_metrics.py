@@ -18,13 +18,13 @@ import torch
 from prometheus_client import generate_latest
 
 from grapevine.daemon.peer import Peer
+from grapevine.gossip.core.round import RoundReport
 from grapevine.monitoring.evaluation import Evaluation
 from grapevine.monitoring.metrics import METRICS, SECTIONS
 from grapevine.monitoring.prometheus_metrics import EVERY_SECONDS, LoopLag, PeerMetrics
-from grapevine.protocols.gossip.round import RoundReport
+from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.task import Task, load_task
-from grapevine.training.trainer import Trainer
 from tests.daemon.rig import TASK, Rig, config
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.trainer import in_virtual_time
@@ -111,8 +111,9 @@ async def test_every_declared_metric_is_exported() -> None:
     page = scrape(metrics)
     suffixes = {"histogram": ("_bucket", "_sum", "_count"), "summary": ("_sum", "_count")}
     declared = {metric.name + suffix for metric in METRICS for suffix in suffixes.get(metric.kind, ("",))}
+    declared.remove("grapevine_checkpoint_age_seconds")  # test_health.py reads it
     declared.remove("grapevine_eval_metric")  # this task measures accuracy, and has no metric of its own
-    declared -= {metric.name for metric in SECTIONS["Scripts"]}  # tests/script/test_watching.py reads them
+    declared -= {metric.name for metric in SECTIONS["Scripts"]}  # tests/scripts/test_watching.py reads them
     assert {name for name in page if not name.startswith("process_")} == declared
     assert sys.platform != "linux" or page["process_cpu_seconds_total"][()] > 0
     assert sum(page["grapevine_neighbor_missed_payloads_total"].values()) >= 1

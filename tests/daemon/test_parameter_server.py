@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT, make_model, make_optimizer, make_schedule, make_wire
+from grapevine.gossip.actions import Action
+from grapevine.gossip.core.round import RoundReport
 from grapevine.members.deadlines import PRESETS
 from grapevine.monitoring.report.figures import PeerSummary
-from grapevine.protocols.gossip.host import Action
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.task import load_task
@@ -49,9 +49,9 @@ async def test_every_worker_reports_a_dead_parameter_server(closing: str) -> Non
         fatal = results[worker]
         assert isinstance(fatal, Fatal), fatal
         assert fatal.code is ExitCode.LOST
-        assert fatal.sentence.startswith("peer 0 was lost in the middle of a round")
-        assert "sync-sgd needs its parameter server" in fatal.sentence
-        assert "\n" not in fatal.sentence
+        assert fatal.message.startswith("peer 0 was lost in the middle of a round")
+        assert "sync-sgd needs its parameter server" in fatal.message
+        assert "\n" not in fatal.message
 
 
 @pytest.mark.parametrize("settings", [{"closing": "first"}, {"backup_workers": 1}], ids=str)
@@ -122,7 +122,7 @@ async def test_async_sgd_applies_every_gradient_once_also_if_a_worker_dies() -> 
     known = sum(peer.runner.totals.samples for peer in rig.peers[1:])
     assert abs(known - 100 * 8) <= 4 * 8, "one gradient of each may be in flight at the end"
     assert server.edges_lost == {"link_down": 1}
-    assert rig.peers[1].stop_reason.endswith("async-sgd needs its parameter server")
+    assert rig.peers[1].stop_reason == "the training is complete"
 
 
 @pytest.mark.slow
@@ -132,7 +132,7 @@ async def test_every_worker_of_async_sgd_reports_a_dead_parameter_server() -> No
         fatal = results[worker]
         assert isinstance(fatal, Fatal), fatal
         assert fatal.code is ExitCode.LOST
-        assert "async-sgd needs its parameter server" in fatal.sentence
+        assert "async-sgd needs its parameter server" in fatal.message
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ async def test_ad_psgd_continues_without_a_dead_peer() -> None:
 
 
 def test_an_sgd_optimizer_of_the_task_supports_the_staleness_aware_learning_rate() -> None:
-    options = config(algorithm="async-sgd", task="tests.protocols.gossip.tasks:OwnOptimizer", staleness_aware_lr=True)
+    options = config(algorithm="async-sgd", task="tests.gossip.tasks:OwnOptimizer", staleness_aware_lr=True)
     task = load_task(options.task)
     model = make_model(options, task)
     assert make_optimizer(options, task, model, model.vector).scales_with_gradient
@@ -248,8 +248,8 @@ async def test_ad_psgd_averages_again_with_a_peer_that_was_suspended(monkeypatch
             "the steps of adam do not depend on their scale",
         ),
         (
-            {"algorithm": "async-sgd", "task": "tests.protocols.gossip.tasks:OwnRMSprop", "staleness_aware_lr": True},
-            "the steps of the optimizer of task tests.protocols.gossip.tasks:OwnRMSprop do not depend on their scale",
+            {"algorithm": "async-sgd", "task": "tests.gossip.tasks:OwnRMSprop", "staleness_aware_lr": True},
+            "the steps of the optimizer of task tests.gossip.tasks:OwnRMSprop do not depend on their scale",
         ),
     ],
 )

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from grapevine.protocols.gossip.partitions import Split
+from grapevine.gossip.partitions import Split
 from grapevine.sim.simulate import simulate
 from grapevine.system.exit_codes import ExitCode
 from grapevine.transport.codec import HEADER_BYTES
@@ -80,6 +80,7 @@ def throttle(seconds: float, one: tuple[int, ...] = (0, 1), other: tuple[int, ..
 
 
 @pytest.mark.parametrize("is_killed", [True, False])
+@pytest.mark.slow
 def test_both_parts_fail_without_the_peer_between_them(line: str, is_killed: bool) -> None:
     fault = kill(4) if is_killed else lambda cluster: cluster.end(cluster.current[4])
     assert parts(splits(fault, topology=line)) == TWO_PARTS
@@ -90,13 +91,14 @@ def test_the_survivors_of_killed_peers_succeed(line: str) -> None:
     assert not splits(kill(1, 2, 3, 4), topology=line)
 
 
+@pytest.mark.slow
 def test_a_directed_graph_must_stay_strongly_connected(tmp_path: Path) -> None:
     (path := tmp_path / "edges.txt").write_text("0 1\n1 2\n2 3\n3 4\n4 0\n3 0")
     options = {"algorithm": "examples.gradient_push:GradientPush", "topology_options": "format=directed-edges"}
     assert not splits(kill(4), topology=str(path), **options)
     found = splits(kill(1), topology=str(path), **options)
     assert found.keys() == {0, 2, 3, 4}
-    assert "no directed path is left from peer 0 to peer 2" in found[0].sentence
+    assert "no directed path is left from peer 0 to peer 2" in found[0].message
 
 
 def test_a_peer_that_finishes_early_causes_no_partition(line: str) -> None:
@@ -105,6 +107,7 @@ def test_a_peer_that_finishes_early_causes_no_partition(line: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+@pytest.mark.slow
 def test_only_a_majority_succeeds_behind_a_network_cut(algorithm: str) -> None:
     assert parts(splits(cut(30), algorithm=algorithm)) == {0: (0, 1), 1: (0, 1)}
     assert parts(splits(cut(30), algorithm=algorithm, peers=4)) == TWO_PARTS
@@ -112,10 +115,11 @@ def test_only_a_majority_succeeds_behind_a_network_cut(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"closing": "barrier"}, {"max_staleness": 2}, {"algorithm": "matcha"}])
+@pytest.mark.slow
 def test_groups_that_cannot_mix_fail(options: dict[str, object]) -> None:
     found = splits(throttle(1000), peers=4, max_seconds=40.0, **options)
     assert parts(found) == TWO_PARTS
-    assert "peers 0, 1 could not mix with peers 2, 3" in found[0].sentence
+    assert "peers 0, 1 could not mix with peers 2, 3" in found[0].message
 
 
 def test_peers_fail_that_still_wait_for_their_first_random_partners() -> None:
@@ -123,6 +127,7 @@ def test_peers_fail_that_still_wait_for_their_first_random_partners() -> None:
     assert parts(found) == {i: (i,) for i in range(4)}
 
 
+@pytest.mark.slow
 def test_a_short_run_a_slow_link_and_a_redundant_edge_cause_no_failure() -> None:
     assert not splits(throttle(1000), peers=4)
     assert not splits(throttle(25), peers=4, max_seconds=51.0)
@@ -149,6 +154,7 @@ def test_the_simulator_fails_in_the_same_cases(line: str, tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(("joins_at", "fails"), [(1, True), (35, False)])
+@pytest.mark.slow
 def test_an_added_peer_on_a_slow_link_counts_the_training_of_the_whole_run(joins_at: float, fails: bool) -> None:
     async def fault(cluster: VirtualCluster) -> None:
         await asyncio.sleep(joins_at)
@@ -160,6 +166,7 @@ def test_an_added_peer_on_a_slow_link_counts_the_training_of_the_whole_run(joins
     assert bool(splits(fault, peers=2, max_seconds=68.0)) == fails
 
 
+@pytest.mark.slow
 def test_hosts_that_go_off_one_by_one_are_no_partition() -> None:
     async def fault(cluster: VirtualCluster) -> None:
         for off in (3, 2):

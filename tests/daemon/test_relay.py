@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from grapevine.daemon.peer import Peer
+from grapevine.gossip.algorithms.relay import RelaySGD
+from grapevine.gossip.core.broadcast import Data, encode
 from grapevine.members.digest import ALONE_ROUNDS
-from grapevine.protocols.gossip.algorithms.relay import RelaySGD
-from grapevine.protocols.gossip.broadcast import Data, encode
 from grapevine.system.exit_codes import Fatal
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
@@ -127,7 +127,7 @@ def test_peers_with_different_learning_rates_or_optimizers_are_rejected(
     rig = Rig(settings, configs={1: settings.model_copy(update={option: other_value})})
     with pytest.raises(Fatal) as error:
         run_peers(lambda _: rig.run())
-    assert error.value.sentence in (
+    assert error.value.message in (
         f"peer 0: peer 1 has --{option} {other_value}, but this peer has --{option} {default}",
         f"peer 1: peer 0 has --{option} {default}, but this peer has --{option} {other_value}",
     )

@@ -15,7 +15,7 @@ from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import Snapshot, unpack
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.snapshots import Snapshots
-from grapevine.training.trainer import Trainer
+from grapevine.training.chunks.trainer import Trainer
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.virtual.trainer import SwitchableTask
 

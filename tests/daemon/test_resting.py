@@ -16,10 +16,10 @@ from torch import Tensor
 from grapevine.checkpoints.snapshot import unpack
 from grapevine.cli.export import Mean, export_checkpoints
 from grapevine.daemon.peer import OLD_MODEL_SECONDS, Peer
-from grapevine.daemon.shared_batches.driver import StepDriver
+from grapevine.daemon.step_driver import StepDriver
 from grapevine.launch.tasks.observer import Observer
 from grapevine.launch.tasks.up import LocalRun
-from grapevine.protocols.shared_batches.events import Copy
+from grapevine.shared_batch.events import Copy
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from tests.daemon.rig import TASK
 from tests.daemon.test_joining import Machines, run_in_virtual_time
@@ -135,7 +135,7 @@ async def test_up_saves_the_newest_model_with_its_integer_buffers() -> None:
     await observer.fetch()
     children = [SimpleNamespace(peer=0, integers={"batches": 5}), SimpleNamespace(peer=1, integers={"batches": 40})]
     run = Mock(config=Machines().config, launcher=Mock(children=children, summaries=[]))
-    run.launcher.splits = []
+    run.launcher.splits, run.launcher.holders = [], list
     LocalRun._save_model(run, Mock(), observer)
     _, model, integers, _ = run.results.save_model.call_args.args
     assert (model.item(), integers) == (40, {"batches": 40})

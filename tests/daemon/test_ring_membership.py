@@ -58,6 +58,7 @@ def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("slow_copies")
+@pytest.mark.slow
 def test_a_ring_waits_for_a_copy_that_makes_progress() -> None:
     async def scene() -> None:
         machines = Machines(
@@ -76,6 +77,7 @@ def test_a_ring_waits_for_a_copy_that_makes_progress() -> None:
 
 
 @pytest.mark.usefixtures("slow_copies")
+@pytest.mark.slow
 def test_the_start_waits_for_copies_of_the_initial_weights() -> None:
     async def scene() -> None:
         machines = Machines(peers=4, min_peers=4, start_timeout=8.0)

@@ -7,9 +7,9 @@ import os
 
 import uvloop
 
-from grapevine.daemon.script_socket import ScriptSocket
-from grapevine.launch.sessions.listener import ScriptListener
-from grapevine.script.daemon_connection import connect
+from grapevine.scripts.daemon.script_socket import ScriptSocket
+from grapevine.scripts.launch.sessions.listener import ScriptListener
+from grapevine.scripts.runtime.daemon_connection import connect
 
 
 def test_a_message_that_exceeds_the_buffers_of_the_socket_is_not_the_end_of_the_script() -> None:

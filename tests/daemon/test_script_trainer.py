@@ -9,10 +9,10 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from grapevine.channel.gossip import StepsReport
-from grapevine.daemon.gossip.script_trainer import ScriptTrainer
+from grapevine.scripts.channel.gossip import StepsReport
+from grapevine.scripts.gossip.daemon.script_trainer import ScriptTrainer
 
-STEP = StepsReport(has_moved=True, num_steps=1, samples=1)
+STEP = StepsReport(has_update=True, num_steps=1, samples=1)
 
 
 @pytest.mark.parametrize("seed", range(10))

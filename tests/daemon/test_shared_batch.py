@@ -76,7 +76,7 @@ def test_the_other_peers_compute_the_rows_of_a_straggler(
     straggler: str, is_large: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_large:
-        monkeypatch.setattr("grapevine.daemon.shared_batches.driver.SMALL_BYTES", 0)
+        monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
         monkeypatch.setattr("grapevine.daemon.task_steps.LOCAL_BYTES", 0)
     settings = shared(peers=3, batch_size=24, max_rounds=60, straggler=(straggler,))
     rig = run(settings)

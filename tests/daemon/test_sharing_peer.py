@@ -13,10 +13,10 @@ import pytest
 import torch
 
 from grapevine.daemon.base_peer import BoundPorts
-from grapevine.daemon.shared_batches.loop_link import LoopLink
-from grapevine.daemon.sharing_peer import SharingPeer
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.options.config import SCRIPT, validated
+from grapevine.scripts.loader.daemon.loop_link import LoopLink
+from grapevine.scripts.sharing_peer import SharingPeer
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
 from tests.daemon.rig import grpc_transport

@@ -28,6 +28,7 @@ def start(loop: VirtualLoop, topology: str = "ring") -> VirtualCluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_slow_edges_show_their_rate_and_staleness_and_give_no_cause_for_an_alert() -> None:
     async def main(loop: VirtualLoop) -> None:
         cluster = start(loop)

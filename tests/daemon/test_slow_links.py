@@ -41,7 +41,7 @@ def train(transfer: float, seconds: float, **options: Any) -> VirtualCluster:
                 daemon.reports.clear()
             await asyncio.sleep(seconds)
             for daemon in cluster.daemons:
-                carried, links = daemon.peer.runner.host.carried, 4 if "degree" in options else 2
+                carried, links = daemon.peer.runner.interpreter.carried, 4 if "degree" in options else 2
                 assert len(daemon.peer.runner.carrier.inboxes) <= links
                 assert len(carried.buffers) <= 2 * links * (2 if "degree" in options else 1)
             cluster._check_exchanges()

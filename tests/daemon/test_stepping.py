@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.decision import AllReducePlan
-from grapevine.daemon.shared_batches import driver as stepping
-from grapevine.daemon.shared_batches.driver import StepDriver
-from grapevine.protocols.shared_batches.steps import Steps
+from grapevine.daemon import step_driver as stepping
+from grapevine.daemon.step_driver import StepDriver
+from grapevine.shared_batch.steps import Steps
 
 
 async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,8 +32,8 @@ from grapevine.options.config import Config
 from grapevine.security.keyring import new_keyring
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError, Fatal
-from grapevine.training.chunk import LocalGradientWorker
-from grapevine.training.gradient_process import GradientProcess
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.chunks.gradient_process import GradientProcess
 from grapevine.training.task import TaskError
 from tests.daemon.rig import config
 from tests.daemon.tasks import Large
@@ -126,7 +126,7 @@ def test_a_process_with_threads_or_cuda_is_not_forked(
 
 
 @pytest.mark.usefixtures("single_threaded")
-@pytest.mark.parametrize("function", ["grapevine.training.gradient_process.map_vector", "os.fork"])
+@pytest.mark.parametrize("function", ["grapevine.training.chunks.gradient_process.map_vector", "os.fork"])
 def test_a_thread_computes_if_memory_or_processes_run_out(
     function: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

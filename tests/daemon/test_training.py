@@ -8,9 +8,9 @@ import torch
 from numpy.typing import NDArray
 
 from grapevine.assembly.parts import make_schedule, make_shares
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.core.algorithm import Delivery
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithm import Delivery
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
 from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import build_model
@@ -158,7 +158,7 @@ async def test_every_sample_is_accounted_for_under_stragglers(
         assert sum(s.rounds_by_reason.values()) == s.rounds == 8
     if ALGORITHMS[algorithm].delivery is Delivery.EVERY_MESSAGE:
         assert all(torch.equal(p.runner.master.params, rig.peers[0].runner.master.params) for p in rig.peers)
-    # the adaptive deadline can be long enough for the straggler; tests/protocols/gossip/test_closing.py tests its formula
+    # the adaptive deadline can be long enough for the straggler; tests/gossip/test_closing.py tests its formula
     if closing != "barrier" and (closing, more) != ("deadline", {}):
         assert summaries[0].finished_fraction < 1.0, "no round of the straggler was cut short"
         assert summaries[0].rounds_by_reason.keys() - {"quota"}, "another peer or the time ends the straggler's rounds"

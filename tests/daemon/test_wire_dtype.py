@@ -10,8 +10,8 @@ import torch
 
 from grapevine.assembly.parts import handshake_options, make_schedule, make_wire
 from grapevine.daemon.peer_parts import identity
+from grapevine.gossip.mixing.gossip_round import payload_bytes
 from grapevine.options.config import flag, validated
-from grapevine.protocols.gossip.gossip_round import payload_bytes
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.flat import FlatModel
@@ -21,7 +21,7 @@ from grapevine.wire.compression import wire_format
 from grapevine.wire.wire_dtype import WireDtype
 from tests.daemon.rig import Rig, config
 
-ROUNDS = 4
+ROUNDS = 12
 OTHER: dict[str, object] = {
     "wire_dtype": "bf16",
     "weighting": "samples",
@@ -38,10 +38,10 @@ def expected_bytes(algorithm: str, wire: str, peers: int) -> int:
     if algorithm == "dpsgd":
         return ROUNDS * peers * 2 * payload_bytes(created, d)
     if wire == "fp32":  # such a small vector is not divided into shards
-        return ROUNDS * peers * (peers - 1) * 4 * (d + 1)
+        return ROUNDS * peers * (peers - 1) * 4 * (d + 2)
     shards = [shard.numel() for shard in torch.empty(d + 1).tensor_split(peers)]
     payloads = [created.num_bytes(d) for d in (*shards[:-1], shards[-1] - 1)]
-    return ROUNDS * 2 * (peers - 1) * (sum(payloads) + 4)
+    return ROUNDS * 2 * (peers - 1) * (sum(payloads) + 8)
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_an_explicit_default_is_equal_to_an_option_that_is_left_out(
         refusal = check_hello(mine, identity(other, 1, make_schedule(other), "same"), 1)
         assert refusal is not None
         option, value = flag(name), effective[name] or "none"
-        assert refusal.sentence == f"peer 1 has {option} {OTHER[name]}, but this peer has {option} {value}"
+        assert refusal.message == f"peer 1 has {option} {OTHER[name]}, but this peer has {option} {value}"
 
 
 @pytest.mark.slow
@@ -92,8 +92,9 @@ async def test_peers_send_the_expected_number_of_bytes_over_grpc(algorithm: str,
     )
     expected = expected_bytes(algorithm, wire, 3)
     assert expected / expected_bytes(algorithm, "fp32", 3) == pytest.approx(ratio, rel=0.02)
-    summaries = await Rig(settings, "grpc").run()
-    assert sum(summary.bytes_sent for summary in summaries) == pytest.approx(expected, rel=0.02)
+    summaries = await (rig := Rig(settings, "grpc")).run()
+    final_mean = 4 * rig.peers[0].final_model()[0].nbytes * (algorithm == "dpsgd")  # up and down a tree with two edges
+    assert sum(summary.bytes_sent for summary in summaries) - final_mean == pytest.approx(expected, rel=0.02)
     simulated = Simulation(settings)
     simulated.run()
     assert sum(peer.bytes_sent for peer in simulated.peers) == expected

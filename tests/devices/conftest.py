@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from tests.devices.device import device_type
-from tests.script.conftest import machine
+from tests.scripts.conftest import machine
 
 __all__ = ["machine"]
 

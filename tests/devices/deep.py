@@ -22,8 +22,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from grapevine.script.shared_calls.reduction.buckets import GradientBuckets
-from grapevine.script.shared_calls.reduction.group import HostGroup
+from grapevine.scripts.forward.hooks.reduction.buckets import GradientBuckets
+from grapevine.scripts.forward.hooks.reduction.group import HostGroup
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device, work
 

@@ -16,10 +16,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from grapevine.script.shared_calls.checks.shardability import ShardabilityCheck
-from grapevine.script.shared_calls.tensors.trees import flatten_tree
+from grapevine.scripts.forward.hooks.checks.shardability import ShardabilityCheck
+from grapevine.scripts.forward.hooks.tensors.trees import flatten_tree
 from tests.devices.device import open_device
-from tests.script.shared_calls.imagined import imagined
+from tests.scripts.forward.imagined import imagined
 
 LANGUAGE_MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TEXT: Final = (

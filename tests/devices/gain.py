@@ -10,7 +10,7 @@ import time
 from unittest.mock import patch
 
 from tests.devices import train
-from tests.script.shared_calls.imagined import imagined
+from tests.scripts.forward.imagined import imagined
 
 
 class Clock:

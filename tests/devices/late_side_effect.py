@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from tests.devices.device import open_device
-from tests.script.shared_calls.imagined import imagined
+from tests.scripts.forward.imagined import imagined
 
 
 class Model(nn.Linear):

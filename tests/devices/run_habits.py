@@ -1,4 +1,4 @@
-"""Runs habits of tests/script/scripts/habits.py on the device, alone and with divided calls, and prints those whose results differ.
+"""Runs habits of tests/scripts/programs/habits.py on the device, alone and with divided calls, and prints those whose results differ.
 
 Usage: run_habits.py default|explicit NAME...
 
@@ -17,7 +17,7 @@ import torch
 from torch.utils._device import DeviceContext
 
 from tests.devices.device import open_device
-from tests.script.shared_calls.imagined import habits, imagined
+from tests.scripts.forward.imagined import habits, imagined
 
 
 class DeviceOfScript(DeviceContext):

@@ -6,10 +6,10 @@ import torch
 from torch import nn
 
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.script.devices import transfers
-from grapevine.script.loader.random_order import StepRandom
-from grapevine.script.recovery.inventory import Inventory
-from grapevine.script.shared_calls.recovery.state import TrainingObjects, read_state, restore_state
+from grapevine.scripts.forward.hooks.recovery.state import TrainingObjects, read_state, restore_state
+from grapevine.scripts.runtime.devices import transfers
+from grapevine.scripts.runtime.loader.random_order import StepRandom
+from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.training.task import seeded
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device

@@ -13,7 +13,7 @@ import torch
 from tests.devices.device import IS_FAKE
 from tests.devices.test_processes import printed
 from tests.ports import free_address
-from tests.script.machines import Start
+from tests.scripts.machines import Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -44,6 +44,7 @@ def test_buckets_leave_during_the_backward_pass_with_few_synchronisations(
 
 
 @pytest.mark.skipif(not IS_FAKE, reason="counts synchronisations")
+@pytest.mark.nightly
 def test_a_busy_device_runs_out_of_work_only_once_for_each_exchange(machine: Start) -> None:
     output = machine(*RUN, "--local", "2", DEEP, "busy").finish()
     assert_as_alone(machine, [output])
@@ -56,6 +57,7 @@ def test_a_gradient_that_changes_after_its_bucket_has_left_is_sent_again(machine
     assert printed("sums", output)["early"] == 1, output
 
 
+@pytest.mark.nightly
 def test_the_processes_of_a_host_add_up_in_a_private_group_and_their_gate_reaches_the_others(machine: Start) -> None:
     if not IS_FAKE and torch.accelerator.device_count() < 2:
         pytest.skip("needs two accelerators")
@@ -71,6 +73,7 @@ def test_the_processes_of_a_host_add_up_in_a_private_group_and_their_gate_reache
         assert "torch.distributed failed" not in output
 
 
+@pytest.mark.nightly
 def test_the_processes_go_on_through_the_daemon_if_their_group_fails(machine: Start) -> None:
     words = ["cpu", "steps=30", "sample=0.003"]
     output = machine(*RUN, "--local", "3", DEEP, *words, "stall=7:{peer}", GRAPEVINE_GROUP="on").finish()
@@ -88,6 +91,7 @@ def test_the_processes_use_the_daemon_if_their_group_does_not_start(machine: Sta
 
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs a device with little memory")
+@pytest.mark.nightly
 def test_a_small_device_needs_memory_only_for_its_own_rows(machine: Start) -> None:
     """It fast-forwards through the first calls, which are whole. One of them overflows, so the scaler must skip its step."""
     words = ["steps=24", "overflow=1"]

@@ -7,11 +7,16 @@ from pathlib import Path
 import pytest
 
 from tests.devices.device import IS_FAKE
-from tests.script.machines import Start
+from tests.scripts.machines import Start
 
 
 @pytest.mark.parametrize(
-    "name", ["state_checks.py", *(["fake_checks.py", "rounding_checks.py", "weight_copy_checks.py"] if IS_FAKE else [])]
+    "name",
+    [
+        "state_checks.py",
+        *(["fake_checks.py", "rounding_checks.py", "task_pass_checks.py"] if IS_FAKE else []),
+        *(["task_round_checks.py"] if IS_FAKE else []),
+    ],
 )
 def test_all_checks_pass(name: str, machine: Start) -> None:
     program = Path(__file__).with_name(name)

@@ -7,9 +7,9 @@ from typing import Final
 
 import pytest
 
-from grapevine.script.shared_calls.profile.sharding_spec import MIXES_SAMPLES
+from grapevine.scripts.forward.hooks.profile.sharding_spec import MIXES_SAMPLES
 from tests.devices.test_processes import printed
-from tests.script.machines import Start
+from tests.scripts.machines import Start
 
 PATIENCE_SECONDS: Final = 600
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(PATIENCE_SECONDS + 10)]

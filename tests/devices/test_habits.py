@@ -8,8 +8,8 @@ from typing import Final
 import pytest
 
 from tests.devices.device import IS_FAKE
-from tests.script.machines import Start
-from tests.script.shared_calls.imagined import habits
+from tests.scripts.forward.imagined import habits
+from tests.scripts.machines import Start
 
 #: The fake device has no sparse tensors, and does not survive the error with which the backward pass of a trial ends.
 IMPOSSIBLE: Final = ["sparse_gradients", "batch_norm_in_a_checkpoint"] if IS_FAKE else []

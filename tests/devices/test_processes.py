@@ -15,9 +15,9 @@ import torch
 from tests.devices import compressed
 from tests.devices.device import IS_FAKE, device_type
 from tests.ports import free_address
-from tests.script.machines import Start
-from tests.script.scripts.open_end import OpenEnd
-from tests.script.shared_batches.commands import PATIENT
+from tests.scripts.loader.commands import PATIENT
+from tests.scripts.machines import Start
+from tests.scripts.programs.open_end import OpenEnd
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -60,6 +60,7 @@ def assert_as_alone(machine: Start, outputs: list[str], *words: str) -> None:
         assert printed("weights", output) == pytest.approx(alone, abs=1e-4), outputs
 
 
+@pytest.mark.nightly
 def test_a_late_machine_fast_forwards_copies_the_state_and_then_shares_calls(machine: Start, open_end: OpenEnd) -> None:
     """A machine fast-forwards if it is more than two seconds behind."""
     words = [*QUIET, "--join", free_address(), TRAIN, "steps=400", "open_end", "sample=0.015", "blocking"]
@@ -95,6 +96,7 @@ def test_a_split_loader_has_the_result_of_one_machine_with_few_copies_and_its_ow
         assert printed("to_host_bytes", output) < CONSTANT_BYTES
 
 
+@pytest.mark.nightly
 def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine: Start, open_end: OpenEnd) -> None:
     words = [PATIENT, *QUIET, "--split", "loader", "--join", free_address()]
     words += [TRAIN, "steps=1000", "open_end", "sample=0.005"]
@@ -110,6 +112,7 @@ def test_a_late_machine_with_a_split_loader_copies_only_what_has_changed(machine
 
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
+@pytest.mark.nightly
 def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_path: Path) -> None:
     """Each step has two copies of 40 ms. They must count as waiting time, which a busy computer can only increase."""
     (tmp_path / "metered.py").write_text(METERED)
@@ -120,6 +123,7 @@ def test_the_reported_gain_does_not_count_copies_as_work(machine: Start, tmp_pat
 
 
 @pytest.mark.skipif(not IS_FAKE, reason="needs slow copies")
+@pytest.mark.nightly
 def test_the_gain_of_shared_calls_does_not_count_the_upload_of_a_sum_as_work(machine: Start) -> None:
     """A step takes 320 ms alone, and an upload 400 ms. The time of the last upload is not known yet at the last step."""
     output = machine(GAIN, "steps=12", "sample=0.02", "slow_uploads").finish()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.devices.test_processes import printed
-from tests.script.machines import Start
+from tests.scripts.machines import Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -16,6 +16,7 @@ SCRIPT = str(Path(__file__).with_name("wrapped.py"))
 RUN = ("run", "--metrics-port", "-1", "--torchrun", "--local", "2")
 
 
+@pytest.mark.nightly
 def test_ddp_moves_the_batch_and_sync_batch_norm_is_batch_norm(machine: Start) -> None:
     alone = printed("weights", machine(SCRIPT, "plain").finish())
     whole = machine(*RUN, "--min-batch-norm", "96", SCRIPT).finish()

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from tests.devices import fake
 from tests.devices.device import open_device, work
-from tests.script.scripts import open_end
+from tests.scripts.programs import open_end
 
 OPTIONS = dict(word.partition("=")[::2] for word in sys.argv[1:])
 STEPS, ROWS = int(OPTIONS.get("steps", 12)), 16

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from tests.docker.engine import ROOT, docker, wait_until
-from tests.script.scripts import open_end
+from tests.scripts.programs import open_end
 
 #: The folder of the fixture `open_end` must be mounted at /open-end. The script is a single file, so it contains that module.
 SCRIPT = f"""{Path(open_end.__file__).read_text()}

@@ -17,6 +17,7 @@ from tests.docker.engine import (
     run_chaos,
     wait_until,
 )
+from tests.docker.scripts import exit_code, output, wait_for
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800)]
 
@@ -101,21 +102,39 @@ def test_the_number_of_peers_comes_from_scale_or_from_the_environment(project: P
     project.wait_for_rounds(0, 1, rounds=5)
 
 
-def test_a_replica_above_the_number_of_peers_stops_with_an_explanation(project: Project) -> None:
-    project.environment["GRAPEVINE_PEERS"] = "2"
-    project.compose("--profile", "cpu", "up", "--detach", "--no-build", "--scale", "peer=3")
-    wait_until(
-        lambda: "this is replica 3 of 'peer', but GRAPEVINE_PEERS is 2" in project.compose("--profile", "cpu", "logs"),
-        60,
-        "the third replica logs the reason",
-    )
-    wait_until(lambda: project.rounds(0) > 0 and project.rounds(1) > 0, READY_SECONDS, "the first two replicas train")
+def test_a_run_that_cannot_grow_refuses_a_further_replica_once(project: Project) -> None:
+    project.up("--scale", "peer=2")
+    with pytest.raises(AssertionError, match="peer-3 is unhealthy"):
+        project.up("--scale", "peer=3")
+    wait_for(project.container(2), "idle, because it has failed with exit code 2")
     project.wait_for_rounds(0, 1)
-    wait_until(
-        lambda: project.inspect(2)["State"]["ExitCode"] == 2,
-        60,
-        "the third replica ends with the exit code for an invalid configuration",
-    )
+    said = output(project.container(2))
+    assert said.count("shared-batch needs a fixed number of slots") == said.count("set GRAPEVINE_PEERS") == 1
+    assert [project.inspect(k)["RestartCount"] for k in range(3)] == [0, 0, 1]
+
+
+def test_a_finished_run_is_idle_until_its_limit_is_raised(project: Project) -> None:
+    project.environment |= {"GRAPEVINE_PEERS": "2", "GRAPEVINE_TASK": "fashion-mnist", "GRAPEVINE_BATCH_SIZE": "8"}
+    for rounds in (3, 6):
+        project.environment["GRAPEVINE_MAX_ROUNDS"] = str(rounds)
+        project.compose("up", "--detach", "--no-build", "peer")
+        assert exit_code(project.container(0)) == 0
+        for k in range(2):
+            wait_for(project.container(k), "idle, because it has finished")
+        assert f"peer 0: {rounds} rounds" in output(project.container(0))
+    assert continued(project) == [3, 3]
+    project.up()
+    assert project.inspect(0)["RestartCount"] == 1
+
+
+def test_a_run_resumes_after_it_was_scaled_below_its_majority(project: Project) -> None:
+    project.environment |= {"GRAPEVINE_ALGORITHM": "dpsgd", "GRAPEVINE_START_TIMEOUT": "20"}
+    project.up()
+    project.up("--scale", "peer=2")
+    project.wait_for_rounds(0, 1)
+    project.compose("restart", "peer")
+    wait_until(lambda: len(continued(project)) == 2, READY_SECONDS, "both peers continue")
+    project.wait_for_rounds(0, 1)
 
 
 def test_training_continues_during_a_crash_a_pause_and_a_network_failure(project: Project, tmp_path: Path) -> None:

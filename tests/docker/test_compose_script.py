@@ -13,7 +13,7 @@ import pytest
 from tests.docker.engine import BUILD_SECONDS, Project, docker, needs_engine, wait_until
 from tests.docker.scripts import SCRIPT, assert_as_alone, commands, exit_code, output, wait_for
 from tests.docker.test_cluster import needs_image
-from tests.script.scripts.open_end import OpenEnd
+from tests.scripts.programs.open_end import OpenEnd
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800)]
 
@@ -91,6 +91,17 @@ def test_containers_end_if_the_script_fails_or_is_missing(project: Project) -> N
     project.compose("up", "--detach", "--no-build", "script")
     assert exit_code(containers[0]) == 2
     assert "the containers mount only the current folder, or SCRIPT_FOLDER" in output(containers[0])
+
+
+def test_a_restart_policy_does_not_repeat_a_finished_script(project: Project) -> None:
+    container = f"{project.name}-script-1"
+    Path(project.environment["SCRIPT_FOLDER"], "train.py").write_text("print('the script ran')")
+    project.environment |= {"GRAPEVINE_PEERS": "1", "PEER_RESTART": "unless-stopped", "GRAPEVINE_LR": "1"}
+    project.compose("up", "--detach", "script", timeout=BUILD_SECONDS)
+    wait_for(container, "idle, because it has finished")
+    docker("restart", container)
+    wait_for(container, "idle, because it has finished", 2)
+    assert output(container).count("the script ran") == output(container).count("a script ignores GRAPEVINE_LR") == 1
 
 
 @pytest.mark.parametrize(("script", "board"), [("train.py", "script"), ("", "cluster")])

@@ -18,7 +18,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from grapevine.options.config import OPTIONS, validated
-from grapevine.options.sources import ENV_PREFIX, load
+from grapevine.options.sources import DATA_VARIABLE, ENV_PREFIX, load
 from grapevine.security.secret import VARIABLE
 
 ROOT = Path(__file__).parents[2]
@@ -171,13 +171,16 @@ def test_the_files_have_no_passwords() -> None:
     assert environment["GF_AUTH_ANONYMOUS_ORG_ROLE"] == "Viewer"
 
 
-def test_all_variables_with_the_prefix_of_options_are_options() -> None:
+@pytest.mark.parametrize("service", ["peer", "peer-gpu", "script", "script-gpu"])
+def test_compose_passes_on_exactly_the_options(service: str) -> None:
     """If the environment has a variable that begins with GRAPEVINE_, but is not an option, every `grapevine` command fails. So the compose
-    file must not set such variables."""
-    options = {ENV_PREFIX + name.upper() for name in OPTIONS} | {VARIABLE}
+    file must not set such variables. And it would silently drop an option that it does not list."""
+    options = {ENV_PREFIX + name.upper() for name in OPTIONS} | {VARIABLE, DATA_VARIABLE}
     used = set(re.findall(r"\$\{([A-Z_]+)", COMPOSE.read_text()))
-    passed_on = {name for name in SERVICES["peer-gpu"]["environment"] if name.startswith(ENV_PREFIX)}
-    assert {name for name in used | passed_on if name.startswith(ENV_PREFIX)} <= options
+    passed_on = {name for name in SERVICES[service]["environment"] if name.startswith(ENV_PREFIX)}
+    assert passed_on == options, "update x-options in docker-compose.yml"
+    assert "PACKAGES" in SERVICES[service]["build"]["args"]
+    assert {name for name in used if name.startswith(ENV_PREFIX)} <= options
     assert "GRAPEVINE_PEERS" in used & passed_on, "the replicas and the peers use the same number"
 
 
@@ -190,7 +193,7 @@ def test_every_variable_of_the_compose_file_is_documented() -> None:
 
 
 def test_the_configuration_of_the_peers_is_valid_and_has_a_straggler() -> None:
-    values = tomllib.loads((ROOT / "docker" / "cluster.toml").read_text())
+    values = tomllib.loads("".join((ROOT / "docker" / name).read_text() for name in ("demo.toml", "cluster.toml")))
     config = validated({**values, "peers": 4})
     assert config.straggler == ("0=4x",)
     assert config.max_rounds is config.max_seconds is config.target_loss is None, (

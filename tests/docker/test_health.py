@@ -34,6 +34,19 @@ async def test_a_peer_is_ready_only_while_it_trains(state: State) -> None:
     assert (ready.returncode, ready.stderr) == expected
 
 
+async def test_an_unhealthy_peer_is_alive_but_not_ready() -> None:
+    monitor = make_monitor()
+    assert monitor._coordination is not None
+    monitor._coordination.announce(State.TRAINING, monitor.now())
+    monitor.problems = lambda: {"checkpoint_failed": "a private path"}
+    async with running_server(monitor) as server:
+        assert (await server.get("/healthz"))[0] == 200
+        status, _, body = await server.get("/readyz")
+    assert status == 503
+    assert "checkpoint_failed" in str(body)
+    assert "private" not in str(body)
+
+
 async def test_the_script_reports_whether_a_peer_runs() -> None:
     """The script must work as in the image, where it runs often and must start fast: without installed packages and environment variables.
     It also has no token for the web page."""

@@ -14,15 +14,11 @@ from docker.join import (
     LOOKUP_SECONDS,
     STABLE_SECONDS,
     CannotJoin,
-    command,
     find_peers,
     given_peers,
-    load_count,
     replica,
     secret_options,
-    store_count,
 )
-from grapevine.options.config import OPTIONS, flag
 from grapevine.security.secret import new_secret, read_token
 
 
@@ -84,13 +80,6 @@ def test_with_a_given_number_a_peer_starts_without_a_missing_replica() -> None:
     assert network.seconds == STABLE_SECONDS
 
 
-def test_a_restarted_container_uses_the_stored_number(tmp_path: Path) -> None:
-    assert load_count(tmp_path / "counts", "7f3a9c2b11de") is None
-    store_count(tmp_path / "counts", "7f3a9c2b11de", 4)
-    assert load_count(tmp_path / "counts", "7f3a9c2b11de") == 4
-    assert load_count(tmp_path / "counts", "another") is None
-
-
 def test_a_replica_above_the_given_number_is_refused() -> None:
     with pytest.raises(CannotJoin, match=r"this is replica 6 of 'peer', but GRAPEVINE_PEERS is 4") as error:
         Network(lambda seconds: {1, 2, 3, 4, 5, 6}, own=6).find_peers(4)
@@ -134,17 +123,6 @@ def test_given_peers_reads_the_environment() -> None:
     for wrong in ("0", "-1", "six"):
         with pytest.raises(CannotJoin, match="GRAPEVINE_PEERS must be a number"):
             given_peers({"GRAPEVINE_PEERS": wrong})
-
-
-def test_command_returns_options_that_exist() -> None:
-    words = command(1, names(2), 7000, ["--config", "cluster.toml"])
-    assert words[1:5] == ["-P", "-m", "grapevine", "peer"]
-    assert " ".join(words[5:]) == (
-        "--peer 1 --peers 2 --listen 0.0.0.0:7000 "
-        "--address grapevine-peer-1:7000 --address grapevine-peer-2:7000 --config cluster.toml"
-    )
-    flags = {flag(name) for name in OPTIONS} | {"--config"}
-    assert {word for word in words if word.startswith("--")} <= flags
 
 
 def test_the_peers_of_a_project_share_a_secret_and_prometheus_gets_the_read_token(

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from tests.docker.engine import ROOT, docker, output_of, wait_until
 from tests.docker.scripts import SCRIPT, assert_as_alone, commands, exit_code, output, wait_for
 from tests.ports import free_ports
-from tests.script.scripts.open_end import OpenEnd
+from tests.scripts.programs.open_end import OpenEnd
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl")
 pytestmark = [

@@ -14,7 +14,7 @@ import pytest
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from tests.ports import free_address
-from tests.script.machines import Machine, Start, machines
+from tests.scripts.machines import Machine, Start, machines
 
 ROOT = Path(__file__).parents[2]
 FASHION = Path(os.environ.get("FASHION_MNIST", "/usr/share/datasets/fashion-mnist"))
@@ -75,6 +75,7 @@ def test_a_site_alone_learns_only_its_own_classes(start: Start, tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.nightly
 def test_the_forecast_learns_in_a_cluster(tmp_path: Path) -> None:
     """A prediction of zero has the loss 1.5."""
     words = ["examples/forecast.py", "--epochs", "1"]

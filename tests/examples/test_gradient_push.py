@@ -19,8 +19,8 @@ from grapevine_topology.graph import Matrix
 from tests.conftest import Grapevine
 from tests.daemon.rig import PATIENT, Rig, config
 from tests.daemon.tasks import NUM_SAMPLES, Linear
-from tests.script.gossip.runs import check_same_model, run_local
-from tests.script.machines import machines
+from tests.scripts.gossip.runs import check_same_model, run_local
+from tests.scripts.machines import machines
 
 PUSH = "examples.gradient_push:GradientPush"
 #: Column-stochastic but not row-stochastic. It stays strongly connected without peer 3.
@@ -31,7 +31,8 @@ def settings(folder: Path, matrix: Matrix = W, scenario: str = "", **options: ob
     """Return a run in which each batch is the peer's whole shard, so that its gradient has a closed form."""
     np.savetxt(graph := folder / "w.txt", matrix)
     (file := folder / "scenario.toml").write_text(scenario)
-    run = {"closing": "barrier", "batch_size": NUM_SAMPLES // 4, "chunks": 1, "preset": PATIENT, **options}
+    run = {"closing": "barrier", "batch_size": NUM_SAMPLES // 4, "chunks": 1, "preset": PATIENT}
+    run |= {"partition": "iid-fixed", **options}
     return config(algorithm=PUSH, topology=str(graph), scenario=str(file), **run)
 
 

@@ -11,12 +11,12 @@ from torch import Tensor
 
 from examples import plug_ins
 from grapevine.algorithms import Algorithm
+from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.options.methods import NO_OPTIONS
-from grapevine.protocols.gossip.algorithms.dpsgd import DPSGD
 from grapevine_topology import FixedSchedule, Topology, metropolis
 from tests.conftest import Grapevine
 from tests.daemon.rig import PATIENT, config
-from tests.protocols.gossip.lockstep import LockstepHost
+from tests.gossip.lockstep import LockstepHost
 from tests.sim.test_agreement import run_both
 
 ROOT = Path(__file__).parents[2]
@@ -58,6 +58,7 @@ async def test_the_daemon_and_the_simulator_agree() -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.nightly
 def test_the_documented_comparison(grapevine: Grapevine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     words = str(plug_ins.__doc__).split("\n\n")[1].split()
     assert " ".join(words) in " ".join((ROOT / "docs/guides/plug-ins.md").read_text().split())

@@ -73,6 +73,7 @@ class SlowToEvaluateLater(Linear):
     The training itself is fast."""
 
     evaluations: ClassVar[int] = 0
+    eval_batch_size = 128  # `evaluations` counts batches
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         if not torch.is_grad_enabled():

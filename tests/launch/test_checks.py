@@ -1,28 +1,29 @@
-"""Tests the checks before `grapevine up` starts any process."""
+"""Tests the checks at the start of `grapevine up`."""
 
 from __future__ import annotations
 
 import pytest
-from torch import nn
 
-from grapevine.launch.tasks.up import check
-from grapevine.options.config import validated
-from grapevine.training.tasks.digits import DigitsMLP
+from tests.scripts.conftest import machine
+from tests.scripts.machines import Start
 
-
-class Normed(DigitsMLP):
-    """A task with BatchNorm, and the default options of another one: 8 parts of a batch of 16 samples."""
-
-    def model(self) -> nn.Module:
-        return nn.Sequential(nn.Flatten(), nn.Linear(64, 8), nn.BatchNorm1d(8), nn.Linear(8, 10))
+__all__ = ["machine"]
 
 
-@pytest.mark.parametrize(("options", "warns"), [({}, True), ({"chunks": 1}, False), ({"batch_size": 128}, False)])
-def test_batches_are_too_small_for_batch_norm(
-    options: dict[str, int], warns: bool, caplog: pytest.LogCaptureFixture
-) -> None:
-    task = f"{__name__}:Normed"
-    check(
-        validated({"task": task, "algorithm": "ring-all-reduce", "peers": 2, "batch_size": 16, "chunks": 8, **options})
+@pytest.mark.slow
+@pytest.mark.processes
+def test_one_peer_warns_about_chunks_that_change_the_gradient(machine: Start) -> None:
+    words = "up --task tests.training.split_tasks:Normalized --peers 2 --algorithm dpsgd --chunks 4 --trainer process"
+    run = machine(
+        "grapevine",
+        *words.split(),
+        "--max-rounds",
+        "3",
+        "--eval-samples",
+        "16",
+        "--save",
+        "none",
+        "--metrics-port",
+        "-1",
     )
-    assert ("add --chunks 1" in caplog.text) == warns
+    assert run.finish().count("--chunks 4 splits each batch, which changes the gradient: BatchNorm") == 1

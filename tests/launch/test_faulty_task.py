@@ -13,7 +13,7 @@ import pytest
 from torch import Tensor
 
 from tests.daemon.tasks import Linear
-from tests.script.machines import Start, machines
+from tests.scripts.machines import Start, machines
 
 
 class Breaking(Linear):

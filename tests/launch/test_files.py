@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import torch
 from safetensors import safe_open
+from safetensors.torch import load_file
 
 from grapevine.monitoring.report.model_file import NotSaved, open_model_file
 from grapevine.monitoring.report.report import open_report
@@ -77,9 +78,10 @@ def test_the_printed_lines_load_the_model_whose_loss_the_summary_reports(
 
 
 @pytest.mark.processes
-def test_each_standalone_peer_saves_its_own_model(tmp_path: Path) -> None:
+def test_standalone_peers_save_the_same_model(tmp_path: Path) -> None:
     ports = free_ports(2)
     common = ["peer", *TASK, "--peers", "2", "--metrics-port", "-1", "--chunk-seconds", "0.002", "--max-rounds", "8"]
+    common += ["--algorithm", "dpsgd"]
     common += [word for port in ports for word in ("--address", f"127.0.0.1:{port}")]
     files = [tmp_path / f"{peer}.safetensors" for peer in range(2)]
     words = [[*common, "--peer", str(peer), "--save", str(file)] for peer, file in enumerate(files)]
@@ -90,7 +92,9 @@ def test_each_standalone_peer_saves_its_own_model(tmp_path: Path) -> None:
         model = Stateful()
         load_with_printed_code(out, model)
         assert num_batches(model) > 0
+        assert metadata_of(files[peer])["model"] == "final"
         assert metadata_of(files[peer])["peer"] == str(peer)
+    torch.testing.assert_close(load_file(files[0]), load_file(files[1]), rtol=0, atol=0)
 
 
 def test_two_runs_never_write_the_same_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,11 +166,27 @@ def test_a_model_state_that_is_not_a_tensor_is_refused_before_training(tmp_path:
         def get_extra_state(self) -> Any:
             return {"version": 1}
 
+    class WithOdd(Signs):
+        def model(self) -> torch.nn.Module:
+            return Odd(1, 1)
+
     file = open_model_file(validated({"save": str(tmp_path / "m.safetensors")}))
     assert file
     with pytest.raises(ConfigError, match=r"does not support '_extra_state' in .*; use --save none"):
-        file.prepare(Odd(1, 1))
+        file.prepare(WithOdd())
     file.close()
+
+
+@pytest.mark.parametrize(("state", "message"), [({}, "is empty"), (None, "failed: TypeError")])
+def test_a_wrong_saved_state_is_refused_before_training(tmp_path: Path, state: Any, message: str) -> None:
+    class Wrong(Signs):
+        def saved_state(self, model: torch.nn.Module) -> Any:
+            return state
+
+    file = open_model_file(validated({"save": str(tmp_path / "m.safetensors")}))
+    assert file
+    with closing(file), pytest.raises(ConfigError, match=rf"saved_state\(\) of the task {message}"):
+        file.prepare(Wrong())
 
 
 def test_closing_a_file_does_not_unlock_it_for_a_second_run(tmp_path: Path) -> None:
@@ -247,7 +267,7 @@ def test_disk_space_for_the_final_model_is_reserved_at_the_start(tmp_path: Path)
     file = open_model_file(validated({"save": str(path)}))
     assert file
     module = build_model(Signs(), 0)
-    file.prepare(module)
+    file.prepare(Signs())
     (reserved,) = (entry.stat() for entry in tmp_path.iterdir())
     file.save(Signs(), FlatModel(module).vector, {}, {"rounds": 3})
     file.close()
@@ -267,9 +287,9 @@ def test_a_full_disk_at_the_start_is_reported(
         closing(chosen),
         pytest.raises(ConfigError, match=r"can't reserve .* MB for m.safetensors: No space .* free some"),
     ):
-        chosen.prepare(build_model(Signs(), 0))
+        chosen.prepare(Signs())
     with closing(default):
-        default.prepare(build_model(Signs(), 0))
+        default.prepare(Signs())
     assert "the final model may be lost: --save: can't reserve" in caplog.text
     with pytest.raises(ConfigError, match=r"--report: can't reserve 1.0 MB for r.json: No space left"):
         open_report(validated({"report": "r.json"}))

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 import pytest
 
-from grapevine.launch.sessions.session import Session, options_of
 from grapevine.launch.slots import start
 from grapevine.launch.slots.start import InvitationAnswer, Slot
 from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
+from grapevine.scripts.launch.sessions.sharing_session import SharingSession, options_of
 from grapevine.security.keyring import Keyring
 from grapevine.security.secret import new_secret
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -25,7 +25,7 @@ Asked = list[str]
 
 
 async def find(request: ClusterRequest, number: int = 0) -> Slot:
-    return await Session(request).search.find(options_of(request, number))
+    return await SharingSession(request).search.find(options_of(request, number))
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
             notices.append(sentence)
             taken.close()
 
-        monkeypatch.setattr("grapevine.launch.sessions.session.print_notice", read)
+        monkeypatch.setattr("grapevine.scripts.launch.sessions.session.print_notice", read)
         slot = await find(ClusterRequest([address]))
     assert slot.config.listen == address
     (notice,) = notices

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from grapevine.launch.sessions.session import Session
 from grapevine.launch.slots import known_peers, start
 from grapevine.launch.slots.former_slots import former_slots
 from grapevine.launch.slots.known_peers import KnownPeers, recall, remember
 from grapevine.launch.slots.start import InvitationAnswer
 from grapevine.options.config import SCRIPT
 from grapevine.options.request import ClusterRequest
+from grapevine.scripts.launch.sessions.sharing_session import SharingSession
 from grapevine.security.keyring import Keyring, is_loopback, new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
@@ -68,7 +68,7 @@ def answer(*addresses: str, run: str = "script-1", is_joining: bool = False) -> 
         release=__version__,
         options=json.dumps({"peers": 32, "algorithm": "shared-batch", "run": run}),
         addresses=[*addresses, *[""] * (32 - len(addresses))],
-        machines=[NAME] * len(addresses),
+        hostnames=[NAME] * len(addresses),
         empty_slots=range(len(addresses), 32),
         is_joining=is_joining,
     )
@@ -100,7 +100,7 @@ async def test_another_machine_returns_while_the_first_is_down_and_its_name_is_u
     own = free_address()
     remember("first:7000", KnownPeers("script-1", (listening, own)))
     network[listening] = [reply := answer("first:7000", listening, own)]
-    reply.invitation.machines[0] = "first"
+    reply.invitation.hostnames[0] = "first"
     slot = await find(ClusterRequest(["first:7000"]))
     assert (slot.number, slot.config.listen) == (2, own)
 
@@ -126,9 +126,9 @@ async def test_no_second_run_begins_while_a_peer_is_paused_or_joins(network: Net
 async def test_a_caller_stops_a_new_run_once_and_is_then_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first machine may be unable to reach the caller, which can be behind a router."""
     events: list[str] = []
-    monkeypatch.setattr("grapevine.launch.sessions.session.print_notice", events.append)
+    monkeypatch.setattr("grapevine.scripts.launch.sessions.session.print_notice", events.append)
     request = ClusterRequest([free_address()])
-    session, slot = Session(request), await find(request)
+    session, slot = SharingSession(request), await find(request)
     for state in ("starting", "starting", "training", "training"):
         host: Any = SimpleNamespace(state=state, request_stop=events.append)
         session._on_caller(slot, host, "far:7000", "script-1")
@@ -143,7 +143,7 @@ def test_a_machine_recognises_the_slots_of_its_ended_processes(listening: str) -
     def slots(*peers: tuple[str, str, bool]) -> list[int]:
         addresses, machines, are_lost = zip(*peers, strict=True)
         lost = [slot for slot, is_lost in enumerate(are_lost) if is_lost]
-        return former_slots(Invitation(addresses=addresses, machines=machines, lost_slots=lost), own.split(":")[1])
+        return former_slots(Invitation(addresses=addresses, hostnames=machines, lost_slots=lost), own.split(":")[1])
 
     assert slots((copy, NAME, False), (own, NAME, False)) == [1, 0], "the others have not noticed the loss yet"
     assert slots((listening, NAME, True)) == [], "a paused process"

@@ -16,7 +16,7 @@ from support import slow_links
 
 from grapevine.security.secret import new_secret
 from tests.launch import nat
-from tests.script.machines import PATIENCE_SECONDS, Machine, Start, machines
+from tests.scripts.machines import PATIENCE_SECONDS, Machine, Start, machines
 
 pytestmark = [
     pytest.mark.scripts,
@@ -25,7 +25,7 @@ pytestmark = [
         not (slow_links.is_possible() and shutil.which("iptables")), reason="needs root, iproute2 and iptables"
     ),
 ]
-SCRIPTS: Final = Path(__file__).parents[1] / "script" / "scripts"
+SCRIPTS: Final = Path(__file__).parents[1] / "scripts" / "programs"
 FIRST, SECOND = (f"{slow_links.address(number)}:7000" for number in range(2))
 TRAIN: Final = f"""
 import sys
@@ -113,6 +113,7 @@ def test_the_only_reachable_peer_forwards_and_rejoins_after_a_kill(make: Make, t
     network.check_weights(peers)
 
 
+@pytest.mark.nightly
 def test_a_second_standalone_forwarder_takes_over(make: Make) -> None:
     network = make(4, public=[0, 1])
     first = network.command(0, "forward")

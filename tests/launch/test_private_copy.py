@@ -14,18 +14,18 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.channel.reached import ReachedStep
 from grapevine.channel.variables import CLUSTER
-from grapevine.launch.folders import private_copy, shared_folder
-from grapevine.launch.folders.private_copy import PrivateCopy, save_start
-from grapevine.launch.folders.workplaces import Workplaces
-from grapevine.launch.local.programs import check_program
 from grapevine.options.request import ClusterRequest
-from grapevine.script.file_access.layer import FileLayer
-from grapevine.script.file_access.listing_order import original_order
-from grapevine.script.file_access.stage import Workplace
+from grapevine.scripts.channel.reached import ReachedStep
+from grapevine.scripts.launch.folders import private_copy, shared_folder
+from grapevine.scripts.launch.folders.private_copy import PrivateCopy, save_start
+from grapevine.scripts.launch.folders.workplaces import Workplaces
+from grapevine.scripts.launch.local.programs import check_program
+from grapevine.scripts.runtime.file_access.layer import FileLayer
+from grapevine.scripts.runtime.file_access.listing_order import original_order
+from grapevine.scripts.runtime.file_access.stage import Workplace
+from grapevine.scripts.system.mirror import PREFIX
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.mirror import PREFIX
 from tests.launch.ssh.lab import wait_until
 
 

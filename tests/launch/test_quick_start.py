@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.launch.addresses import free_address
-from grapevine.launch.local import worker_warnings
+from grapevine.scripts.launch.local import worker_warnings
 
 #: Runs the command until it starts its first script, and prints the modules that it has imported.
 UNTIL_FIRST_SCRIPT = """
@@ -25,7 +25,7 @@ from grapevine.__main__ import main
 main()
 """
 SLOW = {"torch", "grpc", "scipy", "matplotlib", "google.protobuf", "prometheus_client", "grapevine.daemon"}
-SLOW |= {"cryptography.x509", "grapevine.cli.app", "grapevine.launch.ssh.launcher"}
+SLOW |= {"cryptography.x509", "grapevine.cli.app", "grapevine.scripts.launch.ssh.launcher"}
 
 
 @pytest.mark.slow
@@ -37,7 +37,7 @@ def test_the_scripts_start_before_the_slow_imports(tmp_path: Path, options: str)
     (tmp_path / "train.py").touch()
     words = [sys.executable, "-c", UNTIL_FIRST_SCRIPT, "run", *options.format(free_address()).split(), "train.py"]
     modules = set(subprocess.check_output(words, cwd=tmp_path, text=True, timeout=120).split())
-    assert "grapevine.launch.local.processes" in modules
+    assert "grapevine.scripts.launch.local.processes" in modules
     assert not modules & SLOW
 
 

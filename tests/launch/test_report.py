@@ -108,6 +108,13 @@ async def test_an_incomplete_snapshot_changes_no_model_and_is_not_in_the_mean() 
     assert watching.models.tolist() == [[5.0, 5.0], [3.0, 3.0]]
 
 
+async def test_the_mean_has_no_quarantined_or_nonfinite_replica() -> None:
+    watching = observer([*map(Client, (torch.nan, 100.0, 1.0, 3.0))])
+    watching.statuses = [Mock(findings=[Mock(peer=1, verdict="quarantined", text="")])] * 4
+    await watching.fetch()
+    torch.testing.assert_close(watching.mean(), torch.full((2,), 2.0))
+
+
 async def test_a_run_continues_if_all_peers_are_late_with_their_status() -> None:
     """That happens on a busy machine. The peers are lost only if they do not send their models either."""
     watching = observer([client := Client(1.0)])
@@ -118,7 +125,7 @@ async def test_a_run_continues_if_all_peers_are_late_with_their_status() -> None
     config = validated({"save": "none"})
     view = ProgressView(Console(quiet=True), config)
     run = LocalRun(Results(config, view), view)
-    run.launcher.children.append(Mock(peer=0, ended=False))
+    run.launcher.children.append(Mock(peer=0, ended=False, has_final_model=None))
     assert not run._all_finished(watching)
 
     client.num_sent = 0
@@ -152,7 +159,7 @@ async def test_an_unexpected_error_of_the_observer_is_raised() -> None:
 def test_a_run_without_any_summary_is_an_error() -> None:
     fatal = _final_error(Launcher(validated({})))
     assert fatal is not None
-    assert (fatal.code, fatal.sentence) == (ExitCode.LOST, "no peer reported how it ended")
+    assert (fatal.code, fatal.message) == (ExitCode.LOST, "no peer reported how it ended")
 
 
 def run(

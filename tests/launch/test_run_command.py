@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from grapevine.channel.variables import CORES, FILES
-from grapevine.launch.local import processes as launcher
 from grapevine.options.request import ClusterRequest
+from grapevine.scripts.launch.local import processes as launcher
 from tests.ports import free_address
 
 #: The first copy fails when the other one has written a file. The other one never ends.

@@ -12,9 +12,9 @@ from grapevine.checkpoints.phases import next_run, phase_of
 from grapevine.options.run_names import has_name, name_of, run_id, seed_of
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
-from tests.script.gossip.runs import TRAIN
-from tests.script.machines import machines
-from tests.script.test_watching import Watched
+from tests.scripts.gossip.runs import TRAIN
+from tests.scripts.machines import machines
+from tests.scripts.test_watching import Watched
 
 
 @pytest.mark.parametrize(
@@ -38,6 +38,7 @@ def test_an_id_has_the_name_the_seed_and_the_phase(given: str | None, script: st
 @pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("options", ["", "--algorithm ring-all-reduce"])
+@pytest.mark.nightly
 def test_a_machine_takes_the_name_of_its_run_and_joins_no_other(options: str, tmp_path: Path) -> None:
     words = ["--join", free_address(), *options.split(), TRAIN, "epochs=100000"]
     with machines(tmp_path) as machine:

@@ -10,11 +10,11 @@ import pytest
 
 from grapevine.channel.events import ClusterJoined, Event, PageServed, emit
 from grapevine.channel.variables import CLUSTER, EVENTS
-from grapevine.launch import slurm
-from grapevine.launch.local.gpus import Gpus
-from grapevine.launch.local.processes import number_in_cluster
-from grapevine.launch.node_lists import expand
 from grapevine.options.request import ClusterRequest
+from grapevine.scripts.launch import slurm
+from grapevine.scripts.launch.local.gpus import Gpus
+from grapevine.scripts.launch.local.processes import number_in_cluster
+from grapevine.scripts.launch.node_lists import expand
 from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
 

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 
-from grapevine.training.gradient_process import DAEMON_NICENESS
+from grapevine.training.chunks.gradient_process import DAEMON_NICENESS
 from tests.conftest import Grapevine
 from tests.launch.forked_command import ForkedCommand
 from tests.ports import free_block, free_ports
@@ -164,10 +164,11 @@ def test_up_trains_to_a_target_and_reports(tmp_path: Path) -> None:
 def test_up_ends_after_the_set_number_of_rounds(algorithm: str, grapevine: Grapevine, tmp_path: Path) -> None:
     report = tmp_path / "report.json"
     words = ["up", "--peers", "3", "--algorithm", algorithm, "--max-rounds", "12", "--report", str(report)]
-    done = grapevine(*words)
+    done = grapevine(*words, "--eval-every", "3600")
     assert done.code == 0, done.out + done.err
     result = json.loads(report.read_text())
     assert (result["rounds"], result["seconds_to_target"]) == (12, None)
+    assert result["stop_reason"] == "12 rounds are done"
     if algorithm == "ring-all-reduce":
         assert result["consensus_distance"] == 0.0
 

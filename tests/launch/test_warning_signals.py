@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.launch.local.processes import SIGNAL_SECONDS
-from grapevine.system import passed_signals
+from grapevine.scripts.launch.local.processes import SIGNAL_SECONDS
+from grapevine.scripts.system import passed_signals
 from tests.launch.ssh.lab import ROOT, Expected, wait_until
-from tests.script.machines import machines
+from tests.scripts.machines import machines
 
-TRAIN = str(ROOT / "tests/script/scripts/cluster_train.py")
+TRAIN = str(ROOT / "tests/scripts/programs/cluster_train.py")
 
 
 def test_only_a_signal_that_the_script_lacks_is_passed_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,9 +13,9 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from grapevine.launch.local.processes import LAST_BYTES, Worker, _open_logs
+from grapevine.scripts.launch.local.processes import LAST_BYTES, Worker, _open_logs
+from grapevine.scripts.system.passed_signals import Receipts
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.passed_signals import Receipts
 
 
 class FullDisk(io.BytesIO):

@@ -9,15 +9,15 @@ from functools import partial
 
 import pytest
 
+from grapevine.gossip.core.coordination import Coordination
+from grapevine.gossip.round_closing.policies import make_closing
 from grapevine.members.digest import Digest
 from grapevine.members.dissemination import BURST, COMPARE_EVERY, MESSAGES_A_SECOND
 from grapevine.members.links import LinkStatus
 from grapevine.members.records import SLOT_KEPT_SECONDS, Closed, Member, State
 from grapevine.members.watchers import EXPIRES_AFTER
-from grapevine.protocols.gossip.closing import make_closing
-from grapevine.protocols.gossip.coordination import Coordination
 from grapevine_topology import FixedSchedule, build
-from tests.protocols.gossip.test_coordination import Cluster, Message, QueueSender, coordination
+from tests.gossip.test_coordination import Cluster, Message, QueueSender, coordination
 
 
 class CountingSender(QueueSender):

@@ -27,7 +27,7 @@ from grapevine.members.records import (
     invalid_member_field,
 )
 from grapevine_topology import Topology, build
-from tests.protocols.gossip.records import record
+from tests.gossip.records import record
 
 TICK = 0.25
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.gossip.round_closing.policies import CloseReason
 from grapevine.monitoring import metrics
 from grapevine.monitoring.metrics import EVERYWHERE, METRICS, Metric
 from grapevine.monitoring.report.figures import CLOSE_REASONS
-from grapevine.protocols.gossip.closing import CloseReason
 
 ROOT = Path(__file__).parents[2]
 UNITS = {"seconds", "bytes", "ratio", "updates"}

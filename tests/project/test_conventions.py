@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import itertools
 import os
 import re
 import subprocess
@@ -18,6 +19,7 @@ DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
+@pytest.mark.slow
 def test_functions_have_at_most_80_lines(path: Path) -> None:
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -37,6 +39,7 @@ def test_no_module_unpickles_data() -> None:
         assert not re.search(r"^\s*(import|from) pickle\b|torch\.load\(", path.read_text(), re.MULTILINE), path
 
 
+@pytest.mark.slow
 def test_messages_name_no_page_of_the_documentation() -> None:
     """An installed package has no folder `docs`. Docstrings and comments may name its pages, because only readers of the code see them."""
     for path in SOURCES:
@@ -85,6 +88,16 @@ def test_each_make_target_in_the_documentation_exists() -> None:
     assert named <= targets
 
 
+def test_the_targets_together_run_each_test_once() -> None:
+    targets = ["unit", "test-rest", "test-processes", "test-scripts"]
+    commands = subprocess.check_output(["make", "-n", *targets, "MARKERS=scripts"], cwd=ROOT, text=True, timeout=30)
+    expressions = re.findall(r"""pytest .*-m ["'](.*?)["']""", commands)
+    names = ("slow", "processes", "docker", "scripts", "smoke")
+    for values in itertools.product((False, True), repeat=len(names)):
+        marks = dict(zip(names, values, strict=True))
+        assert sum(eval(each, {}, marks) for each in expressions) == 1 or (marks["smoke"] and marks["scripts"]), marks
+
+
 def has_fast_test(path: Path) -> bool:
     """Return whether `make test-fast` runs a test of this file."""
     omitted, body = re.compile(r"mark\.(slow|processes|scripts|nightly)"), ast.parse(path.read_text()).body
@@ -107,6 +120,6 @@ def test_make_test_fast_omits_only_slow_tests_and_covers_every_folder() -> None:
         )
         lines[target] = [line for line in done.stdout.splitlines() if not re.search(r"python|touch", line)]
     assert lines["test"][:-1] == lines["test-fast"][:-1], "lint, types and contracts"
-    assert lines["test-fast"][-1] == lines["test"][-1] + ' -m "not slow and not processes and not scripts"'
+    assert lines["test-fast"][-1] == lines["test"][-1].replace(" or smoke", "")
     for folder in {path.parent for path in (ROOT / "tests").rglob("test_*.py")}:
         assert any(map(has_fast_test, folder.glob("test_*.py"))), folder

@@ -34,7 +34,20 @@ def test_a_skip_for_missing_software_fails_only_in_ci(
     (tmp_path / "test_all.py").write_text(TESTS)
     (tmp_path / "test_module.py").write_text("import pytest\npytest.importorskip('missing_package')\n")
     variables = {"TEST_SKIPS": value, "PYTHONPATH": str(pytestconfig.rootpath), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    words = [sys.executable, "-m", "pytest", "-p", "tests.skips", "--continue-on-collection-errors"]
+    (failures := tmp_path / "failures").touch()
+    variables["TEST_FAILURES"] = str(failures)
+    words = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "tests.skips",
+        "-p",
+        "tests.failures",
+        "--continue-on-collection-errors",
+    ]
     done = subprocess.run(words, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert set(re.findall(r"^(?:FAILED|ERROR) \S*test_(\w+)", done.stdout, re.MULTILINE)) == failing, done.stdout
+    assert set(re.findall(r"^FAILED \S*test_(\w+)", failures.read_text(), re.MULTILINE)) == failing
+    assert ("needs slurmd" in failures.read_text()) == bool(failing)
     assert done.returncode == bool(failing)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.security.site_seed import NONCE, seed_file
+from grapevine.scripts.checkpoints.site_seed import NONCE, seed_file
 
 
 def test_each_attempt_of_a_host_derives_the_same_seed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from grapevine.gossip.core.round import RoundReport
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
@@ -82,7 +82,7 @@ def test_peers_average_with_others_after_a_crash(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_loss_decreases() -> None:
-    run = play(peers=4, topology="ring", task="digits", lr=0.3, batch_size=16, max_rounds=40)
+    run = play(peers=4, topology="ring", partition="iid-fixed", task="digits", lr=0.3, batch_size=16, max_rounds=40)
     run.run()
     assert run.curve[-1].loss < 0.6 * run.curve[0].loss
     assert run.curve[-1].consensus_distance < 0.5

@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import Tensor
 
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.algorithms.dpsgd import DPSGD
+from grapevine.gossip.core.algorithm import Algorithm, RoundGenerator
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithm import Algorithm, RoundGenerator
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.algorithms.dpsgd import DPSGD
 from grapevine.sim.simulator import Simulation
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import PATIENT, Rig, config
@@ -37,6 +37,11 @@ async def run_both(settings: Config) -> tuple[Tensor, list[PeerSummary]]:
         assert simulated_summary["rounds_by_reason"] == summary.rounds_by_reason
         assert simulated_summary["edges_lost"] == summary.edges_lost
     return models, real
+
+
+@pytest.mark.parametrize("chunks", [0, 4])
+async def test_a_loss_that_depends_on_the_split_has_the_same_bits_as_in_the_daemon(chunks: int) -> None:
+    await run_both(config(task="tests.training.split_tasks:ClassWeights", chunks=chunks, closing="barrier", peers=2))
 
 
 @pytest.mark.slow
@@ -93,11 +98,13 @@ class _Diverged(DPSGD):
         return super().round(plan)
 
 
+@pytest.mark.slow
 async def test_both_refuse_the_vectors_of_a_peer_whose_model_diverged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setitem(cast("dict[str, type[Algorithm]]", ALGORITHMS), "dpsgd", _Diverged)
-    models, real = await run_both(config(closing="barrier", max_rounds=12, preset=PATIENT))
+    # The quarantine would scale peer 2's updates by a factor that depends on when the other peers' sizes arrive.
+    models, real = await run_both(config(closing="barrier", max_rounds=12, preset=PATIENT, quarantine=False))
     assert models.abs().max() < 10, "peer 2 has copied a healthy model"
     assert [summary.edges_lost for summary in real] == [{}, {"outlier": 4}, {"outlier": 8}, {"outlier": 4}]
     refused = [record.getMessage() for record in caplog.records if "did not mix" in record.getMessage()]

@@ -6,7 +6,7 @@ import itertools
 import math
 import random
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import networkx
@@ -15,10 +15,11 @@ import pytest
 import torch
 
 from grapevine.algorithms import GossipAlgorithm, RoundGenerator, adapt_then_combine
-from grapevine.protocols.gossip import carrying, gossip_round
-from grapevine.protocols.gossip.closing import make_closing
-from grapevine.protocols.gossip.effects import Mix
-from grapevine.protocols.gossip.round import RoundReport
+from grapevine.gossip.core.effects import Mix
+from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.exchange import carrying
+from grapevine.gossip.mixing import gossip_round
+from grapevine.gossip.round_closing.policies import make_closing
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import RoundPlan
@@ -62,7 +63,7 @@ class SlowEdges(Simulation):
 
     def round_ended(self, peer: Any, report: RoundReport) -> bool:
         self.reports[peer.peer].append(report)
-        self.num_buffers = max(self.num_buffers, len(peer.host.carried.buffers))
+        self.num_buffers = max(self.num_buffers, len(peer.interpreter.carried.buffers))
         return super().round_ended(peer, report)
 
     def staleness(self, i: int, j: int) -> list[int]:
@@ -108,6 +109,7 @@ def test_fast_links_give_the_models_of_the_barrier(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha", "choco-sgd"])
+@pytest.mark.slow
 def test_each_edge_runs_at_its_own_rate(algorithm: str) -> None:
     run = SlowEdges(
         one_slow_edge, algorithm=algorithm, peers=6, max_rounds=51, chunks=4, batch_size=4, chunk_seconds=0.25
@@ -207,6 +209,7 @@ def test_max_staleness_conflicts_with_the_barrier() -> None:
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.parametrize("graph", [networkx.hypercube_graph(6), networkx.complete_bipartite_graph(12, 12)])
+@pytest.mark.slow
 def test_late_weights_are_stable_on_dense_bipartite_graphs(graph: networkx.Graph[Any], seed: int) -> None:
     """These graphs have eigenvalues near -1, so they overshoot most. The test applies the rule to scalars, without the protocol."""
     rng, incidence = np.random.default_rng(seed), np.zeros((len(graph), graph.number_of_edges()))
@@ -232,7 +235,7 @@ def test_with_keeps_in_step_only_a_slow_link_makes_exchanges_late(monkeypatch: p
     # Like sites, all peers finish their batches.
     monkeypatch.setattr("grapevine.sim.simulator.make_policy", lambda *_: make_closing("none"))
     assert any(staleness())
-    monkeypatch.setattr(gossip_round, "Mix", partial(Mix, keeps_in_step=True))
+    monkeypatch.setattr(gossip_round, "Mix", lambda send, weights, **_: Mix(send, weights, keeps_in_step=True))
     assert staleness() == [0] * 20
     run = SlowEdges(one_slow_edge, peers=3, max_rounds=20)
     assert set(run.staleness(0, 1)[:-1]) == {3, 4}  # the last round waits

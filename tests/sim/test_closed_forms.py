@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.gossip.core.round import RoundReport
 from grapevine.options.config import Config, validated
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 

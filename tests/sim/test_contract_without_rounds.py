@@ -2,7 +2,7 @@
 
 New algorithms are tested automatically.
 
-The tests run each algorithm in the simulator, on its default topology. tests/protocols/gossip/test_contract.py tests the
+The tests run each algorithm in the simulator, on its default topology. tests/gossip/test_contract.py tests the
 algorithms with rounds.
 """
 
@@ -14,9 +14,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.protocols.gossip.algorithm import Algorithm
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.coordination import Status
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.core.algorithm import Algorithm
+from grapevine.gossip.core.coordination import Status
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
 from tests.daemon.rig import TASK, config
@@ -121,7 +121,7 @@ def test_a_crash_of_the_parameter_server_ends_the_run_with_an_error(tmp_path: Pa
     run.run()
     assert run.failure is not None
     assert run.failure.code is ExitCode.LOST
-    assert f"{algorithm.name} needs its parameter server" in run.failure.sentence
+    assert f"{algorithm.name} needs its parameter server" in run.failure.message
     assert run.event_queue.now < 2
 
 

@@ -14,15 +14,15 @@ from typing import Any, cast
 import pytest
 import torch
 
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.coordination import Status
-from grapevine.protocols.gossip.ring import RingAlgorithm
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.allreduce.ring import RingAlgorithm
+from grapevine.gossip.core.coordination import Status
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
 from grapevine.training.stragglers import TraceEnded
 from tests.daemon.rig import TASK, config
-from tests.protocols.gossip import CLOSINGS
+from tests.gossip import CLOSINGS
 
 
 def fixed_ring(tmp_path: Path) -> str:
@@ -144,6 +144,7 @@ def test_the_remaining_peers_of_a_ring_use_each_gradient_once_whenever_a_peer_cr
     assert crashed_samples_in_last_sum == {0, 1}, "both cases have occurred"
 
 
+@pytest.mark.slow
 def test_a_ring_is_joined_again_after_a_partition(tmp_path: Path) -> None:
     """The two peers that were cut off copy the state of the larger group, which has trained on more samples."""
     run = ring_with_model(tmp_path, "[[partition]]\npeers = [0, 1]\nat = 1\nuntil = 12\n", max_rounds=50)

@@ -16,7 +16,7 @@ from grapevine.options.scenario import Fault
 from grapevine.sim.faults import FaultyGradientWorker
 from grapevine.sim.simulate import simulate
 from grapevine.system.exit_codes import ConfigError
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.tasks.digits import DigitsMLP
 
 

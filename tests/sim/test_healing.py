@@ -10,8 +10,8 @@ from typing import Any, cast
 
 import pytest
 
-from grapevine.protocols.gossip.algorithms.gradient_tracking import GradientTracking
-from grapevine.protocols.gossip.healer import MAX_PROBES, choose_probes
+from grapevine.gossip.algorithms.gradient_tracking import GradientTracking
+from grapevine.gossip.core.healer import MAX_PROBES, choose_probes
 from grapevine.sim.simulator import Simulation
 from grapevine_topology import TOPOLOGIES, VARYING
 from grapevine_topology.healing import HealingSchedule
@@ -33,6 +33,7 @@ def edges(run: Simulation) -> set[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("seed", range(22))
+@pytest.mark.slow
 def test_the_survivors_of_random_faults_agree_on_the_members(seed: int) -> None:
     draw = Random(seed)
     graphs: list[dict[str, Any]] = [{"topology": name} for name in (*TOPOLOGIES, *VARYING)]

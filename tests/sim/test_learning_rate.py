@@ -6,10 +6,10 @@ from collections import defaultdict
 
 import pytest
 
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.core.round import RoundReport
 from grapevine.options.config import Config
 from grapevine.options.methods import METHODS
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import Rig, config
@@ -90,4 +90,5 @@ async def test_all_peers_of_the_daemon_count_the_same_number_of_samples() -> Non
     rig = Rig(slow_peer("dpsgd"))
     summaries = await rig.run()
     assert summaries[0].finished_fraction < 0.9
-    assert {peer.parts.algorithm.state.samples_clock for peer in rig.peers} == {SAMPLES}
+    (clock,) = {peer.parts.algorithm.state.samples_clock for peer in rig.peers}
+    assert clock == pytest.approx(sum(summary.samples for summary in summaries), rel=0.02)

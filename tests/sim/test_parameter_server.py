@@ -18,11 +18,11 @@ from grapevine.options.methods import AsyncSGDOptions
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.task import load_task
 from tests.daemon.rig import config
-from tests.protocols.gossip import CLOSINGS
+from tests.gossip import CLOSINGS
 
 
 def one_machine(settings: dict[str, object], rounds: int) -> Tensor:

@@ -1,4 +1,4 @@
-"""Tests simulated peers that share their batches. They use the same protocol as real peers (peer/grapevine/protocols/shared_batches)."""
+"""Tests simulated peers that share their batches. They use the same protocol as real peers (peer/grapevine/shared_batch)."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
 
@@ -33,6 +33,7 @@ def throughput(simulation: Simulation) -> float:
 
 @pytest.mark.parametrize("delay", [0.6, 4.0])
 @pytest.mark.parametrize("algorithm", WITH_CLOSING)
+@pytest.mark.slow
 def test_with_a_slow_link_non_blocking_keeps_up_with_the_barrier(algorithm: str, delay: float) -> None:
     blocking = throughput(play(algorithm, "barrier", delay))
     for closing in ("first", "quorum", "deadline"):

@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from grapevine.scripts.launch.ssh.messages import GREETING
 from grapevine.system import own_process
 from grapevine.system.former_names import present_name
 from grapevine.system.moved_modules import MOVED
 from grapevine.system.user_modules import put_first
+from grapevine.system.version import __version__
 from grapevine.training.task import load_task
 
 ROOT = Path(__file__).parents[2]
@@ -77,7 +79,8 @@ def test_a_joined_program_imports_no_other_modules_of_python_than_torch_and_nump
     soon as the program makes an optimizer."""
     program = (
         "import json, numpy.random, sys, torch; before = set(sys.modules)\n"
-        "import grapevine.script.own_loop, grapevine.script.gossip.gossip_loop\n"
+        "import grapevine.scripts.own_loop, grapevine.scripts.gossip.hooks.gossip_loop\n"
+        "import grapevine.scripts.forward.hooks.call_loop, grapevine.scripts.loader.hooks.shared_loop\n"
         "print(json.dumps(sorted((sys.modules.keys() - before) & sys.stdlib_module_names)))"
     )
     assert json.loads(python(Path.cwd(), "-c", program)) == []
@@ -140,3 +143,9 @@ def test_no_row_of_the_table_hides_a_present_module() -> None:
 def test_a_cluster_starts_in_a_folder_with_such_modules(folder: Path) -> None:
     words = ["up", "--peers", "2", "--task", "circle:Own", "--lr", "0.01", "--max-rounds", "2", "--save", "none"]
     python(folder, "-m", "grapevine", *words)
+
+
+def test_the_launcher_of_an_earlier_release_learns_the_version_of_this_host() -> None:
+    command = [sys.executable, "-m", "grapevine.launch.ssh.agent"]
+    done = subprocess.run(command, input=b"", capture_output=True, timeout=150, check=False)
+    assert f"{GREETING.strip()} {__version__}".encode() in done.stdout, done.stderr

@@ -1,4 +1,4 @@
-"""Tests that a cluster trains without what only Linux has. tests/script/shared_batches/test_run.py tests the same with a script."""
+"""Tests that a cluster trains without what only Linux has. tests/scripts/loader/test_run.py tests the same with a script."""
 
 from __future__ import annotations
 

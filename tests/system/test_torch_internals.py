@@ -55,7 +55,7 @@ def private_names(source: str) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_no_other_module_has_private_names_of_torch() -> None:
-    paths = set(SOURCE.rglob("*.py")) - {MODULE, MODULE.with_name("loader_internals.py")}
+    paths = set(SOURCE.rglob("*.py")) - {MODULE, MODULE.parents[1] / "scripts/system/loader_internals.py"}
     assert not {(path.name, name) for path in paths for name in private_names(path.read_text())}
 
 

@@ -54,6 +54,7 @@ def planned_weights(views: Mapping[int, Schedule], round: int) -> Matrix:
 
 
 @pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.slow
 def test_any_members_reach_consensus(name: str) -> None:
     base, draw = SCHEDULES[name](), Random(0)
     for _ in range(8):

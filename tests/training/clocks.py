@@ -5,7 +5,7 @@ from __future__ import annotations
 import queue
 import threading
 
-from grapevine.training.trainer import Clock
+from grapevine.training.chunks.trainer import Clock
 
 
 class SkippingClock(Clock):

@@ -19,10 +19,16 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.channel.gradient_worker import CheckSplit
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.chunks.gradient_process import (
+    GradientProcess,
+    GradientWorkerDied,
+    GradientWorkerFailed,
+    shared_model,
+)
 from grapevine.training.data import Indices
 from grapevine.training.flat import FlatModel
-from grapevine.training.gradient_process import GradientProcess, GradientWorkerDied, GradientWorkerFailed, shared_model
 from grapevine.training.task import Task, build_model, load_task
 from tests.training.counting import Counting
 from tests.training.random_task import RandomTask
@@ -153,6 +159,20 @@ def the_self_test_detects_a_process_without_progress() -> None:
     process = start_process(5)
     process.test(30.0, 30.0)
     assert process.compute(np.array([5, 6])).loss_sum == 11.0
+    process.close()
+
+
+def a_split_check_at_the_start_has_a_deadline() -> None:
+    task = load_task("digits")
+    model = shared_model(build_model(task, 0))
+    process = GradientProcess(LocalGradientWorker(task, model, task.train_data()), model, FIRST, check_seconds=0.01)
+    os.kill(process.pid, signal.SIGSTOP)
+    for _ in range(2):
+        assert not process.check_split(CheckSplit(4, 2)).is_equal
+    os.kill(process.pid, signal.SIGCONT)
+    process.finish_start()
+    assert process.compute(FIRST).finite
+    assert process.check_split(CheckSplit(4, 2)).is_equal
     process.close()
 
 

@@ -11,8 +11,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from grapevine.training.accumulator import Accumulator, InFlight, Samples, Verdict
-from grapevine.training.chunk import Chunk
+from grapevine.training.chunks.accumulator import Accumulator, InFlight, Samples, Verdict
+from grapevine.training.chunks.chunk import Chunk
 
 
 def _chunk(value: float = 1.0, samples: int = 2, *, finite: bool = True) -> Chunk:

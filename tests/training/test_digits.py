@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import math
+from typing import Any
+
 import pytest
 import torch
 
+from grapevine.launch.tasks.results import make_evaluator
+from grapevine.options.config import validated
 from grapevine.training import evaluate
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import build_model, load_task
+from grapevine.training.task import TaskError, build_model, check_task, load_task
 from tests.training.counting import Counting
 
 
 @pytest.mark.parametrize("name", ["digits", "digits-cnn"])
-def test_evaluation_in_batches_equals_one_pass(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(evaluate, "BATCH", 100)  # 1437 is no multiple of 100, so the last batch is smaller
+def test_evaluation_in_batches_equals_one_pass(name: str) -> None:
     task = load_task(name)
+    task.eval_batch_size = 100  # 1437 is no multiple of 100, so the last batch is smaller
     model = FlatModel(build_model(task, seed=3))
     evaluator, module = Evaluator(task, seed=0), model.module.eval()
     inputs, targets = task.train_data()[:]
@@ -41,6 +46,19 @@ def test_a_large_set_is_evaluated_on_the_same_random_samples_each_time() -> None
     }
 
 
+def test_a_batch_without_labels_is_skipped_and_none_has_a_single_sample() -> None:
+    class PartlyLabelled(Counting):
+        def loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+            assert len(outputs) > 1
+            return outputs[outputs != 0].mean()
+
+    vector = torch.tensor([0.0] * 28 + [3.0] * 2)
+    evaluator = Evaluator(PartlyLabelled(), 0, batch_size=29)
+    assert evaluator.loss(vector) == evaluator.evaluate(vector).loss == 3
+    vector[0] = math.nan  # a diverged model must not look good
+    assert math.isnan(evaluator.loss(vector))
+
+
 def test_an_evaluation_can_be_cancelled_after_each_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(evaluate, "BATCH", 10)
     answers = iter([False, True])
@@ -54,3 +72,38 @@ def test_evaluation_does_not_change_the_vector_and_accuracy_may_be_none() -> Non
     assert evaluator.loss(vector) == 2.0
     assert evaluator.accuracy(vector) is None
     assert vector.tolist() == [2.0] * 30
+
+
+class Limited(Counting):
+    """Records its batch sizes, and runs out of memory above `capacity` samples."""
+
+    def __init__(self, capacity: int, eval_batch_size: int | None = None) -> None:
+        super().__init__()
+        self.capacity, self.eval_batch_size = capacity, eval_batch_size
+        self.sizes: list[int] = []
+
+    def loss(self, outputs: Any, targets: Any) -> torch.Tensor:
+        self.sizes.append(len(targets))
+        if len(targets) > self.capacity:
+            raise torch.OutOfMemoryError
+        return super().loss(outputs, targets)
+
+
+@pytest.mark.parametrize(
+    ("capacity", "own", "sizes"), [(30, None, [16, 14]), (30, 25, [25, 5]), (9, None, [8, 8, 8, 6])]
+)
+def test_the_batch_size_is_that_of_the_training_or_the_task_and_fits(
+    capacity: int, own: int | None, sizes: list[int]
+) -> None:
+    task = Limited(capacity, own)
+    evaluator = make_evaluator(validated({"batch_size": 16}), task)
+    task.sizes.clear()
+    assert evaluator.loss(torch.arange(30.0)) == pytest.approx(14.5)
+    assert task.sizes == sizes
+
+
+def test_impossible_batch_sizes_are_errors() -> None:
+    with pytest.raises(torch.OutOfMemoryError):
+        Evaluator(Limited(0), seed=0).warm_up()
+    with pytest.raises(TaskError, match="is -1, but must be a positive integer"):
+        check_task(Limited(30, -1))

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel

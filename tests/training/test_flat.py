@@ -59,28 +59,6 @@ def test_a_change_of_the_vector_changes_the_model_and_vice_versa() -> None:
     assert model.params[:6].abs().sum() == 0
 
 
-def test_autograd_adds_to_the_gradient_vector() -> None:
-    module, twin = _Odd(), _Odd()
-    model = FlatModel(module)
-    twin.load_state_dict(module.state_dict())
-    inputs = torch.randn(4, 3)
-    for _ in range(3):
-        model.gradient.zero_()
-        module(inputs).square().sum().backward()
-    twin(inputs).square().sum().backward()
-    for name, view in model.layout.views(model.gradient).items():
-        expected = dict(twin.named_parameters()).get(name)
-        grad = torch.zeros_like(view) if expected is None or expected.grad is None else expected.grad
-        torch.testing.assert_close(view, grad)
-    module(inputs).square().sum().backward()
-    torch.testing.assert_close(model.gradient[6:15], 2 * _grad(twin.first.weight).reshape(-1))
-
-
-def _grad(param: Tensor) -> Tensor:
-    assert param.grad is not None
-    return param.grad
-
-
 def test_the_vector_has_the_statistics_of_batchnorm_but_not_its_batch_count() -> None:
     model = FlatModel(build_model(load_task("digits-cnn"), seed=0))
     assert model.layout.num_buffers == 2 * (16 + 32)
@@ -113,8 +91,23 @@ def test_models_with_unsupported_tensors_raise_an_error(module: nn.Module, messa
         FlatModel(module)
 
 
-def test_a_buffer_with_infinite_values_raises_an_error() -> None:
+def test_a_parameter_with_infinite_values_raises_an_error() -> None:
     module = nn.Linear(2, 2)
-    module.register_buffer("mask", torch.tensor(-torch.inf))
-    with pytest.raises(TaskError, match="persistent=False"):
+    nn.init.constant_(module.bias, torch.inf)
+    with pytest.raises(TaskError, match="'bias' is not finite"):
         FlatModel(module)
+
+
+def test_a_non_finite_buffer_becomes_the_mean_of_the_peers_that_have_set_it() -> None:
+    module, buffer = nn.Linear(2, 2), torch.tensor([torch.inf, torch.inf, -torch.inf, 3.0])
+    module.register_buffer("range", buffer)
+    model = FlatModel(module)
+    vectors = [model.vector.clone()]
+    for value in (2.0, 4.0):
+        model.load(vectors[0])
+        buffer[:2] = torch.tensor([value, 0.0])
+        model.store_buffers()
+        vectors.append(model.vector.clone())
+    model.load(torch.stack(vectors).mean(0))
+    assert model.vector.isfinite().all()
+    torch.testing.assert_close(buffer, torch.tensor([3.0, 0.0, -torch.inf, 3.0]))

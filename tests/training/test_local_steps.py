@@ -15,14 +15,14 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from grapevine.training.accumulator import Accumulator, InFlight, LocalSteps, Verdict
-from grapevine.training.chunk import Chunk, LocalGradientWorker
+from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps, Verdict
+from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
+from grapevine.training.chunks.trainer import ChunkEvent, Trainer
 from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.stragglers import Draw, Slowness
 from grapevine.training.task import OPTIMIZERS, Task
-from grapevine.training.trainer import ChunkEvent, Trainer
 from tests.training.clocks import ManualClock, SkippingClock
 
 D, B, M, LR = 3, 4, 2, 0.5  # vector size, samples of a batch, chunks of a batch, learning rate
@@ -101,6 +101,16 @@ def test_an_unfinished_batch_makes_a_last_step_that_depends_on_the_weighting(wei
     assert optimizer.clock == [100 + 3 * 4, 100 + 3 * 6], (
         "the samples at the opening, plus those of this peer times the number of peers"
     )
+
+
+def test_the_schedule_does_not_run_ahead_of_a_cluster_with_stragglers() -> None:
+    accumulator, optimizer = _accumulator(steps=2, num_peers=4)
+    for round in range(3):  # the three other peers together are as fast as this one
+        accumulator.open(round, torch.zeros(D), 16 * round)
+        for _ in range(2 * M):
+            _run(accumulator, 1.0)
+        _moved(accumulator, round)
+    assert optimizer.clock[2:] == [24, 32, 40, 48]
 
 
 def test_a_carried_chunk_belongs_to_the_first_batch_of_the_next_round() -> None:

@@ -5,6 +5,7 @@ One step with the gradients of several chunks must equal one step of torch.optim
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
 
 import numpy as np
@@ -12,7 +13,7 @@ import pytest
 import torch
 from torch import nn
 
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import Indices
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
@@ -229,3 +230,36 @@ def test_an_sgd_optimizer_of_the_task_gives_the_same_bits_as_torch(more: dict[st
         reference.step()
         assert torch.equal(x, twin)
     assert len(steps) == (10 if "hooked" in more else 0)
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_the_state_of_an_unfused_optimizer_continues_fused(is_own: bool) -> None:
+    """Grapevine 0.4 wrote such states. The third step skips a parameter, which separates the state of a built-in optimizer."""
+
+    class Own(DigitsMLP):
+        def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float) -> Optimizer:
+            return torch.optim.AdamW(params.values(), lr)
+
+    layout = FlatModel(nn.Linear(3, 2)).layout
+    x, expected, *gradients = torch.randn(6, layout.dim, generator=torch.Generator().manual_seed(0))
+    weight, bias = layout.parameters(expected.copy_(x)).values()
+    reference, whole = torch.optim.AdamW([weight, bias], 0.1), nn.Parameter(x)
+    whole.grad, old = gradients[0], torch.optim.AdamW([whole], 0.1)
+    old.step()
+    for step, gradient in enumerate(gradients):
+        weight.grad, bias.grad = layout.views(gradient).values()
+        if step == 2:
+            gradient[6:], bias.grad = 0.0, None
+        reference.step()
+        if step == 0:
+            state = copy.deepcopy((reference if is_own else old).state_dict())
+            continue
+        master = MasterOptimizer(Own() if is_own else DigitsMLP(), layout, x, "adamw", 0.1)
+        master.load_state_dict(state)
+        master.step(gradient, 0)
+        state = copy.deepcopy(master.state_dict())
+        assert state["param_groups"][0]["fused"]
+        torch.testing.assert_close(x, expected)
+    state["state"][0]["exp_avg"] = torch.zeros(1)
+    with pytest.raises(ValueError, match="exp_avg has the shape"):
+        master.load_state_dict(state)

@@ -17,11 +17,11 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import EveryNth, PartitionError, SampleStream, partition_dataset
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
-from grapevine.training.reading import KEPT_SAMPLES, StreamDataset
+from grapevine.training.reading import KEPT_SAMPLES, StreamDataset, batch_reader
 from grapevine.training.task import Task, TaskError, build_model, check_task
 
 SIZE = 60
@@ -217,3 +217,17 @@ def test_a_cluster_trains_on_every_kind_of_sample(name: str) -> None:
     assert report["train_loss"] < 0.05
     assert report["stop_reason"].endswith("samples are done")
     assert isinstance(partition_dataset(Streamed(), _Read(), 1)[0], EveryNth)
+
+
+def _with_place(samples: list[int]) -> tuple[list[int], bool]:
+    return samples, torch.utils.data.get_worker_info() is not None
+
+
+@pytest.mark.slow
+def test_workers_collate_the_batches_of_the_expected_size() -> None:
+    order, ahead = (SampleStream(np.arange(SIZE), 0, 0, 2) for _ in range(2))
+    data: Any = range(SIZE)
+    read = batch_reader(data, {"num_workers": 1, "collate_fn": _with_place}, ahead)
+    for num_chunks, in_worker in ((4, True), (4, True), (1, False), (3, False), (4, True)):
+        position, indices = order.position, order.next(num_chunks)
+        assert read(indices, position) == ((indices.tolist(),), in_worker)

@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 
 from grapevine.sim.simulator import Simulation
-from grapevine.training.accumulator import Accumulator, InFlight
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.accumulator import Accumulator, InFlight
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.stragglers import Slowness
 from grapevine.training.task import build_model
-from grapevine.training.trainer import Trainer
 from tests.daemon.rig import Rig, config
 from tests.training.counting import NUM_SAMPLES, counting_worker
 from tests.training.random_task import RandomTask

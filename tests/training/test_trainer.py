@@ -17,12 +17,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.protocols.gossip.effects import Accumulated
-from grapevine.training.accumulator import Accumulator, InFlight, Verdict
+from grapevine.gossip.core.effects import Accumulated
+from grapevine.training.chunks.accumulator import Accumulator, InFlight, Verdict
+from grapevine.training.chunks.trainer import ChunkEvent, Clock, Trainer
 from grapevine.training.data import SampleStream
 from grapevine.training.stragglers import Draw, Pause, Slowness
 from grapevine.training.task import Task
-from grapevine.training.trainer import ChunkEvent, Clock, Trainer
 from tests.training.clocks import ManualClock, SkippingClock
 from tests.training.counting import NUM_SAMPLES, Counting, counting_worker
 

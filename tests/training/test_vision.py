@@ -19,7 +19,7 @@ from grapevine.training.tasks.vision import CropAndFlip
 from grapevine.training.tasks.vision_data import DEBIAN_FOLDER, read_fashion_mnist
 from tests.training.torchvision_checks import fashion_files
 
-#: The Makefile installs torchvision outside of site-packages, because other frameworks import it if they find it.
+#: The Makefile installs torchvision and timm outside of site-packages, because other frameworks import them if they find them.
 TORCHVISION = Path(sys.prefix) / "vision"
 
 

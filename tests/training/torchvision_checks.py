@@ -11,12 +11,10 @@ import importlib
 import pickle
 import shutil
 import struct
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -58,8 +56,6 @@ def publish_cifar(kind: Any, classes: int, url: str) -> None:
 
 
 def main() -> None:
-    # PyPI's torchvision can't register its compiled operators with a CPU build of torch. The datasets use none of them.
-    sys.modules["torchvision._meta_registrations"] = ModuleType("unused")
     datasets = importlib.import_module("torchvision.datasets")
     server = HTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler)
     threading.Thread(target=server.serve_forever, daemon=True).start()

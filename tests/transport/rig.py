@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from grapevine.members.records import Closed
+from grapevine.members.records import Closed, Tally
 from grapevine.members.records import Member as Record
 from grapevine.security.keyring import Keyring
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, Identity, LossReason, Outcome, Transport
@@ -27,6 +27,7 @@ class Recorder:
     """Stores all events that the transport of one peer reports. A test can wait for them with `until`."""
 
     def __init__(self) -> None:
+        self.tallies: list[Tally] = []
         self.closed: list[tuple[int, Closed]] = []
         self.links: list[tuple[int, str]] = []  # (peer, "up" or the reason why the link ended)
         self.refused: list[tuple[int | None, str, str]] = []
@@ -36,6 +37,9 @@ class Recorder:
         self.messages: list[tuple[int, bytes]] = []
         self.traces: list[tuple[int, ExchangeKey, str]] = []
         self._changed = asyncio.Event()
+
+    def on_tally(self, peer: int, tally: Tally) -> None:
+        self.tallies.append(tally)
 
     def on_closed(self, peer: int, closed: Closed) -> None:
         self.closed.append((peer, closed))

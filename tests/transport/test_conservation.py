@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 
+import pytest
 import torch
 
 from grapevine.transport.base import ExchangeKey, LossReason, Outcome
@@ -94,6 +95,7 @@ def disagreements(record: Record) -> list[tuple[Outcome, Outcome]]:
 
 
 @in_virtual_time
+@pytest.mark.slow
 async def test_both_peers_get_the_same_result_if_vectors_are_lost_or_damaged() -> None:
     rig = Rig("memory", FaultyWiring(1, drop=0.15, corrupt=0.03, delay_seconds=0.001), grace_seconds=0.1)
     try:

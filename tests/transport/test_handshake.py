@@ -75,7 +75,7 @@ def test_another_version_of_grapevine_is_named(sent: str, named: str, monkeypatc
     monkeypatch.setattr("grapevine.transport.handshake.__version__", "8.0")
     refusal = check_protocol(wire.Hello(peer=1, protocol=PROTOCOL, release=sent))
     assert refusal is not None
-    assert refusal.sentence.startswith(f"peer 1 has Grapevine {named} instead of 8.0")
+    assert refusal.message.startswith(f"peer 1 has Grapevine {named} instead of 8.0")
 
 
 def test_another_protocol_version_is_refused() -> None:
@@ -90,7 +90,7 @@ TEXT = st.text(max_size=100)
 @given(st.builds(Identity, TEXT, st.integers(0, 2**32 - 1), st.integers(0, 9), TEXT, st.dictionaries(TEXT, TEXT)))
 def test_the_error_for_any_hello_is_short_and_printable(remote: Identity) -> None:
     refusal = check_hello(LOCAL, remote)
-    assert refusal is None or (refusal.sentence.isprintable() and len(refusal.sentence) < 400)
+    assert refusal is None or (refusal.message.isprintable() and len(refusal.message) < 400)
 
 
 @given(st.binary(max_size=200))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from itertools import pairwise
 from unittest.mock import patch
 
 from grapevine.transport.grpc_channel import open_channel
+from tests.docker.monitoring.test_discovery import answer
 from tests.transport.memory import MemoryNetwork
 from tests.transport.rig import KEYRING, Recorder, identity
 from tests.virtual.trainer import in_virtual_time
@@ -38,3 +40,20 @@ async def test_a_peer_keeps_retrying_every_second_during_a_long_outage() -> None
         await asyncio.sleep(600)
         await transport.stop()
     assert max(after - before for before, after in pairwise([*attempts, time.monotonic()])) < 1.1
+
+
+async def test_a_channel_repeats_its_dns_lookup_soon_after_a_refused_connection() -> None:
+    loop = asyncio.get_running_loop()
+    with socket.socket(type=socket.SOCK_DGRAM) as dns, socket.socket() as refusing:
+        for each in (dns, refusing):
+            each.bind(("127.0.0.1", 0))
+        dns.setblocking(False)
+        address = f"dns://127.0.0.1:{dns.getsockname()[1]}/peer.:{refusing.getsockname()[1]}"
+        # By default, gRPC would need a minute for three lookups.
+        async with open_channel(address, KEYRING.credentials()) as channel, asyncio.timeout(50):
+            connecting, lookups = asyncio.create_task(channel.channel_ready()), 0
+            while lookups < 3:
+                query, client = await loop.sock_recvfrom(dns, 512)
+                dns.sendto(response := answer(query, "peer", ["127.0.0.1"]), client)
+                lookups += response.endswith(socket.inet_aton("127.0.0.1"))
+            connecting.cancel()

@@ -13,11 +13,11 @@ from unittest import mock
 
 import pytest
 
+from grapevine.gossip.round_closing.policies import CloseReason
 from grapevine.members.digest import Digest
 from grapevine.members.links import MAX_LINKS, LinkStatus
-from grapevine.members.records import MAX_IN_MESSAGE, Closed, State
+from grapevine.members.records import MAX_IN_MESSAGE, Closed, State, Tally
 from grapevine.members.records import Member as Record
-from grapevine.protocols.gossip.closing import CloseReason
 from grapevine.transport.link import MAX_MALFORMED, Link
 from grapevine.transport.records import from_wire, to_wire
 from grapevine.wire import gossip_pb2 as wire
@@ -109,6 +109,15 @@ async def test_invalid_records_are_dropped_and_counted(rig: Rig) -> None:
     )
     a.transport.send_closed(1, Closed(0, 9))
     await b.recorder.until(lambda: b.recorder.closed == [(0, Closed(0, 9))])
+
+
+async def test_only_valid_tallies_arrive(rig: Rig) -> None:
+    a, b = await rig.pair()
+    valid = Tally(0, 2, 5, 20, 6.5)
+    for tally in (valid._replace(rate=math.nan), valid._replace(peer=1 << 30), valid._replace(rounds=0), valid):
+        assert a.transport.send_tally(1, tally)
+    assert await vars(a.transport)["_links"][1].control.is_alive(PATIENCE_SECONDS)
+    assert b.recorder.tallies == [valid]
 
 
 async def test_a_batch_of_closed_messages_arrives_up_to_an_invalid_one(rig: Rig) -> None:

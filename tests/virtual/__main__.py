@@ -7,8 +7,9 @@ import itertools
 import sys
 import time
 
-from tests.protocols.shared_calls import schedule as calls
+from tests.scripts.forward_protocol import schedule as calls
 from tests.virtual.cluster import simulate
+from tests.virtual.gossip import schedule as gossip
 from tests.virtual.schedule import ALGORITHMS, draw
 
 
@@ -23,7 +24,12 @@ def main() -> int:
     parser.add_argument("--keep-going", action="store_true", help="continue after a failure")
     parser.add_argument("--algorithm", choices=ALGORITHMS, help="use this algorithm instead of a random one")
     parser.add_argument("--scripts", action="store_true", help="simulate scripts that share calls instead of tasks")
+    parser.add_argument("--gossip-scripts", action="store_true", help="simulate gossip scripts instead of tasks")
     given = parser.parse_args()
+    if given.seed is not None and given.gossip_scripts:
+        _print(str(gossip.draw(given.seed)))
+        _print(f"checksum {gossip.check(gossip.draw(given.seed)):08x}")
+        return 0
     if given.seed is not None and given.scripts:
         _print(str(calls.draw(given.seed)))
         _print(f"checksum {calls.checksum(calls.simulate(calls.draw(given.seed), log=_print)):08x}")
@@ -36,10 +42,16 @@ def main() -> int:
     failures, began = 0, time.monotonic()
     for number, seed in enumerate(itertools.count(given.first), 1):
         try:
-            calls.simulate(calls.draw(seed)) if given.scripts else simulate(draw(seed, given.algorithm))
+            if given.gossip_scripts:
+                gossip.check(gossip.draw(seed))
+            elif given.scripts:
+                calls.simulate(calls.draw(seed))
+            else:
+                simulate(draw(seed, given.algorithm))
         except Exception as error:
             failures += 1
             which = " --scripts" if given.scripts else f" --algorithm {given.algorithm}" if given.algorithm else ""
+            which += " --gossip-scripts" * given.gossip_scripts
             _print(f"{type(error).__name__}: {error}\n  to repeat it: python -m tests.virtual --seed {seed}{which}")
             if not given.keep_going:
                 break

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from grapevine.daemon.peer import Peer
-from grapevine.protocols.gossip.effects import MixResult
+from grapevine.gossip.core.effects import MixResult
 
 
 class End(NamedTuple):
@@ -28,7 +28,7 @@ class CarriedLog:
         self.exchanges: dict[object, list[End]] = defaultdict(list)
 
     def watch(self, peer: Peer) -> None:
-        carried: Any = peer.runner.host.carried
+        carried: Any = peer.runner.interpreter.carried
         collect = carried.collect
 
         def record(round: int, observe: object) -> MixResult:

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.allreduce.ring import RingAlgorithm
+from grapevine.gossip.core.round import RoundReport
 from grapevine.monitoring.report.figures import PeerSummary
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.ring import RingAlgorithm
-from grapevine.protocols.gossip.round import RoundReport
-from grapevine.protocols.shared_batches.leading.team import RETRY_COST
+from grapevine.shared_batch.leading.team import RETRY_COST
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from grapevine_topology.healing import HealingSchedule
 from tests.transport.faulty import FaultyStream, FaultyWiring

@@ -26,6 +26,8 @@ T = TypeVar("T")
 
 #: The wall clock at virtual time 0, in seconds since 1970.
 EPOCH = 1.8e9
+#: After this many iterations at the same virtual time, some task is in a busy loop.
+MAX_ITERATIONS = 100_000
 
 
 class Process:
@@ -63,6 +65,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.digest = 0
         self.errors: list[str] = []
         self._now = 0.0
+        self._iterations = 0  # since the time has last advanced
         self._rng = random.Random(seed)
         self._numbers = itertools.count()
         self.set_exception_handler(lambda loop, context: self.errors.append(_text_of(context)))
@@ -114,7 +117,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         if not self._ready:
             if not self._scheduled:
                 raise RuntimeError(f"deadlock: after {self._now:g} s nothing is left to do")
-            self._now = max(self._now, self._scheduled[0].when())
+            if (when := self._scheduled[0].when()) > self._now:
+                self._now, self._iterations = when, 0
+        self._iterations += 1
+        if self._iterations > MAX_ITERATIONS:
+            raise RuntimeError(f"busy loop: the time does not advance after {self._now:g} s")
         while self._scheduled and self._scheduled[0].when() <= self._now:
             self._ready.append(heapq.heappop(self._scheduled))
         due: dict[Process | None, list[asyncio.Handle]] = {}

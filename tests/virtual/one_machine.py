@@ -9,7 +9,7 @@ from torch import Tensor
 
 from grapevine.assembly.parts import make_model, make_optimizer
 from grapevine.options.config import Config
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream, partition_dataset
 from grapevine.training.task import load_task
 

@@ -14,8 +14,9 @@ import torch
 
 from grapevine.checkpoints.snapshot import unpack
 from grapevine.daemon.peer import Peer
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.quarantine import PROBATION
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.robustness.deferral import Deferral
+from grapevine.gossip.robustness.quarantine import STREAK
 from tests.daemon.rig import config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.virtual.cluster import VirtualCluster
@@ -64,12 +65,13 @@ def named_by(peer: Peer) -> list[int]:
     ids=str,
 )
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_faulty_peer_is_named_does_no_harm_and_returns(options: dict[str, object], healthy_rounds: int) -> None:
     async with running(**options) as peers:
         faulty, loss = peers[1], peers[1].task.loss
         await train(faulty, healthy_rounds)
         with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
-            await train(faulty, 3 * len(peers))
+            await train(faulty, STREAK + 3 * len(peers))
             assert [named_by(peer) for peer in peers] == [[1]] * len(peers)
             solution = torch.arange(1.0, NUM_INPUTS + 1)
             assert all((peer.runner.master.params[:-1] - solution).norm() < 1.1 * solution.norm() for peer in peers)
@@ -86,10 +88,21 @@ class Restarting(Linear):
 
 
 @in_virtual_time
-async def test_a_jump_of_the_common_schedule_discards_nothing() -> None:
+async def test_a_jump_of_the_common_schedule_limits_nothing() -> None:
     async with running(task=f"{__name__}:Restarting", local_steps=2, straggler=("2=5x",)) as peers:
-        await train(peers[0], 20)
+        with patch.object(Deferral, "scale_down_") as scale_down:
+            await train(peers[0], 20)
+        scale_down.assert_not_called()
         assert [peer.parts.trainer.samples.dropped for peer in peers] == [0] * len(peers)
+
+
+@in_virtual_time
+async def test_the_whole_stale_batches_of_a_straggler_are_no_outliers() -> None:
+    async with running(peers=3, straggler=("2=8x",)) as peers:
+        with patch.object(Deferral, "scale_down_") as scale_down:
+            await train(peers[0], 50)
+        scale_down.assert_not_called()
+        assert peers[2].parts.trainer.samples.applied > peers[2].parts.trainer.samples.dropped == 0
 
 
 @in_virtual_time
@@ -97,8 +110,8 @@ async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> N
     async with running(optimizer="adam", lr=0.01, local_steps=2, peers=3) as peers:
         faulty, loss = peers[1], peers[1].task.loss
         with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
-            await train(faulty, 5)
-        await train(faulty, PROBATION + 5)
+            await train(faulty, 18)
+        await train(faulty, 18 // 2 + 5)
         healthy, returned = [unpack((await peer.snapshots.take()).numpy().tobytes()) for peer in peers[:2]]
         assert not returned.is_quarantined
         assert returned.optimizer["state"][0]["exp_avg_sq"].sum() < healthy.optimizer["state"][0]["exp_avg_sq"].sum()
@@ -122,6 +135,6 @@ async def test_a_resumed_run_knows_the_sizes_of_the_early_updates() -> None:
         for rounds in (30, 2):
             async with running(peers=3, checkpoint=folder) as peers:
                 await train(peers[0], rounds)
-                peaks.append([peer.runner.host.screening.history[0] for peer in peers])
+                peaks.append([peer.runner.interpreter.screening.history[0] for peer in peers])
     assert peers[0].runner.master.rounds > 30
     assert min(peaks[1]) >= min(peaks[0]) > 0

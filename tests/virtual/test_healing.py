@@ -72,6 +72,7 @@ async def check_consensus(cluster: VirtualCluster) -> None:
     ids=lambda options: next(iter(options.values())),
 )
 @in_virtual_time
+@pytest.mark.slow
 async def test_the_survivors_of_two_kills_reach_consensus(options: dict[str, Any]) -> None:
     async with training(range(6), peers=6, **options) as cluster:
         for peer in (0, 3):
@@ -80,6 +81,7 @@ async def test_the_survivors_of_two_kills_reach_consensus(options: dict[str, Any
 
 
 @in_virtual_time
+@pytest.mark.slow
 async def test_the_parts_of_a_partition_close_and_merge_again() -> None:
     async with training(range(6), peers=6) as cluster:
         for change, expected in ((cluster.wiring.cut, (1, 2)), (cluster.wiring.heal, (1, 5))):
@@ -102,6 +104,7 @@ async def test_a_peer_returns_between_two_departed_ones() -> None:
 
 @pytest.mark.parametrize("started", [(0, 1, 2, 3), (5, 13, 21, 30)])
 @in_virtual_time
+@pytest.mark.slow
 async def test_four_of_32_peers_begin(started: tuple[int, ...]) -> None:
     async with training(started, peers=32, min_peers=4, topology="random-regular") as cluster:
         await check_consensus(cluster)
@@ -113,6 +116,7 @@ async def test_four_of_32_peers_begin(started: tuple[int, ...]) -> None:
     ids=lambda options: next(iter(options.values())),
 )
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_cluster_grows_and_outlives_its_first_peers(options: dict[str, Any]) -> None:
     async with training(range(3), peers=3, **options) as cluster:
         assert cluster.current[0].peer.invitation().new_slots[0] == 3
@@ -129,6 +133,7 @@ async def test_a_cluster_grows_and_outlives_its_first_peers(options: dict[str, A
 
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "diloco"])
 @in_virtual_time
+@pytest.mark.slow
 async def test_added_peers_take_part_in_the_all_reduce(algorithm: str) -> None:
     async with training(range(2), peers=2, algorithm=algorithm) as cluster:
         await start(cluster, (2, 3, 7))
@@ -149,6 +154,7 @@ async def test_a_custom_graph_does_not_grow(tmp_path: Path) -> None:
             take_slot("memory:0", InvitationAnswer(KEYRING, peer.status(), peer.invitation()), set(), {})
 
 
+@pytest.mark.slow
 def test_a_fifth_of_the_peers_is_replaced() -> None:
     result = replace_a_fifth(10, seconds=5)
     assert result.num_agreeing == 10

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from grapevine.protocols.gossip.ring import RingAlgorithm
+from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.transport.codec import HEADER_BYTES
 from tests.daemon.rig import config
 from tests.virtual.cluster import VirtualCluster
@@ -51,6 +51,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 @pytest.mark.parametrize("closing", ["first", "barrier"])
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_random_graph_closes_its_unused_links_quietly(closing: str, caplog: pytest.LogCaptureFixture) -> None:
     async with training(12, closing=closing, chunk_seconds=1.0, **RANDOM) as cluster:
         for _ in range(60):
@@ -62,6 +63,7 @@ async def test_a_random_graph_closes_its_unused_links_quietly(closing: str, capl
 
 
 @in_virtual_time
+@pytest.mark.slow
 async def test_links_stay_open_if_they_could_not_be_opened_again_in_time() -> None:
     async with training(8, chunk_seconds=0.05, **RANDOM) as cluster:
         for _ in range(10):
@@ -70,6 +72,7 @@ async def test_links_stay_open_if_they_could_not_be_opened_again_in_time() -> No
 
 
 @in_virtual_time
+@pytest.mark.slow
 async def test_no_link_closes_while_a_final_mean_is_pending() -> None:
     async with training(8, **RANDOM) as cluster:
         cluster.current[0].peer.control.publish_loop(num_ended=1)
@@ -79,6 +82,7 @@ async def test_no_link_closes_while_a_final_mean_is_pending() -> None:
 
 @pytest.mark.parametrize("whole_bytes", [0, 1 << 20])
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_ring_names_its_slow_link_and_starves_nobody(
     whole_bytes: int,
     caplog: pytest.LogCaptureFixture,
@@ -107,7 +111,7 @@ async def test_a_ring_does_not_blame_a_link_for_a_slow_device(caplog: pytest.Log
 async def ring_after(cluster: VirtualCluster, seconds: float) -> set[int]:
     """Wait, and return the members of peer 0's ring. Check that they train, with the same model."""
     await asyncio.sleep(seconds)
-    views, round = cluster.current[0].peer.runner.host.views, cluster.current[0].peer.control.round
+    views, round = cluster.current[0].peer.runner.interpreter.views, cluster.current[0].peer.control.round
     assert views is not None
     assert views.view is not None
     members = set(views.view.members)
@@ -120,6 +124,7 @@ async def ring_after(cluster: VirtualCluster, seconds: float) -> set[int]:
     ("peers", "lost"), [(8, {3, 4, 5}), (10, {1, 2, 4, 5}), (14, {1, 2, 3, 9, 10, 11})], ids=["gap", "island", "split"]
 )
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_ring_with_four_links_per_peer_closes_around_adjacent_losses(peers: int, lost: set[int]) -> None:
     async with training(peers, **RING) as cluster:
         assert most_links(cluster) == 4
@@ -132,6 +137,7 @@ async def test_a_ring_with_four_links_per_peer_closes_around_adjacent_losses(pee
 
 
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_peer_joins_a_ring_in_the_middle_of_a_gap() -> None:
     async with training(8, **RING) as cluster:
         for peer in range(2, 7):
@@ -142,6 +148,7 @@ async def test_a_peer_joins_a_ring_in_the_middle_of_a_gap() -> None:
 
 
 @in_virtual_time
+@pytest.mark.slow
 async def test_a_ring_omits_a_peer_while_its_new_link_does_not_come_up() -> None:
     async with training(7, **RING) as cluster:
         cluster.wiring.cut(1, 4)

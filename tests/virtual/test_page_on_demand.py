@@ -18,6 +18,7 @@ from tests.virtual.trainer import run_peers
 PEERS = 10
 
 
+@pytest.mark.slow
 def test_a_page_that_opens_late_shows_all_peers_and_their_earlier_losses() -> None:
     async def look(cluster: VirtualCluster) -> None:
         monitors = [cluster.start(i).peer.monitor for i in range(PEERS)]

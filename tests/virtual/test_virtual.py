@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from grapevine.protocols.gossip.carrying import RESERVE_SECONDS
+from grapevine.gossip.exchange.carrying import RESERVE_SECONDS
 from tests.daemon.rig import config
 from tests.virtual.cluster import VirtualCluster, simulate
 from tests.virtual.loop import VirtualLoop
@@ -29,6 +29,7 @@ def test_a_seed_gives_the_same_run_twice() -> None:
 
 
 @pytest.mark.parametrize(("algorithm", "wait_seconds"), [("qg-dsgdm", 2.0), ("dpsgd", RESERVE_SECONDS), ("relay", 0.0)])
+@pytest.mark.slow
 def test_a_suspended_peer_costs_the_others_at_most_one_deadline(algorithm: str, wait_seconds: float) -> None:
     """The others continue at full speed before the links to the suspended peer break, which takes 3 s, and also afterwards."""
     batch_seconds, pause_seconds = 0.1, 6.0
@@ -55,6 +56,7 @@ def test_peers_recover_with_the_control_protocol_of_large_clusters(monkeypatch: 
     simulate(draw(9, "ring-all-reduce"))
 
 
+@pytest.mark.slow
 def test_a_ring_recovers_from_faults() -> None:
     simulate(draw(1000, "ring-all-reduce"))
 
@@ -64,6 +66,6 @@ def test_a_ring_recovers_from_faults() -> None:
 def test_peers_that_all_reduce_large_gradients_keep_the_model_of_one_machine(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grapevine.daemon.shared_batches.driver.SMALL_BYTES", 0)
+    monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
     monkeypatch.setattr("grapevine.daemon.task_steps.LOCAL_BYTES", 0)
     simulate(draw(seed, "shared-batch"))

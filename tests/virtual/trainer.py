@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon import round_runner
-from grapevine.protocols.gossip.effects import Accumulated
-from grapevine.training.trainer import Trainer, _Work
+from grapevine.gossip.core.effects import Accumulated
+from grapevine.training.chunks.trainer import Trainer, _Work
 from tests.daemon.tasks import Linear
 from tests.virtual import loop as virtual
 from tests.virtual.loop import VirtualLoop
@@ -59,6 +59,9 @@ class LoopTrainer(Trainer):
         if self._accumulator.is_outdated and self._running is not None and self._work is not None:
             self._running.call_soon(self._end, self._work)
         return done
+
+    def current_work(self) -> int | None:
+        return None if self._work is None else self._work.number
 
     def _begin(self) -> None:
         if self._work is not None or not self._has_work() or self._running is None:
@@ -104,7 +107,7 @@ def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int =
         mock.patch("grapevine.daemon.peer_parts.Trainer", LoopTrainer),
         mock.patch.object(round_runner, "INLINE", inline),
         # The random numbers must be the same if a run is repeated.
-        mock.patch("grapevine.protocols.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),
+        mock.patch("grapevine.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),
     ):
         return virtual.run(main, seed)
 

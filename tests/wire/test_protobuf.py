@@ -13,8 +13,8 @@ import pytest
 from torch import Tensor
 
 from grapevine.balancing.shards import ShardRange
-from grapevine.protocols.shared_batches import messages as batches
-from grapevine.protocols.shared_calls import messages as calls
+from grapevine.scripts.forward.protocol import messages as calls
+from grapevine.shared_batch import messages as batches
 from grapevine.wire.encoding import Bits, Encoding
 from grapevine.wire.protobuf import ProtobufEncoding
 from tests.wire.fuzzing import mutated
@@ -81,11 +81,11 @@ def test_every_field_survives_and_only_valid_values_are_accepted(engine: str) ->
 @pytest.mark.parametrize(
     ("name", "fields", "problem"),
     [
-        ("Gone", {"machine": int, "reason": str}, "only one of them has .'reason'"),
-        ("Gone", {}, "only one of them has .'machine'"),
-        ("Gone", {"machine": float}, "TYPE_DOUBLE"),
-        ("Gone", {"machine": int | None}, "must be optional"),
-        ("Gone", {"machine": tuple[int, ...]}, "can't hold"),
+        ("Gone", {"peer": int, "reason": str}, "only one of them has .'reason'"),
+        ("Gone", {}, "only one of them has .'peer'"),
+        ("Gone", {"peer": float}, "TYPE_DOUBLE"),
+        ("Gone", {"peer": int | None}, "must be optional"),
+        ("Gone", {"peer": tuple[int, ...]}, "can't hold"),
         ("Left", {"machine": int}, "only one of them has .'Gone', 'Left'"),
     ],
 )
@@ -100,9 +100,9 @@ def test_a_tuple_must_agree_with_the_schema(name: str, fields: dict[str, Any], p
 
 SCRIPT = """
 import os, sys
-import grapevine.script.cluster, grapevine.script.script_process
-from grapevine.protocols.shared_calls.encoding import decode, encode
-from grapevine.protocols.shared_calls.messages import Fingerprint, FingerprintReport
+import grapevine.scripts.forward.hooks.call_loop, grapevine.scripts.script_process
+from grapevine.scripts.forward.protocol.encoding import decode, encode
+from grapevine.scripts.forward.protocol.messages import Fingerprint, FingerprintReport
 os.environ["PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"] = "python"
 mark = FingerprintReport((1, 0), Fingerprint(inputs=((), (1.0,))))
 assert decode(encode(mark)) == mark

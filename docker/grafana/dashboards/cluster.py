@@ -329,7 +329,14 @@ def _failures() -> Section:
                 "Peers that are quarantined, disputed or outvoted. The web page of any peer shows the reason.",
                 Query(f"max by (peer) (grapevine_faulty{{{SELECTOR}}})", "peer {{peer}}"),
                 {"0": ("healthy", GREEN), "1": ("faulty", RED)},
-                width=3 * THIRD,
+                width=THIRD,
+            ),
+            state_timeline(
+                "Unhealthy peers",
+                "Peers whose trainer or evaluation hangs, or whose checkpoints fail or are too old. The alerts show the reason.",
+                Query(f"max by (peer) (grapevine_unhealthy{{{SELECTOR}}})", "peer {{peer}}"),
+                {"0": ("healthy", GREEN), "1": ("unhealthy", RED)},
+                width=2 * THIRD,
             ),
         ],
     )

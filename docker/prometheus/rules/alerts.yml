@@ -68,6 +68,43 @@ groups:
           description: Its state is training, but its last round or step ended {{ $value | humanizeDuration }} ago.
           runbook: docs/guides/monitoring.md#grapevinenoprogress
 
+      # The peer applies the time limits of these four alerts, so they need no `for`.
+      - alert: GrapevineTrainerHung
+        expr: max by (run, peer) (grapevine_unhealthy{reason="trainer_hung"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: The trainer of peer {{ $labels.peer }} of run {{ $labels.run }} hangs
+          description: A pass or a step has taken longer than --round-timeout. The peer contributes no gradients.
+          runbook: docs/guides/monitoring.md#grapevinetrainerhung
+
+      - alert: GrapevineEvaluationHung
+        expr: max by (run, peer) (grapevine_unhealthy{reason="evaluation_hung"}) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The evaluation of peer {{ $labels.peer }} of run {{ $labels.run }} hangs
+          description: A batch of the evaluation has taken longer than --round-timeout.
+          runbook: docs/guides/monitoring.md#grapevineevaluationhung
+
+      - alert: GrapevineCheckpointFailed
+        expr: max by (run, peer) (grapevine_unhealthy{reason="checkpoint_failed"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: Peer {{ $labels.peer }} of run {{ $labels.run }} can't write checkpoints
+          description: Training continues. Repair the disk before you restart the peer.
+          runbook: docs/guides/monitoring.md#grapevinecheckpointfailed
+
+      - alert: GrapevineCheckpointOld
+        expr: max by (run, peer) (grapevine_unhealthy{reason="checkpoint_old"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: The checkpoint of peer {{ $labels.peer }} of run {{ $labels.run }} is too old
+          description: A write hangs, or the peer has trained for four intervals without a checkpoint.
+          runbook: docs/guides/monitoring.md#grapevinecheckpointold
+
       # The peer can't reach its neighbours, or they refuse its model.
       - alert: GrapevinePeerAlone
         expr: |
@@ -134,7 +171,7 @@ groups:
           severity: critical
         annotations:
           summary: Peer {{ $labels.peer }} of run {{ $labels.run }} is {{ $labels.verdict }}
-          description: 'It differs from the other peers (reason: {{ $labels.reason }}). Check its data and its options.'
+          description: 'It differs from the other peers (reason: {{ $labels.reason }}). The cause may be a fault or unusual data.'
           runbook: docs/guides/monitoring.md#grapevinefaultypeer
 
       # The distance always grows in the first minutes, so the alert compares it with its value five minutes earlier. The second condition

@@ -4,7 +4,7 @@ Subclass `GossipAlgorithm`, implement `round`, and select the class with ``--alg
 and on real peers, for tasks and for scripts. The examples assume ``from grapevine.algorithms import *``.
 """
 
-from grapevine.protocols.gossip.algorithm import (
+from grapevine.gossip.core.algorithm import (
     Algorithm,
     Optimizer,
     PeerState,
@@ -15,9 +15,9 @@ from grapevine.protocols.gossip.algorithm import (
     mix_,
     mixing_weights,
 )
-from grapevine.protocols.gossip.algorithm_metrics import CounterMetric, GaugeMetric
-from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Exchange, Inbox
-from grapevine.protocols.gossip.gossip_round import (
+from grapevine.gossip.core.algorithm_metrics import CounterMetric, GaugeMetric
+from grapevine.gossip.core.effects import Accumulate, Accumulated, Exchange, Inbox
+from grapevine.gossip.mixing.gossip_round import (
     GossipAlgorithm,
     accumulate_during,
     adapt_then_combine,

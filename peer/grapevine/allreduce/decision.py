@@ -50,5 +50,5 @@ def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], o
     total = sum(weights.values())
     first, *others = sorted(vectors)
     torch.mul(vectors[first], weights[first] / total, out=out)
-    for machine in others:
-        out.add_(vectors[machine], alpha=weights[machine] / total)
+    for peer in others:
+        out.add_(vectors[peer], alpha=weights[peer] / total)

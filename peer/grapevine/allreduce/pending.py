@@ -8,6 +8,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+#: The flag of a gradient slot whose optimizer takes a step: whether its gradient is absent or present.
+ABSENT, PRESENT = 1.0, 2.0
+
 
 class SlotGradients(NamedTuple):
     """The mean gradients of selected slots.
@@ -26,7 +29,7 @@ class SlotGradients(NamedTuple):
 
 
 class AccumulatedGradients:
-    """Accumulates a weighted sum of a script's gradients.
+    """Accumulates a weighted sum of a peer's gradients.
 
     Attributes:
         sizes: The number of elements in each slot.

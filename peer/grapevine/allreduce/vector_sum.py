@@ -93,12 +93,12 @@ class _VectorHistory:
 
     Attributes:
         waits: For each recent all-reduce, the longest wait in seconds and the number of owners.
-        machines: The peers that were owners in a successful all-reduce.
+        peers: The peers that were owners in a successful all-reduce.
     """
 
     def __init__(self) -> None:
         self.waits: deque[tuple[float, int]] = deque(maxlen=NUM_LAST)
-        self.machines: set[int] = set()
+        self.peers: set[int] = set()
         self._owners: list[int] = []
         self._segments: list[_Segment] = []
 
@@ -117,7 +117,7 @@ class _VectorHistory:
         A peer that only receives gets the full timeout: it has to wait for both phases, and it delays no other peer.
         """
         limit = time_limit(4 * close.size[0])
-        if slot not in close.owners or not self.machines.issuperset(close.owners):
+        if slot not in close.owners or not self.peers.issuperset(close.owners):
             return limit
         # With fewer owners, each has a larger chunk.
         longest = max(seconds * max(num_owners / len(close.owners), 1.0) for seconds, num_owners in self.waits)
@@ -199,7 +199,7 @@ class VectorAllReduce:
             if self._slot in close.owners:  # also after a failure, because the link may have become slower
                 kind.waits.append((max(waits), len(close.owners)))
         if self._slot in close.owners:
-            kind.machines.update(close.owners)
+            kind.peers.update(close.owners)
         return total, None
 
     async def _finish_previous(self, grace: float) -> None:

@@ -10,19 +10,19 @@ from typing import Any
 from grapevine.assembly.checked_round import CheckedRound
 from grapevine.assembly.plug_in_options import declarations
 from grapevine.assembly.plug_ins import describe_error, load_class, reporting_errors, with_options
-from grapevine.options.config import Config
-from grapevine.options.methods import METHODS, PlugInOptions
-from grapevine.options.plug_ins import PlugInFailed
-from grapevine.protocols.gossip.algorithm import (
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.core.algorithm import (
     Algorithm,
     PeerState,
     RoundBroken,
     RoundGenerator,
     ScheduleOptions,
 )
-from grapevine.protocols.gossip.algorithm_metrics import AlgorithmMetric
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.gossip_round import GossipAlgorithm
+from grapevine.gossip.core.algorithm_metrics import AlgorithmMetric
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
+from grapevine.options.config import Config
+from grapevine.options.methods import METHODS, PlugInOptions
+from grapevine.options.plug_ins import PlugInFailed
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine_topology import RoundPlan, Schedule
 from grapevine_topology.declared_option import DeclaredOption

@@ -8,8 +8,8 @@ from typing import Any, get_args
 
 import torch
 
-from grapevine.protocols.gossip.algorithm import PeerState, RoundGenerator, Update
-from grapevine.protocols.gossip.effects import Accumulate, Accumulated, Both, Effect, Exchange, Inbox, Mix
+from grapevine.gossip.core.algorithm import PeerState, RoundGenerator, Update
+from grapevine.gossip.core.effects import Accumulate, Accumulated, Both, Effect, Exchange, Inbox, Mix
 from grapevine_topology import RoundPlan
 
 _EFFECTS = get_args(Effect)

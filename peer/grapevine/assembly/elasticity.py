@@ -6,9 +6,9 @@ from typing import Final
 
 from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.parts import make_topology
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.options.config import SCRIPT, Config
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.ring import RingAlgorithm
 from grapevine_topology import (
     TOPOLOGIES,
     VARYING,

@@ -9,17 +9,25 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
 from grapevine.assembly.algorithm_class import algorithm_class, configured_class, option_names
 from grapevine.assembly.plug_in_options import canonical, option_values
 from grapevine.assembly.plug_ins import load_class, load_topology
+from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.core.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
+from grapevine.gossip.interpreter import RoundSettings
+from grapevine.gossip.mixing.gossip_round import enable_gradient_mixing
+from grapevine.gossip.mixing.gradient_mixing import TaskGradientMixing
+from grapevine.gossip.round_closing.policies import Backups, ClosingPolicy, make_closing
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import (
     MAX_STALENESS,
     AsyncSGDOptions,
+    GradientMixingOptions,
     HasParameterServer,
     MixingOptions,
     RandomGraphs,
@@ -29,13 +37,11 @@ from grapevine.options.methods import (
 from grapevine.options.plug_ins import is_plug_in, option_texts
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
 from grapevine.options.topology_file import static_graph
-from grapevine.protocols.gossip.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
-from grapevine.protocols.gossip.closing import Backups, ClosingPolicy, make_closing
-from grapevine.protocols.gossip.host import RoundSettings
 from grapevine.system.exit_codes import ConfigError
-from grapevine.training.accumulator import Accumulator, InFlight, LocalSteps
+from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps
+from grapevine.training.chunks.spreading import Spreader
 from grapevine.training.data import DataShare, EveryNth, PartitionError, SampleStream, partition_dataset
+from grapevine.training.devices import CPU
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.stragglers import Slowness, StragglerError, parse
@@ -59,9 +65,9 @@ BAD_INPUT = (ConfigError, TopologyError, TaskError, PartitionError, StragglerErr
 
 def check_method(config: Config) -> None:
     """Raise ConfigError if the algorithm does not converge with the other options, or if an option has no effect with it."""
-    for sentence in (*config.misplaced().values(), config.method.conflict(config), *_conflicts(config)):
-        if sentence is not None:
-            raise ConfigError(sentence)
+    for message in (*config.misplaced().values(), config.method.conflict(config), *_conflicts(config)):
+        if message is not None:
+            raise ConfigError(message)
 
 
 def _conflicts(config: Config) -> Iterator[str]:
@@ -114,6 +120,8 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"--clipped-gossip: this option needs whole models, but --wire-dtype {wire} sends changes; use bf16 or fp16"
     if _num_faulty(config) and config.task == TIMING:
         yield f"--clipped-gossip: --task {TIMING} has no model to clip; leave it out"
+    if _mixes_gradients(config) and config.task == TIMING:
+        yield f"--mix-gradients: --task {TIMING} has no gradients to mix; leave it out"
     if config.optimizer != "sgd" and kind.plain_sgd:
         yield f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
     samples = config.batch_size * config.local_steps
@@ -154,6 +162,10 @@ def _consensus_step(config: Config) -> float | None:
 
 def _num_faulty(config: Config) -> int | None:
     return config.method.clipped_gossip if isinstance(config.method, RobustMixing) else None
+
+
+def _mixes_gradients(config: Config) -> bool:
+    return isinstance(config.method, GradientMixingOptions) and config.method.mix_gradients
 
 
 def _check_degrees(config: Config, topology: Topology) -> None:
@@ -273,6 +285,14 @@ def planned_samples(config: Config) -> int | None:
     return config.max_rounds * config.num_computing * config.batch_size * config.local_steps
 
 
+def project_schedule(config: Config, state: PeerState, local_optimizer: Optimizer | None) -> None:
+    """Make a peer's learning-rate schedule end with `--max-rounds`, however many samples the rounds contain."""
+    if config.max_samples is None and (rounds := config.max_rounds) and planned_samples(config):
+        for optimizer in (state.optimizer, local_optimizer):
+            if isinstance(optimizer, MasterOptimizer):
+                optimizer.projected = lambda: state.projected_clock(rounds)
+
+
 def make_round_settings(config: Config) -> RoundSettings:
     method = config.method
     return RoundSettings(
@@ -357,7 +377,7 @@ def make_algorithm(
         optimizer=optimizer,
         batch_size=config.step_samples,
         weighting=config.weighting,
-        different_data=config.partition != "iid",
+        different_data=not config.is_iid,
         local_steps=config.local_steps,
         wire=make_wire(config),
         # The default is the fraction of the elements that the format sends. In tests with top-k:R, random vectors converge on all graphs
@@ -373,7 +393,12 @@ def make_algorithm(
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
         state.base_learning_rate = optimizer.base_learning_rate
-    return configured_class(config)(state)
+        state.prepare_gradient = optimizer.prepare_gradient
+        optimizer.hook_in_step &= not configured_class(config).prepares_gradients
+    algorithm = configured_class(config)(state)
+    if _mixes_gradients(config):
+        enable_gradient_mixing(algorithm, TaskGradientMixing(state))
+    return algorithm
 
 
 def make_shares(config: Config, task: Task, data: Dataset[Any], num_slots: int = 0) -> list[DataShare]:
@@ -405,12 +430,18 @@ def _has_common_order(config: Config) -> bool:
 def make_stream(config: Config, shares: Sequence[DataShare], peer: int) -> SampleStream:
     """Return the order in which a peer reads its samples, given all peers' data shards (`shares`)."""
     if _has_common_order(config):
-        return SampleStream(shares[peer], config.seed, 0, config.chunk_samples, stride=config.step_samples)
-    return SampleStream(shares[peer], config.seed, peer, config.chunk_samples)
+        return SampleStream(shares[peer], config.seed, 0, config.chunk_samples, config.step_samples, config.batch_size)
+    return SampleStream(shares[peer], config.seed, peer, config.chunk_samples, batch_samples=config.batch_size)
 
 
 def make_accumulator(
-    config: Config, start: Tensor, optimizer: Callable[[Tensor], Optimizer], *, owns_worker: bool = False
+    config: Config,
+    start: Tensor,
+    optimizer: Callable[[Tensor], Optimizer],
+    *,
+    owns_worker: bool = False,
+    device: torch.device = CPU,
+    num_params: int = 0,
 ) -> Accumulator:
     """Return the object that accumulates a peer's gradients during a round.
 
@@ -419,19 +450,22 @@ def make_accumulator(
         start: The initial parameters [d].
         optimizer: Builds an optimizer for a vector [d]. It is needed for local steps.
         owns_worker: Whether no other peer uses the gradient worker, whose memory can then hold a carried gradient.
+        device: Where the gradients arrive, and where local steps run.
+        num_params: How many elements of `start` are parameters rather than buffers. 0 means all.
     """
     local = None
     if steps_locally(config):
-        y = start.clone()
+        y = start.to(device, copy=True)
         local = LocalSteps(
             y,
             optimizer(y),
             steps=config.local_steps,
-            batch_chunks=config.chunks,
+            batch_chunks=config.batch_chunks,
             batch_size=config.batch_size,
             weighting=config.weighting,
             num_peers=config.num_computing,
         )
+    spreads = not config.is_iid and config.weighting == "peers" and not config.chunks and local is None
     return Accumulator(
         start.numel(),
         config.round_chunks,
@@ -440,6 +474,8 @@ def make_accumulator(
         never_stale=isinstance(config.method, SyncSGDOptions) and config.method.backup_workers > 0,
         replaces_failed=not config.method.shares_batches,
         single_buffer=owns_worker and config.algorithm in ("dpsgd", "matcha"),  # they apply the sum within its round
+        device=device,
+        spreader=Spreader(num_params or start.numel()) if spreads else None,
     )
 
 
@@ -456,7 +492,18 @@ def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor)
             f"--staleness-aware-lr: this option scales gradients, but the steps of {which} do not depend on their scale; "
             "use sgd or momentum"
         )
-    if algorithm_class(config.algorithm).plain_sgd and not made.is_plain_sgd:
+    if scales_gradients and made.has_hook:
+        raise ConfigError(
+            f"--staleness-aware-lr: this option scales gradients, which before_optimizer_step() of task {config.task} could undo; "
+            "leave the option out"
+        )
+    kind = algorithm_class(config.algorithm)
+    if kind.plain_sgd and made.has_hook and not kind.prepares_gradients:
+        raise ConfigError(
+            f"--task: {config.algorithm} needs plain SGD, and does not call before_optimizer_step() of task {config.task}; "
+            "remove this method, or choose another algorithm"
+        )
+    if kind.plain_sgd and not made.is_plain_sgd:
         raise ConfigError(
             f"--task: {config.algorithm} needs plain SGD, not the optimizer of task {config.task}; remove the task's method optimizer()"
         )

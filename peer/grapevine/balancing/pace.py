@@ -66,7 +66,7 @@ class SpeedupMeter:
     Attributes:
         num_steps: The number of steps that this peer made, with the cluster or alone.
         num_gone: The number of peers that left.
-        num_machines: The largest number of peers that were connected at once.
+        num_peers: The largest number of peers that were connected at once.
         num_making_steps: The number of peers that currently train.
         num_missing: The number of samples that were dropped from their batches.
         has_unequal_sites: Whether the sites of a federated run have different amounts of data.
@@ -80,7 +80,7 @@ class SpeedupMeter:
         self._counts_samples = counts_samples
         self.num_steps = 0
         self.num_gone = 0
-        self.num_machines = 1
+        self.num_peers = 1
         self.num_making_steps = 1
         self.num_missing = 0.0
         self.has_unequal_sites = False
@@ -110,15 +110,15 @@ class SpeedupMeter:
 
     def use(self, share: ShardAssignment) -> None:
         """Record a new shard assignment."""
-        if share.num_machines != self.num_making_steps:
+        if share.num_peers != self.num_making_steps:
             # The speedup refers to the current set of peers. The last step stands in until they complete their first one.
             self._steps = deque([self._steps[-1]] if self._steps and share.speed else [], MAX_STEPS)
             self._changed_at = time.monotonic()
-        self.num_making_steps = share.num_machines
+        self.num_making_steps = share.num_peers
         self._share = share
-        num_machines = share.num_machines + len(share.link_seconds)
-        if num_machines > self.num_machines:
-            self.num_machines = num_machines
+        num_peers = share.num_peers + len(share.link_seconds)
+        if num_peers > self.num_peers:
+            self.num_peers = num_peers
             self._changed_at = time.monotonic()
             self._is_report_pending = True
 
@@ -218,7 +218,7 @@ class SpeedupMeter:
     def saved_seconds(self) -> float | None:
         """The seconds saved compared with an idle single machine. None if unknown, or if a single machine would make different steps."""
         is_different = self.is_whole or self._counts_samples or self.has_unequal_sites or self.has_copied
-        if is_different or self.num_machines == 1 or len(self._steps) < MIN_STEPS:
+        if is_different or self.num_peers == 1 or len(self._steps) < MIN_STEPS:
             return None
         extrapolated = [step.uncontended * step.whole / step.growth for step in self._steps]
         return self._saved(extrapolated, self._uncontended_whole) - self._contention
@@ -231,7 +231,7 @@ class SpeedupMeter:
     def summary(self) -> Iterator[str]:
         """Yield the messages for the end of the training: the steps, any dropped samples, the speedup and the bottleneck."""
         seconds = self._last_at - self._first_at
-        steps = steps_message(self.num_steps, seconds, self.num_machines, self._own_samples, self._total_samples)
+        steps = steps_message(self.num_steps, seconds, self.num_peers, self._own_samples, self._total_samples)
         copied = "; it skipped other steps by copying another peer's model" if self.has_copied else ""
         yield steps + copied
         if self.num_missing:
@@ -250,9 +250,9 @@ class SpeedupMeter:
 
     def _speedup_messages(self, gain: float) -> Iterator[str]:
         # A site with little data mostly follows the other sites, so its speedup would be meaningless.
-        if self.num_machines > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
+        if self.num_peers > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
             counts_samples = self.is_whole or self._counts_samples
-            yield from speedup_messages(gain, self.num_machines, self.reason(), counts_samples=counts_samples)
+            yield from speedup_messages(gain, self.num_peers, self.reason(), counts_samples=counts_samples)
 
     def reason(self) -> str:
         """Return a message with the bottleneck, or an empty string if the speedup is good."""
@@ -260,7 +260,7 @@ class SpeedupMeter:
 
     def limit(self) -> tuple[str, str]:
         """Return the bottleneck's key in `script_status.BOTTLENECKS` and its message, or two empty strings if there is none."""
-        if self.num_machines == 1 or not self._steps or not is_poor(self.gain, self.num_machines):
+        if self.num_peers == 1 or not self._steps or not is_poor(self.gain, self.num_peers):
             return "", ""
         if self.has_unequal_sites:
             return "slower", "the sites have different amounts of data, and the largest one sets the pace"
@@ -270,14 +270,14 @@ class SpeedupMeter:
             return "whole", "the batches can't be sharded, so every peer computes full batches"
         if self.num_gone:
             return "late", f"{self.num_gone} of the peers left"
-        possible = self.num_machines - self._share.lacking
+        possible = self.num_peers - self._share.lacking
         if self._share.lacking >= SLOWER and self.gain >= GOOD_EFFICIENCY * possible:
             return (
                 "slower",
                 f"some peers are slower: the combined throughput is only {possible:.1f} times that of the fastest peer",
             )
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
-        num_idle = self.num_machines - self.num_making_steps
+        num_idle = self.num_peers - self.num_making_steps
         if self._is_latency_bound(computing, waiting):
             return "latency", LATENCY.format(round_trip=1000 * self.round_trip)
         if waiting > WAITING * (computing + waiting) and self._num_bytes > LARGE_BYTES:
@@ -305,10 +305,10 @@ class SpeedupMeter:
     def _is_latency_bound(self, computing: float, waiting: float) -> bool:
         """Return whether network latency explains the waiting time, or why some peers are idle."""
         # Each peer adds a hop to a ring. Hops are counted only for small vectors, for which bandwidth can't be the cause.
-        hops = self.num_machines - 1 if self._num_bytes <= LARGE_BYTES else 1
+        hops = self.num_peers - 1 if self._num_bytes <= LARGE_BYTES else 1
         if waiting > WAITING * (computing + waiting):
             return is_latency_bound(waiting * self._steps_per_exchange, self.round_trip, ROUND_TRIPS * hops)
-        return self.num_making_steps < self.num_machines and is_latency_bound(computing, self.round_trip)
+        return self.num_making_steps < self.num_peers and is_latency_bound(computing, self.round_trip)
 
 
 def slow_link_fix(ratio: float) -> str:

@@ -58,7 +58,7 @@ class ShardAssignment(NamedTuple):
         part: The peer's shard of each batch.
         delay: The number of batches before this shard takes effect.
         speed: The peer's throughput as a fraction of the fastest peer's, or 0 if the plan has no shard for it.
-        num_machines: The number of peers that train.
+        num_peers: The number of peers that train.
         link_seconds: For each peer that was refused when it joined, the seconds that its link needs for a gradient, or 0.
         lacking: The sum of 1 - speed over all measured peers. It is 0 if they are equally fast.
     """
@@ -66,7 +66,7 @@ class ShardAssignment(NamedTuple):
     part: ShardRange = WHOLE
     delay: int = 0
     speed: float = 1.0
-    num_machines: int = 1
+    num_peers: int = 1
     link_seconds: tuple[float, ...] = ()
     lacking: float = 0.0
     round_trip: float = 0.0  # seconds to the farthest peer and back; only set with gossip

@@ -11,17 +11,17 @@ GOOD_EFFICIENCY: Final = 0.75
 ADVICE_SECONDS: Final = 10.0
 
 
-def is_poor(gain: float, num_machines: int) -> bool:
+def is_poor(gain: float, num_peers: int) -> bool:
     """Return whether the speedup is so low that the bottleneck should be reported."""
-    return num_machines > 1 and gain < GOOD_EFFICIENCY * num_machines
+    return num_peers > 1 and gain < GOOD_EFFICIENCY * num_peers
 
 
-def steps_message(num_steps: int, seconds: float, num_machines: int, own: float, total: float) -> str:
+def steps_message(num_steps: int, seconds: float, num_peers: int, own: float, total: float) -> str:
     """Return the message with the number of steps, their duration and this peer's share of the samples.
 
     The share is `own` of `total` samples. It is capped at 100%, because `own` counts recomputed samples twice.
     """
-    share = f"; this peer computed {min(own / total, 1):.0%} of the samples" if num_machines > 1 and total else ""
+    share = f"; this peer computed {min(own / total, 1):.0%} of the samples" if num_peers > 1 and total else ""
     unit = "step" if num_steps == 1 else "steps"
     return f"{num_steps} {unit} in {seconds:.1f} s{share}"
 
@@ -38,16 +38,16 @@ def total_speedup_message(what: str, seconds: float, saved: float) -> str:
     return f"speedup of {what}: {alone / seconds:.2f} ({seconds:.1f} s; an estimated {alone:.1f} s without Grapevine)"
 
 
-def speedup_messages(gain: float, num_machines: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:
+def speedup_messages(gain: float, num_peers: int, reason: str, *, counts_samples: bool = False) -> Iterator[str]:
     """Yield the message with the speedup, and then the one with the bottleneck if there is any.
 
     Args:
         gain: The speedup over the fastest peer alone.
-        num_machines: The number of peers.
+        num_peers: The number of peers.
         reason: Why the speedup is poor, or an empty string.
         counts_samples: Whether to report throughput, because additional peers add samples instead of shortening the steps.
     """
     figure = f"{gain:.1f} times the throughput of" if counts_samples else f"speedup {gain:.1f} over"
-    yield f"{num_machines} peers: {figure} the fastest single machine"
+    yield f"{num_peers} peers: {figure} the fastest single machine"
     if reason:
         yield f"the speedup is limited because {reason}"

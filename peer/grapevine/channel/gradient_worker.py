@@ -1,8 +1,11 @@
-"""The messages between a daemon and the forked process that computes the gradients of a task (training/gradient_process.py)."""
+"""The messages between a daemon and the forked process that computes the gradients of a task (training/chunks/gradient_process.py)."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from multiprocessing.connection import Connection
+from typing import Final, NamedTuple, TypeAlias
+
+from grapevine.wire.encoding import Encoding
 
 
 class ComputeGradient(NamedTuple):
@@ -33,3 +36,50 @@ class GradientComputed(NamedTuple):
     loss_sum: float
     is_finite: bool
     error: str = ""
+
+
+class CheckSplit(NamedTuple):
+    """From the daemon: test whether the gradients of a batch's parts add up to the batch's.
+
+    Attributes:
+        seconds: No further batch is compared after this time. 0 means no limit.
+    """
+
+    batch_samples: int
+    part_samples: int
+    seconds: float = 0.0
+
+
+class SplitChecked(NamedTuple):
+    """From the worker: the result of a split check. If it is inconclusive, `is_equal` and `cause` are both false.
+
+    Attributes:
+        is_equal: Whether the gradients add up.
+        cause: Why they do not.
+        suspicion: Why they probably do not, although the check could not show it.
+    """
+
+    is_equal: bool
+    cause: str = ""
+    suspicion: str = ""
+
+    @property
+    def warning(self) -> str:
+        """The end of a sentence about the split, or "" if there is no reason to warn."""
+        if self.cause:
+            return f"changes the gradient: {self.cause}"
+        return self.suspicion and f"may change the gradient: {self.suspicion}"
+
+
+WorkerMessage: TypeAlias = ComputeGradient | GradientComputed | CheckSplit | SplitChecked
+_ENCODING: Final = Encoding[WorkerMessage](WorkerMessage)
+
+
+def send(connection: Connection, message: WorkerMessage) -> None:
+    """Send a message to the other process. Raises OSError if that process has ended."""
+    connection.send_bytes(_ENCODING.encode(message))
+
+
+def receive(connection: Connection) -> WorkerMessage:
+    """Wait for the next message of the other process. Raises EOFError or OSError if that process has ended."""
+    return _ENCODING.decode(connection.recv_bytes())

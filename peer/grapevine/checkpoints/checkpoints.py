@@ -8,24 +8,24 @@ So after a crash or a power failure, no incomplete file looks like a checkpoint.
 from __future__ import annotations
 
 import errno
-import itertools
-import json
 import logging
 import os
-import re
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from torch import Tensor
 
+from grapevine.checkpoints.notes import END, START
+from grapevine.checkpoints.old_folders import link_or_copy, set_aside
 from grapevine.checkpoints.rotation import Rotation
 from grapevine.checkpoints.snapshot import BadSnapshot, NewerSnapshot, Snapshot, read
+from grapevine.options.config import SCRIPT
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
-from grapevine.system.output import lock, write_whole
+from grapevine.system.output import lock
 
 log = logging.getLogger("grapevine.checkpoint")
 
@@ -33,8 +33,6 @@ log = logging.getLogger("grapevine.checkpoint")
 #: peers have a checkpoint may be older than the newest checkpoint of a peer.
 KEPT: Final = 3
 SUFFIX: Final = ".safetensors"
-#: The name of the file that contains the limits (for instance --max-rounds) that a peer has reached.
-END: Final = "end.json"
 
 
 class CheckpointFile(NamedTuple):
@@ -112,7 +110,8 @@ def _files_in(folder: Path) -> Sequence[Path]:
 def _matching(path: Path, facts: Snapshot, fingerprint: str) -> CheckpointFile:
     if facts.fingerprint != fingerprint:
         raise ConfigError(
-            f"--resume: {path} has a different model, of task {facts.settings.get('task')}; choose another folder, or use --resume never"
+            f"--resume: {path} has a different model, of task {facts.settings.get('task')}; "
+            "choose another folder, or start a new run with --run NAME"
         )
     return CheckpointFile(facts.round, facts.samples_clock, path)
 
@@ -166,7 +165,7 @@ class CheckpointFolder:
             target.mkdir(parents=True, exist_ok=True)
             for file in earlier:
                 with suppress(FileNotFoundError):  # a concurrent write has just pruned it
-                    _link_or_copy(file, target / file.name)
+                    link_or_copy(file, target / file.name)
             for replaced in self._kept[1:]:
                 shutil.rmtree(replaced, ignore_errors=True)
                 with suppress(OSError):  # other peers still have files in it
@@ -174,26 +173,28 @@ class CheckpointFolder:
             self._kept[1:] = [target]
         return target.parent
 
-    def begin(self, samples_clock: int, *, continues: bool) -> Path | None:
-        """Prepare the folder for a training that begins at this sample clock (the number of samples on which the cluster has trained).
+    def begin(
+        self, samples_clock: int, sources: Sequence[Path], *, is_late: bool, run: str | None, model: Path | None
+    ) -> Path | None:
+        """Move away the checkpoints that a training must not mix with its own. Return their new folder, if any. Raises OSError.
 
-        If the folder contains checkpoints with a later sample clock, they belong to an earlier training. Then all checkpoints are moved to
-        another folder, so that old and new ones are not mixed. Return this other folder, or None if nothing was moved.
+        If the training continues from this folder, only checkpoints with a later sample clock are moved. Otherwise all are.
 
         Args:
-            continues: Whether the training continues from a checkpoint of this folder. Then only the later checkpoints are moved.
+            samples_clock: The number of samples in the initial state.
+            sources: The checkpoints from which this peer could resume.
+            is_late: Whether the state is from peers that began without this one. Later checkpoints then reveal another training.
+            run: The name of the run, if the sources may have another one.
+            model: The model file, which is kept with the moved checkpoints.
         """
         (self.path / END).unlink(missing_ok=True)
         files = _files_in(self.path)
-        later = [file for file in files if file.stem > f"{samples_clock:015}"]
-        if not later:
-            return None
-        free = (self.path.with_name(f"{self.path.name}-old-{number}") for number in itertools.count(1))
-        aside = next(path for path in free if not path.exists())
-        aside.mkdir()
-        for file in later if continues else files:
-            file.rename(aside / file.name)
-        return aside
+        moved: Sequence[Path] = [file for file in files if file.stem > f"{samples_clock:015}"]
+        is_source = any(file.parent.resolve() == self.path.resolve() for file in sources)
+        if not is_source or (is_late and moved) or (run is not None and run != _run_of(files)):
+            moved = files
+            (self.path / START).unlink(missing_ok=True)
+        return set_aside(moved, _run_of(moved), model, sources) if moved else None
 
     def close(self) -> None:
         if self._lock is not None:
@@ -207,44 +208,10 @@ def _precedes(file: Path, round: int) -> bool:
         return False
 
 
-def _link_or_copy(source: Path, target: Path) -> None:
-    target.unlink(missing_ok=True)
-    try:
-        target.hardlink_to(source)
-    except OSError:
-        shutil.copyfile(source, target)
-
-
-def record_end(folder: Path, peer: int, limits: Mapping[str, Any]) -> None:
-    """Record that a peer has reached a limit of the run, so that it does not train again after a restart. Raises OSError.
-
-    Args:
-        limits: The name of the run and all its limits, such as --max-rounds.
-    """
-    path = folder / f"peer-{peer}" / END
-    write_whole(path, path.with_suffix(".partial"), memoryview(json.dumps(limits).encode()))
-
-
-def has_ended(folder: Path, peer: int, limits: Mapping[str, Any], parameter_server: int | None = None) -> bool:
-    """Return whether the run already reached one of its limits, according to the files that `record_end` wrote.
-
-    If the folder has files of the parameter server, only they decide. Otherwise those of the other peers do, and this peer's own files
-    count only if there are no others.
-
-    Args:
-        limits: The name of the run and all its limits.
-    """
-    others = {
-        int(match[1])
-        for path in folder.glob("peer-*")
-        if (match := re.fullmatch(r"peer-(\d+)", path.name)) and int(match[1]) != peer and any(path.iterdir())
-    }
-    deciding = {parameter_server} if parameter_server in others else others or {peer}
-    return all(_read_end(folder / f"peer-{other}" / END) == limits for other in deciding)
-
-
-def _read_end(path: Path) -> object:
-    try:
-        return json.loads(path.read_bytes())
-    except (OSError, ValueError):
-        return None
+def _run_of(files: Sequence[Path]) -> str | None:
+    """Return the run name of the newest intact checkpoint. Scripts get a new name at each start, so they all have the name ""."""
+    for file in reversed(files):
+        with suppress(BadSnapshot):
+            settings = read(file, values=False).settings
+            return "" if settings.get("task") == SCRIPT else settings.get("run")
+    return None

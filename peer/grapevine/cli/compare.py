@@ -86,8 +86,8 @@ def run_comparison(
             reporter.console.print("\nlearning rates", style="bold")
             reporter.console.print(terminal_table(summarise(results), rate_lines(trials)), "")
         reporter.console.print(results_table(results))
-        for sentence in [*failures(results), *remarks(results, summarise(results)), *unfinished_searches(trials)]:
-            reporter.console.print(sentence, style="yellow")
+        for message in [*failures(results), *remarks(results, summarise(results)), *unfinished_searches(trials)]:
+            reporter.console.print(message, style="yellow")
         reporter.console.print("\nwhere the time goes", style="bold")
         reporter.console.print(time_table(results))
     write_comparison(out, trials)
@@ -147,6 +147,7 @@ class _Progress:
         self._reporter = reporter
         self._cell: Cell | None = None
         self._watch = CellWatch()
+        self._warnings: set[str] = set()
         columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
         self._bar = Progress(*columns, console=reporter.console)
         self._task = self._bar.add_task("virtual time" if simulated else "real processes", total=None)
@@ -178,6 +179,9 @@ class _Progress:
             self._cell = cell
             self._watch.reset()
         self._watch.add_log_line(entry)
+        if entry["event"] == "split-changes-gradient" and entry["message"] not in self._warnings:
+            self._warnings.add(entry["message"])
+            self._reporter.emit(f"warning: {entry['message']}", entry["event"], reason=entry["reason"])
 
     def add_result(self, result: CellResult) -> None:
         self.finished += 1

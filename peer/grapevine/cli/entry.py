@@ -17,6 +17,7 @@ from grapevine.system.event_loop import Background
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import as_json, event
 from grapevine.system.own_process import exit_at_once, print_notice
+from grapevine.system.stopping import has_abandoned_threads
 from grapevine_topology import TopologyError
 
 log = logging.getLogger("grapevine.run")
@@ -34,7 +35,7 @@ def main() -> None:
     except SystemExit as end:
         # The interpreter would wait for the code of a task that still runs. `run` has closed everything, and has no code of the user
         # in this process, so it saves the time for unloading torch.
-        if Background.busy or sys.argv[1:2] == ["run"]:
+        if Background.busy or has_abandoned_threads() or sys.argv[1:2] == ["run"]:
             exit_at_once(end.code if isinstance(end.code, int) else 0)
         raise
 
@@ -44,7 +45,7 @@ def _run(app: typer.Typer) -> None:
     try:
         app()
     except Fatal as fatal:
-        _fail(fatal.code, fatal.sentence)
+        _fail(fatal.code, fatal.message)
     except (ConfigError, TopologyError) as error:
         record_error(error)
         _fail(ExitCode.CONFIG, str(error))
@@ -61,11 +62,11 @@ def _run(app: typer.Typer) -> None:
         sys.exit(ExitCode.BUG)
 
 
-def _fail(code: ExitCode, sentence: str) -> None:
+def _fail(code: ExitCode, message: str) -> None:
     if as_json():
-        log.error("%s", sentence, extra=event("failed", code=int(code), exit=code.name))
+        log.error("%s", message, extra=event("failed", code=int(code), exit=code.name))
     else:
-        print_notice(sentence)
+        print_notice(message)
     sys.exit(code)
 
 

@@ -12,14 +12,14 @@ from rich.console import Console
 from grapevine.checkpoints.checkpoints import CheckpointFile, files_of
 from grapevine.checkpoints.phases import folder_of, last_phase
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, read, unpack
-from grapevine.cli.export_script import checkpoints_in, newest_state, write_mean, write_weights
 from grapevine.cli.options import check_allowed
 from grapevine.members.records import Checkpoint, choose_start
-from grapevine.monitoring.report.model_file import ModelFile, NotSaved
+from grapevine.monitoring.report.model_file import ModelFile, NotSaved, saves_state_dict
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.options.config import SCRIPT, validated
 from grapevine.options.request import SHARED_BATCH
+from grapevine.scripts.export import checkpoints_in, newest_state, write_mean, write_weights
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
@@ -93,7 +93,7 @@ class Mean:
         if _shares_batches(first):
             what = f"the newest model, from peer {first.peer}"
         reporter.emit(f"round {first.round}: {what}", "exported", round=first.round, peers=len(self.peers))
-        reporter.model(path)
+        reporter.model(path, is_state_dict=saves_state_dict(task))
 
 
 def _shares_batches(snapshot: Snapshot) -> bool:

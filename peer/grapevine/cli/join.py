@@ -8,13 +8,18 @@ import os
 import shlex
 import signal
 import sys
+from collections.abc import Mapping
+from contextlib import closing
 from getpass import getpass
+from pathlib import Path
 
 from rich.console import Console
 
+from grapevine.checkpoints.notes import has_ended, limits_of
 from grapevine.cli.options import check_allowed
 from grapevine.launch.addresses import check_address
 from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
+from grapevine.launch.slots.tickets import Ticket, TicketFile
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.plug_ins import PLUG_IN_OPTIONS, names_class
@@ -23,6 +28,7 @@ from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings
 from grapevine.security.secret import VARIABLE
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.transport.client import NotAdmitted, PeerUnreachable
 
 
 def join(
@@ -73,13 +79,34 @@ def join(
         from grapevine.cli.standalone import run_peer
 
         _check_task(slot.config.task)
-        await run_peer(slot, reporter)
+
+        def remember(addresses: Mapping[int, str]) -> None:
+            file.store(Ticket(slot=slot.number, addresses=dict(addresses), limits=limits_of(slot.config)))
+
+        await run_peer(slot, reporter, remember)
 
     def on_taken(slot: int) -> None:
         reporter.emit(f"another peer took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
 
-    with reporter.until_interrupted():
-        run_loop(SlotSearch([address], chosen, on_taken=on_taken, announce=announce).run(options, run))
+    command = {
+        "address": address,
+        "announce": announce,
+        "listen": own.listen,
+        "device": own.device,
+        "folder": Path.cwd(),
+    }
+    with closing(TicketFile(command, own.checkpoint)) as file, reporter.until_interrupted():
+        ticket = file.ticket
+        try:
+            run_loop(
+                SlotSearch([address], chosen, on_taken=on_taken, announce=announce, ticket=ticket).run(options, run)
+            )
+        except PeerUnreachable as error:
+            if isinstance(error, NotAdmitted) or not (
+                ticket and own.checkpoint and has_ended(own.checkpoint, ticket.limits)
+            ):
+                raise
+            reporter.emit(f"peer {ticket.slot}: the run has ended, and no new one answers at {address}", "ended")
 
 
 def invite(address: str, chosen: Keyring | None, console: Console) -> None:

@@ -19,7 +19,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from grapevine.options.config import (
     CHOICE_OPTIONS,
-    MACHINE_OPTIONS,
+    HOST_OPTIONS,
     OPTIONS,
     REMOVED_OPTIONS,
     TIMING,
@@ -168,7 +168,7 @@ def all_but(*names: str) -> list[str]:
 
 
 #: The options of `grapevine join`. The new peer gets all other options from the cluster.
-JOIN_OPTIONS = [name for name in OPTIONS if name in MACHINE_OPTIONS - {"peer", "addresses", "min_peers", "resume"}]
+JOIN_OPTIONS = [name for name in OPTIONS if name in HOST_OPTIONS - {"peer", "addresses", "min_peers", "resume"}]
 
 
 class Commands(TyperGroup):

@@ -1,4 +1,7 @@
-"""Options, checks and launching of `grapevine run` through ssh and under Slurm."""
+"""Options, checks and launching of `grapevine run` through ssh and under Slurm.
+
+Every command loads these options, so only the functions import from scripts/.
+"""
 
 from __future__ import annotations
 
@@ -6,25 +9,25 @@ import asyncio
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
 from grapevine.channel.variables import CLUSTER, FIRST
 from grapevine.cli.options import switch
-from grapevine.cli.script_help import MACHINES
-from grapevine.launch import slurm
-from grapevine.launch.local.gpus import find_gpus
-from grapevine.launch.local.resuming import with_checkpoints
-from grapevine.launch.sessions.listener import MIN_SHARED_SECONDS
-from grapevine.launch.ssh.folder import MAX_MEGABYTES
-from grapevine.launch.ssh.hosts import PORT, parse_hosts, read_hostfile
+from grapevine.cli.script_help import HOSTS
 from grapevine.options.config import flag
-from grapevine.options.request import SLOTS
+from grapevine.options.request import MAX_MEGABYTES, SLOTS
 from grapevine.options.scripts import ScriptOptions
 from grapevine.security.keyring import find_keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
+
+if TYPE_CHECKING:
+    from grapevine.scripts.launch.slurm import Step
+
+#: The default of `--port`.
+PORT: Final = 7000
 
 Hosts = Annotated[
     str | None,
@@ -32,7 +35,7 @@ Hosts = Annotated[
         "--hosts",
         metavar="HOST,...",
         help="Run the script on these hosts through ssh. HOST:4 starts four peers on that host",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Hostfile = Annotated[
@@ -41,7 +44,7 @@ Hostfile = Annotated[
         "--hostfile",
         metavar="FILE",
         help="Like --hosts, with one line for each host, as in DeepSpeed and MPI: HOST slots=4",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Python = Annotated[
@@ -51,7 +54,7 @@ Python = Annotated[
         metavar="PATH",
         help="Python interpreter on the hosts. If repeated, each host uses the first one that has Grapevine "
         "(default: the same path as on this host, or python3)",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Install = Annotated[
@@ -59,7 +62,7 @@ Install = Annotated[
     switch(
         "--install",
         "Install a cached virtual environment on each host, with the same versions of Grapevine and other packages as here",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Requirements = Annotated[
@@ -68,7 +71,7 @@ Requirements = Annotated[
         "--requirements",
         metavar="FILE",
         help="Like --install, with the packages of this requirements file",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Copy = Annotated[
@@ -77,7 +80,7 @@ Copy = Annotated[
         "--copy",
         metavar="PATH",
         help=f"Copy this file or folder to the hosts too, even if git ignores it or it exceeds {MAX_MEGABYTES} MB; may be repeated",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Env = Annotated[
@@ -86,7 +89,7 @@ Env = Annotated[
         "--env",
         metavar="NAME[=VALUE]",
         help="Set an environment variable on the hosts, by default to its value here; may be repeated",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Port = Annotated[
@@ -97,7 +100,7 @@ Port = Annotated[
         min=1,
         max=65535,
         help=f"With --hosts or Slurm, the port on which the hosts listen (default: {PORT}, or derived from the Slurm job id)",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 
@@ -105,6 +108,9 @@ NEEDS_HOSTS: Final = "--trusted-network: this option needs several hosts, from -
 ONLY_WITH_HOSTS: Final = ("python", "copy", "env", "install", "requirements")
 #: The launcher handles these options of the run. The hosts get all others as they are.
 OF_LAUNCHER: Final = ("checkpoint", "secret_file", "peers")
+#: The processes of `--local` do not shard steps shorter than this, because an all-reduce takes a quarter of this time, and each step has a
+#: fixed overhead. `--min-peers` forces them to try.
+MIN_SHARED_SECONDS: Final = 0.01
 
 
 def check_place(given: Mapping[str, Any], *, has_hosts: bool, has_tasks: bool) -> None:
@@ -144,10 +150,10 @@ def short_seconds(options: ScriptOptions) -> float:
 
 def run_on_hosts(context: typer.Context, options: ScriptOptions, words: list[str]) -> int:
     """Run the script and its arguments (`words`) on the hosts through ssh, and return the exit code. Raise ConfigError."""
-    # The scripts of a local run would wait for these imports.
-    from grapevine.launch.ssh.install.plan import make_plan
-    from grapevine.launch.ssh.job import Job
-    from grapevine.launch.ssh.launcher import launch_on_hosts
+    from grapevine.scripts.launch.ssh.hosts import parse_hosts, read_hostfile
+    from grapevine.scripts.launch.ssh.install.plan import make_plan
+    from grapevine.scripts.launch.ssh.job import Job
+    from grapevine.scripts.launch.ssh.launcher import launch_on_hosts
 
     given = context.params
     hosts = read_hostfile(Path(given["hostfile"])) if given["hosts"] is None else parse_hosts(given["hosts"])
@@ -209,16 +215,21 @@ def _variable(text: str) -> tuple[str, str]:
     return name, value if has_value else os.environ[name]
 
 
-def take_gpus(step: slurm.Step, local: int | None) -> int | None:
+def take_gpus(step: Step, local: int | None) -> int | None:
     """Let the scripts see only the GPUs of this task. Return the value for `--local`."""
+    from grapevine.scripts.launch.local.gpus import find_gpus
+
     visible = find_gpus()
     if own := step.gpus(visible):
         os.environ[visible.variable] = ",".join(own)
     return local or (len(own) if len(own) > 1 else None)
 
 
-def run_task(context: typer.Context, options: ScriptOptions, words: list[str], step: slurm.Step, num_loops: int) -> int:
+def run_task(context: typer.Context, options: ScriptOptions, words: list[str], step: Step, num_loops: int) -> int:
     """Run the script in one task of a Slurm job, and return the exit code. Raise ConfigError."""
+    from grapevine.scripts.launch import slurm
+    from grapevine.scripts.launch.local.resuming import with_checkpoints
+
     given, total = context.params, step.num_tasks * num_loops
     if total > SLOTS and not options.is_gossip:
         raise ConfigError(f"a cluster has at most {SLOTS} processes, not {total}; start fewer tasks")

@@ -39,9 +39,9 @@ from grapevine_topology.varying import PeriodicSchedule, VaryingSchedule
 def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -> None:
     """Print the topology, and which peers exchange in the first rounds. Raise TopologyError if the topology is impossible, and ConfigError
     if an option has no effect."""
-    for name, sentence in config.misplaced().items():
+    for name, message in config.misplaced().items():
         if name == "topology_options" or (name in CHOICE_OPTIONS and CHOICE_OPTIONS[name].choice == "topology"):
-            raise ConfigError(sentence)
+            raise ConfigError(message)
     topology = _build(config)
     if isinstance(topology, DirectedSchedule):
         _show_directed(topology, console, as_json=as_json)

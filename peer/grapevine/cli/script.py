@@ -17,13 +17,9 @@ import typer
 from grapevine.cli import places
 from grapevine.cli.options import switch, with_typed_options
 from grapevine.cli.run_file import launcher_options
-from grapevine.cli.script_help import GOSSIP, HELP, MACHINES, SHARING
+from grapevine.cli.script_help import GOSSIP, HELP, HOSTS, SHARING
 from grapevine.cli.short_help import ShortHelp
-from grapevine.launch import slurm
 from grapevine.launch.addresses import check_address, check_page_ports, free_address
-from grapevine.launch.local.processes import launch
-from grapevine.launch.local.programs import check_program
-from grapevine.launch.local.resuming import with_checkpoints
 from grapevine.options.config import OPTIONS, flag
 from grapevine.options.request import MIN_BATCH_NORM, SLOTS
 from grapevine.options.scripts import SCRIPT_OPTIONS, ScriptOptions, read_options, why_not
@@ -39,7 +35,7 @@ Local = Annotated[
         metavar="N",
         min=1,
         help="Number of peers (processes) to start on each host (default: 1, but one per GPU with --hosts or Slurm)",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Join = Annotated[
@@ -48,7 +44,7 @@ Join = Annotated[
         "--join",
         metavar="HOST:PORT",
         help="Address of a peer of the cluster; may be repeated. The peer at the first address starts the run",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 LogDir = Annotated[
@@ -56,7 +52,7 @@ LogDir = Annotated[
     typer.Option(
         "--log-dir",
         help="With --local, --hosts or Slurm, write the output of each peer or host to a file in this folder",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 Split = Annotated[
@@ -139,7 +135,7 @@ Announce = Annotated[
         "--announce",
         metavar="HOST:PORT",
         help="Public address of this host, if a router or a container maps it to --listen. Other peers then need no forwarder to reach it",
-        rich_help_panel=MACHINES,
+        rich_help_panel=HOSTS,
     ),
 ]
 TrustOptimizer = Annotated[
@@ -221,6 +217,12 @@ def run(
 
 
 def _run(context: typer.Context, typed: dict[str, Any], file: Path | None, words: list[str]) -> None:
+    # The other commands load this module too, and need nothing from scripts/.
+    from grapevine.scripts.launch import slurm
+    from grapevine.scripts.launch.local.processes import launch
+    from grapevine.scripts.launch.local.programs import check_program
+    from grapevine.scripts.launch.local.resuming import with_checkpoints
+
     given, script = context.params, words[0]
     hosts, join, local, module = (given[name] for name in ("hosts", "join", "local", "module"))
     has_hosts = hosts is not None or given["hostfile"] is not None

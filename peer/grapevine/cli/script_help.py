@@ -17,7 +17,7 @@ from grapevine.options.scripts import (
     START_SECONDS,
 )
 
-MACHINES, SHARING, GOSSIP = "Hosts and peers", "Sharding and checkpoints", "Gossip and federated training"
+HOSTS, SHARING, GOSSIP = "Hosts and peers", "Sharding and checkpoints", "Gossip and federated training"
 _GOSSIP_ALGORITHMS: Final = [name for name in METHODS if name not in (SHARED_BATCH, *REFUSED)]
 _PANELS: Final = {
     **dict.fromkeys((*OF_GOSSIP, "algorithm", "partition"), GOSSIP),
@@ -66,7 +66,7 @@ _TEXTS: Final = {
 def _help(name: str) -> Help:
     default = default_of(name)
     text = _TEXTS.get(name) or described(name, REFUSED) + (f" (default: {default})" if default else "")
-    return Help(text, _PANELS.get(name, MACHINES))
+    return Help(text, _PANELS.get(name, HOSTS))
 
 
 HELP: Final = {name: _help(name) for name in sorted(SCRIPT_OPTIONS, key=lambda name: name != "algorithm")}

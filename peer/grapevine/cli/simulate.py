@@ -8,6 +8,7 @@ from typing import Any
 from rich.console import Console
 
 from grapevine.launch.tasks.results import Results
+from grapevine.monitoring.report.divergence import divergence
 from grapevine.monitoring.terminal.console import ProgressLine, Reporter
 from grapevine.monitoring.terminal.live import describe, summary
 from grapevine.options.config import TIMING, Config
@@ -36,6 +37,7 @@ def run_simulation(config: Config, console: Console, *, exact: bool, num_paramet
 
     with Results(config.model_copy(update={"save": Path("none")}), Reporter(console)) as results:
         report = simulate(config, exact=exact, num_parameters=num_parameters, on_start=on_start, progress=on_progress)
+        _check_loss(report)
         results.write_report(report)
     if config.task == TIMING:
         console.print(_timing_summary(report))
@@ -49,6 +51,14 @@ def run_simulation(config: Config, console: Console, *, exact: bool, num_paramet
     results.announce()
     if report["error"] is not None:
         raise Fatal(ExitCode(simulated["exit_code"]), report["error"])
+
+
+def _check_loss(report: dict[str, Any]) -> None:
+    """Mark the run as failed if it has diverged. The first point of the curve belongs to the untrained model."""
+    if report["error"] is not None or report["train_loss"] is None or not report["curve"]:
+        return
+    if fatal := divergence(report["train_loss"], lambda: report["curve"][0]["loss"]):
+        report["error"], report["simulation"]["exit_code"] = fatal.message, int(fatal.code)
 
 
 def _timing_summary(report: dict[str, Any]) -> str:

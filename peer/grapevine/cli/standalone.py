@@ -6,32 +6,37 @@ import asyncio
 import math
 import signal
 import time
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
 from rich.console import Console
 
-from grapevine.assembly.parts import parameter_server_of
-from grapevine.checkpoints.checkpoints import has_ended, record_end
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.launch.addresses import page_address
 from grapevine.launch.slots.process import open_peer
+from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot, configured_slot
 from grapevine.launch.tasks.results import Results, loss_of, make_evaluator
 from grapevine.monitoring.evaluation import pause_after
+from grapevine.monitoring.report.divergence import is_suspicious
 from grapevine.monitoring.report.trackers import check_tracker
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config
-from grapevine.system.event_loop import Background, Signals, run_loop
+from grapevine.system.event_loop import Background, IsCancelled, Signals, first_of, run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
+from grapevine.system.stopping import detached, exit_after_sigterm
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
 TRACK_SECONDS: Final = 1.0
+#: How long the peer waits for the checkpoint disk to record the end of the run.
+NOTE_SECONDS: Final = 30.0
+#: Receives the addresses of all peers by id, as soon as this peer listens.
+OnListening = Callable[[Mapping[int, str]], None]
 
 
 def run_standalone(config: Config, console: Console) -> None:
@@ -41,7 +46,7 @@ def run_standalone(config: Config, console: Console) -> None:
         run_loop(run_peer(slot, reporter))
 
 
-async def run_peer(slot: Slot, reporter: Reporter) -> None:
+async def run_peer(slot: Slot, reporter: Reporter, on_listening: OnListening = lambda addresses: None) -> None:
     """Run a peer until it reaches a limit or the target loss, or receives a signal. Write its report and model, even after an error.
 
     Raises:
@@ -52,12 +57,16 @@ async def run_peer(slot: Slot, reporter: Reporter) -> None:
     configure_logs(slot.config.log_format, slot.config.log_level, slot.config.peer)
     check_tracing(slot.config)
     check_tracker(slot.config)
-    if _has_ended(slot):
-        advice = "to continue it, set a higher limit; for a new run, use --resume never"
+    restarts = Restarts(slot.config, slot.number)
+    if restarts.has_ended():
+        without = "" if slot.config.resume == "auto" else " without --resume"
+        advice = f"to continue it, set a higher limit{without}; for a new run, add --run with a new name"
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")
         return
-    with Results(slot.config, reporter) as results:
-        report, has_resumed = await _run(slot._replace(config=results.peer_config), reporter, results)
+    with Results(restarts.config(), reporter) as results:
+        report, has_resumed = await _run(
+            slot._replace(config=results.peer_config), reporter, results, restarts, on_listening
+        )
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
     own = f" ({report['rounds']} since this start)" if has_resumed else f" (it took part in {report['rounds']})"
     own = "" if report["rounds"] == report["round"] else own
@@ -71,72 +80,110 @@ async def run_peer(slot: Slot, reporter: Reporter) -> None:
     results.announce()
 
 
-async def _run(slot: Slot, reporter: Reporter, results: Results) -> tuple[dict[str, Any], bool]:
+async def _run(
+    slot: Slot, reporter: Reporter, results: Results, restarts: Restarts, on_listening: OnListening
+) -> tuple[dict[str, Any], bool]:
     """Run the peer until it stops, and write its results. Return the report, and whether the peer has continued an existing run."""
 
     async def announce(bound: BoundPorts) -> Mapping[int, str]:
         _announce(slot, bound, reporter)
-        return slot.address_book(bound.address)
+        on_listening(addresses := slot.address_book(bound.address))
+        return addresses
 
     # The peer first loads its data on this thread. Only an exception can interrupt the loading, so ctrl-C must raise one.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
-        async with open_peer(slot, Peer) as host:
-            results.prepare(host.task)
+        async with open_peer(slot, Peer) as peer:
+            results.prepare(peer.task)
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
             results.connect(slot.number)
             results.explain_missing_model()
-            signals.enter_context(Signals(host.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
-            host.on_start.append(lambda: _announce_training(host, reporter))
-            watching = asyncio.gather(_track(host, results), _watch_loss(host, results))
+            signals.enter_context(Signals(peer.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
+            exit_after_sigterm(peer.stop_seconds)
+            peer.on_start.append(restarts.note_start)
+            peer.on_start.append(lambda: _announce_training(peer, reporter))
+            watching = asyncio.gather(_track(peer, results), _watch_loss(peer, results))
             try:
-                summary = await host.run(announce)
+                summary = await peer.run(announce)
             except Fatal as fatal:
-                if not host.seconds():
+                if not peer.seconds():
                     raise
-                results.fatal, summary = fatal, host.summary()
+                results.fatal, summary = fatal, peer.summary()
             finally:
                 watching.cancel()
                 await asyncio.gather(watching, return_exceptions=True)
-        if host.split is not None:
-            results.fatal = results.fatal or Fatal(ExitCode.INCOMPLETE, host.split.sentence)
+        if error := peer.split.message if peer.split else peer.missing_sites:
+            results.fatal = results.fatal or Fatal(ExitCode.INCOMPLETE, error)
+        if (outcome := peer.outcome) is not None and outcome.target_loss:
+            results.seconds_to_target = outcome.seconds
+        if peer.seconds() or outcome is not None:
+            facts = _describe_model(peer, summary.as_dict(), reporter)
+            await asyncio.to_thread(results.save_model, peer.task, *peer.final_model(), facts)
+        if results.fatal is None and (outcome is not None or peer.has_own_limit):
+            await _check_final_loss(peer, results, reporter)
         report = {**summary.as_dict(), "seconds_to_target": results.seconds_to_target, "error": None}
         if results.fatal is not None:
-            report["error"] = report["stop_reason"] = results.fatal.sentence
-        if host.has_reached_limit or results.seconds_to_target is not None:
-            _note_end(slot)
-        for sentence in host.fault_watch.summary():
-            reporter.emit(sentence, "said", style="red")
-        if host.newer_peer is not None:
-            old = f"peer {host.peer} has only an old model, from round {report['round']}; peer {host.newer_peer} has a newer one"
-            reporter.emit(old, "old-model", style="yellow", round=report["round"], member=host.newer_peer)
-        if host.seconds():
-            facts = {name: report[name] for name in ("peer", "rounds", "samples")}
-            if slot.config.method.shares_batches:  # the model also has the steps in which this peer took no part
-                facts["rounds"] = report["round"]
-            await asyncio.to_thread(results.save_model, host.task, *host.final_model(), facts)
+            report["error"] = report["stop_reason"] = results.fatal.message
+        # After an interrupted end or a failed write of the model, the same command resumes at the limit, and computes the mean.
+        has_diverged = results.fatal is not None and results.fatal.code is ExitCode.NONFINITE
+        has_ended = outcome is not None or peer.has_own_limit or (peer.has_reached_limit and has_diverged)
+        if has_ended and not results.has_write_failed:
+            await asyncio.wait([detached(restarts.note_end, results.fatal)], timeout=NOTE_SECONDS)
+        if has_diverged and slot.config.checkpoint is not None:
+            advice = "the checkpoints may hold the diverged model; to start from scratch, add --run with a new name"
+            reporter.emit(advice, "said", style="yellow")
+        for message in peer.fault_watch.summary():
+            reporter.emit(message, "said", style="red")
         await asyncio.to_thread(results.write_report, report)
-    return report, bool(host.resumed)
+    return report, bool(peer.resumed)
 
 
-def _limits(config: Config) -> dict[str, Any]:
-    """Return the name of the run and the options that can end it, such as `max_rounds`, by their names."""
-    return {name: getattr(config, name) for name in ("run", "max_rounds", "max_samples", "max_seconds", "target_loss")}
+def _describe_model(peer: Peer, report: Mapping[str, Any], reporter: Reporter) -> dict[str, object]:
+    """Print which model this peer has, and return the metadata of its file."""
+    if (outcome := peer.outcome) is not None:
+        kind, owner = ("part", "its part of the run") if peer.split else ("final", "the run")
+        peers = f"{outcome.num_peers} peer{'s' * (outcome.num_peers != 1)}"
+        reporter.emit(f"peer {peer.peer} has the final model of {owner}, from {peers}", "said", style="dim")
+        totals = {"contributors": outcome.num_peers, "rounds": outcome.rounds, "samples": outcome.samples}
+        return {"model": kind, "peer": peer.peer, **totals}
+    if peer.newer_peer is not None:
+        old = f"peer {peer.peer} has only an old model, from round {report['round']}; peer {peer.newer_peer} has a newer one"
+        reporter.emit(old, "old-model", style="yellow", round=report["round"], member=peer.newer_peer)
+    else:
+        own = f"peer {peer.peer} has only its own replica, from round {report['round']}, and not the final model of the run"
+        reporter.emit(own, "said", style="yellow")
+    return {"model": "replica", "peer": peer.peer, "rounds": report["round"], "samples": report["samples"]}
 
 
-def _has_ended(slot: Slot) -> bool:
-    """Return whether the run has already reached its limits. Then this peer must not start again, because the others have stopped."""
-    config = slot.config
-    if config.checkpoint is None or config.resume != "auto":
-        return False
-    return has_ended(config.checkpoint, slot.number, _limits(config), parameter_server_of(config))
+async def _check_final_loss(peer: Peer, results: Results, reporter: Reporter) -> None:
+    """Evaluate the saved model if it may have reached the target or diverged. Other runs are spared loading the data again."""
+    config, outcome = results.config, peer.outcome
+    recent = peer.totals.train_loss if outcome is None else outcome.batch_loss
+    is_required = config.target_loss or is_suspicious(recent)
+    # BatchNorm, which has an integer buffer, keeps the batch loss small even if the model overflows in evaluation mode.
+    may_be_hidden = bool(peer.final_model()[1]) and peer.peer != config.method.idle_peer
+    if results.seconds_to_target is not None or not (is_required or may_be_hidden):
+        return
 
+    def check(cancelled: IsCancelled) -> None:
+        evaluator = make_evaluator(config, peer.task)
+        loss = loss_of(evaluator, peer.final_model()[0], cancelled)
+        results.check_target(loss, peer.seconds())
+        results.check_loss(loss, evaluator, cancelled)
 
-def _note_end(slot: Slot) -> None:
-    """Record in the checkpoint folder that the run reached its limits, so that a restarted peer exits at once."""
-    if slot.config.checkpoint is not None:
-        with suppress(OSError):  # without this note, a peer that starts again waits for the others until its time-out
-            record_end(slot.config.checkpoint, slot.number, _limits(slot.config))
+    background = Background()
+    try:
+        await first_of(background.run(check), background.until_hung(max(config.round_timeout, config.start_timeout)))
+    except TimeoutError:
+        error = Fatal(ExitCode.TASK, f"peer {peer.peer}: the evaluation of the final model hangs; check its data")
+    except Fatal as fatal:
+        error = fatal
+    else:
+        return
+    if is_required:
+        results.fatal = error
+    else:
+        reporter.emit(f"the model was not checked for divergence: {error.message}", "said", style="yellow")
 
 
 def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
@@ -155,42 +202,45 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
         reporter.console.print(f"page of peer {slot.number}: {page}", style="dim")
 
 
-def _announce_training(host: Peer, reporter: Reporter) -> None:
-    ready, peers = host.num_ready(), host.control.coordination.members.num_slots
+def _announce_training(peer: Peer, reporter: Reporter) -> None:
+    ready, peers = peer.num_ready(), peer.control.coordination.members.num_slots
     who = f"all {peers} peers are ready" if ready == peers else f"{ready} of {peers} peers are ready"
-    resumed = f"; it continues in {host.resumed}" if host.resumed else ""
-    reporter.emit(f"peer {host.peer}: {who}, training{resumed}", "training", style="dim")
+    resumed = f"; it continues in {peer.resumed}" if peer.resumed else ""
+    reporter.emit(f"peer {peer.peer}: {who}, training{resumed}", "training", style="dim")
 
 
-async def _track(host: Peer, results: Results) -> None:
+async def _track(peer: Peer, results: Results) -> None:
     """Send the loss and other values of this peer to an experiment tracker, once a second."""
     while results.config.track is not None:
         await asyncio.sleep(TRACK_SECONDS)
-        if host.state == "training":
-            now = host.status()
+        if peer.state == "training":
+            now = peer.status()
             known = {"batch loss": now.train_loss, "samples": now.samples, "idle share": now.idle_fraction}
             results.track({**known, "seconds": now.seconds}, now.round)
 
 
-async def _watch_loss(host: Peer, results: Results) -> None:
-    """Stop the peer when the loss of its own model has reached the target, or if the code of the task fails."""
+async def _watch_loss(peer: Peer, results: Results) -> None:
+    """End the run when its model has reached the target. Stop the peer if the code of the task fails."""
     config, background = results.config, Background()
     if config.target_loss is None:
         return
+    peer.health.watch("evaluation", background.current_work)
     try:
-        evaluator = await background.run(lambda _: make_evaluator(config, host.task))
+        evaluator = await background.run(lambda _: make_evaluator(config, peer.task))
+        assert peer.end is not None
+        elapsed = 0.0
         while True:
             await asyncio.sleep(config.eval_every)
-            if host.state != "training":
+            if peer.state != "training":
                 continue
-            began, seconds = time.monotonic(), host.seconds()
-            _, model = await host.snapshot()
-            if reached := results.check_target(await background.run(partial(loss_of, evaluator, model)), seconds):
-                host.request_stop(reached, is_complete=True)
-                return
-            elapsed = time.monotonic() - began
-            await asyncio.sleep(pause_after(elapsed, elapsed, 0.0))
+            began = time.monotonic()
+            await peer.end.check_target(
+                lambda model: background.run(partial(loss_of, evaluator, model)), peer.seconds()
+            )
+            before, elapsed = elapsed, time.monotonic() - began
+            usual = min(before, elapsed)  # one wait for a lost peer must not cause a long pause
+            await asyncio.sleep(pause_after(usual, usual, 0.0))
     except Exception as error:
-        sentence = f"peer {host.peer}: its model could not be evaluated: {type(error).__name__}: {error}"
-        results.fatal = error if isinstance(error, Fatal) else Fatal(ExitCode.TASK, sentence)
-        host.request_stop("its model could not be evaluated", has_failed=True)
+        message = f"peer {peer.peer}: its model could not be evaluated: {type(error).__name__}: {error}"
+        results.fatal = error if isinstance(error, Fatal) else Fatal(ExitCode.TASK, message)
+        peer.request_stop("its model could not be evaluated", has_failed=True)

@@ -16,13 +16,13 @@ from grapevine.members.links import format_round_trip
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.terminal.table import (
     by_reason,
-    findings_in,
     format_bytes,
     format_gain,
     format_progress,
     printable,
     script_state,
     shares_batches,
+    warnings_in,
     what_trains,
 )
 from grapevine.options.config import SCRIPT
@@ -87,8 +87,8 @@ def _facts(reply: StatusReply) -> Table:
             else f"all exchanges of the last {reply.rounds_alone} rounds were dropped"
         )
         table.add_row("warning", f"[red]{why}; this peer trains alone")
-    for finding in findings_in([reply]):
-        table.add_row("warning", Text(finding.text, style="red"))
+    for warning in warnings_in([reply]):
+        table.add_row("warning", Text(warning, style="red"))
     if reply.metrics_port:
         table.add_row("metrics", f"port {reply.metrics_port}: /metrics, and the web page at /")
     return table

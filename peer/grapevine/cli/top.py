@@ -19,7 +19,6 @@ from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.monitoring.terminal.table import (
     RECENT,
     Screen,
-    findings_in,
     format_gain,
     format_loss,
     format_progress,
@@ -27,6 +26,7 @@ from grapevine.monitoring.terminal.table import (
     printable,
     script_of_run,
     shares_batches,
+    warnings_in,
     what_trains,
 )
 from grapevine.options.config import MAX_PEERS, SCRIPT
@@ -121,7 +121,7 @@ def _header(crawl: Crawl) -> Text:
 
 
 def _about_faults(crawl: Crawl) -> Iterator[Text]:
-    return (Text(finding.text, style="red not dim") for finding in findings_in(crawl.answering))
+    return (Text(warning, style="red not dim") for warning in warnings_in(crawl.answering))
 
 
 def _about_scripts(crawl: Crawl) -> Iterator[Text]:
@@ -134,7 +134,7 @@ def _about_scripts(crawl: Crawl) -> Iterator[Text]:
         yield Text(f"speedup {format_gain(script)}", style="not dim")
     for absence in script.missing:
         if absence.is_valid(MAX_PEERS):
-            yield Text(printable(absence.sentence(has_ended=script.state == "ended"), MAX_TEXT), style="red not dim")
+            yield Text(printable(absence.message(has_ended=script.state == "ended"), MAX_TEXT), style="red not dim")
     for peer, row in sorted(crawl.rows.items()):
         if row.answers and (own := row.script) is not None and own.problem:
             yield Text(f"peer {peer} {printable(own.problem, MAX_TEXT)}", style="red not dim")
@@ -152,8 +152,8 @@ def _about_links(crawl: Crawl) -> Iterator[Text]:
         span = " to ".join(dict.fromkeys(map(format_round_trip, times[:1] + times[-1:])))
         yield Text(f"direct links: {len(direct)}{span and f', round trip {span}'}")
     for route in ROUTES:
-        if route != "direct" and (sentence := describe(links, route)):
-            yield Text(sentence, style="red not dim" if route == "missing" else "not dim")
+        if route != "direct" and (message := describe(links, route)):
+            yield Text(message, style="red not dim" if route == "missing" else "not dim")
 
 
 def _totals(crawl: Crawl) -> Text:

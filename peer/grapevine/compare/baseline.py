@@ -19,7 +19,7 @@ from grapevine.monitoring.report.report import Run, make_report
 from grapevine.options.config import Config
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.training.accumulator import NONFINITE_LIMIT
+from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.devices import device_of_peer
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.stragglers import Slowness
@@ -64,7 +64,7 @@ def train_alone(config: Config, *, simulated: bool) -> dict[str, Any]:
         machine = SingleMachine(config, task, device)
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
-    evaluator = Evaluator(task, config.seed, config.eval_samples, device)
+    evaluator = Evaluator(task, config.seed, config.eval_samples, device, config.batch_size)
     curve: list[Observation] = []
     reached, failure = None, None
     for steps, seconds in _evaluation_times(machine, config, simulated=simulated):
@@ -85,7 +85,7 @@ def train_alone(config: Config, *, simulated: bool) -> dict[str, Any]:
 def _evaluation_times(machine: SingleMachine, config: Config, *, simulated: bool) -> Iterator[tuple[int, float]]:
     """Train until a limit of the run. Yield (steps, seconds) at the start, after each `--eval-every` seconds, and at the end."""
     (slowness,) = make_stragglers(config, make_scenario(config))
-    emulated = config.chunks * (config.chunk_seconds or (CHUNK_SECONDS if simulated else 0.0))
+    emulated = config.batch_chunks * (config.chunk_seconds or (CHUNK_SECONDS if simulated else 0.0))
     most_steps = min(config.max_rounds or math.inf, (config.max_samples or math.inf) / config.batch_size)
     steps, seconds, due = 0, 0.0, 0.0
     while steps < most_steps and seconds < (config.max_seconds or math.inf):

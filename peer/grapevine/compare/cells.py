@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from grapevine.protocols.gossip.algorithms import traits_of
+from grapevine.gossip.algorithms import traits_of
 from grapevine.system.output import write_whole
 
 #: The subfolder of a comparison with the graphs for algorithms that can't use edge weights.

@@ -121,8 +121,8 @@ def render(trials: Sequence[CellResult], summaries: Sequence[Summary], plots: Se
         element("h1", title),
         element("p", overall(results, summaries), class_="lead"),
         *_results_section(results, summaries),
-        *(element("p", sentence, class_="failure") for sentence in tables.failures(results)),
-        *(element("p", sentence) for sentence in tables.remarks(results, summaries)),
+        *(element("p", message, class_="failure") for message in tables.failures(results)),
+        *(element("p", message) for message in tables.remarks(results, summaries)),
         *_tuning_section(trials, summaries),
         *_time_section(summaries),
         *_plot_sections(plots),
@@ -225,7 +225,7 @@ def _tuning_section(trials: Sequence[CellResult], summaries: Sequence[Summary]) 
         "The median time to the target at each learning rate, or else the median final loss. "
         "The rest of this page shows only the runs with the best rate, which is bold."
     )
-    warnings = [element("p", sentence, class_="failure") for sentence in tuning.unfinished_searches(trials)]
+    warnings = [element("p", message, class_="failure") for message in tuning.unfinished_searches(trials)]
     return [element("h2", "Learning rates"), element("p", text), _table(summaries, lines, lambda entry: ""), *warnings]
 
 
@@ -283,13 +283,13 @@ def _settings_section(results: Sequence[CellResult]) -> list[Markup]:
     if not results:
         return []
     configs = [result.report["config"] for result in results]
-    machines = dict.fromkeys(_machine(result) for result in results)
+    hosts = dict.fromkeys(_host(result) for result in results)
     facts = {
         "runs": _extent(results),
         "seeds": ", ".join(map(str, sorted({config.get("seed", 0) for config in configs}))),
         "scenarios": ", ".join(dict.fromkeys(result.cell.scenario for result in results)),
         "methods": ", ".join(dict.fromkeys(result.cell.label for result in results)),
-        "host": "; ".join(machines),
+        "host": "; ".join(hosts),
     }
     names = [name for name in configs[0] if name not in _DECIDED_BY_CELL]
     settings = {name: " / ".join(dict.fromkeys(_spelled(config.get(name)) for config in configs)) for name in names}
@@ -307,9 +307,9 @@ def _definitions(texts: dict[str, str], kind: str) -> Markup:
     return element("dl", *[element("div", element("dt", t), element("dd", d)) for t, d in texts.items()], class_=kind)
 
 
-def _machine(result: CellResult) -> str:
-    machine = defaultdict(lambda: "?", result.report.get("machine") or {})
-    return "{cpus} CPUs, Python {python}, torch {torch}, {platform}".format_map(machine)
+def _host(result: CellResult) -> str:
+    host = defaultdict(lambda: "?", result.report.get("machine") or {})
+    return "{cpus} CPUs, Python {python}, torch {torch}, {platform}".format_map(host)
 
 
 def _spelled(value: object) -> str:

@@ -31,12 +31,12 @@ from grapevine.compare.baseline import baseline_options, train_alone
 from grapevine.compare.cells import ALONE, UNWEIGHTED, Cell, CellResult, load, save
 from grapevine.compare.fingerprints import check_unchanged, make_fingerprints
 from grapevine.compare.theory import theory
+from grapevine.gossip.algorithms import traits_of
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config, flag, validated
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.options.scenario import files_of
 from grapevine.options.sources import DATA_VARIABLE, ENV_ALIASES, ENV_PREFIX
-from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system import own_process
@@ -89,9 +89,9 @@ def check_cells(cells: Sequence[Cell], base: Config) -> None:
     except TopologyError as error:
         raise ConfigError(str(error)) from None
     misplaced = [validated(_values(cell, base)).misplaced() for cell in cells]
-    for name, sentence in misplaced[0].items():
+    for name, message in misplaced[0].items():
         if all(name in others for others in misplaced):
-            raise ConfigError(sentence)
+            raise ConfigError(message)
 
 
 def _without_unused_weights(config: Config, folder: Path) -> Config:

@@ -15,7 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.compare.cells import ALONE, UNWEIGHTED, CellResult, method_label, short_name
-from grapevine.protocols.gossip.algorithms import ALGORITHMS
+from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.system.logs import plain
 
 REFERENCE = "barrier"
@@ -320,30 +320,30 @@ def failures(results: Sequence[CellResult]) -> list[str]:
 
 def remarks(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[str]:
     """Return notes for the user that explain values in the tables which could mislead."""
-    sentences = []
+    messages = []
     limits = {result.report["config"].get("max_rounds") for result in results} - {None}
     updates = sorted({entry.algorithm for entry in summaries if entry.algorithm in COUNT_UPDATES})
     if limits and updates and any(entry.algorithm not in COUNT_UPDATES for entry in summaries):
-        sentences.append(
+        messages.append(
             f"--max-rounds {limits.pop()} is not the same amount of work for all algorithms. With {', '.join(updates)}, a round is one "
             "gradient of one peer, with the others one gradient of each peer. Compare the loss over samples or over time."
         )
-    sentences += dict.fromkeys(filter(None, map(_unequal_limit, results)))
+    messages += dict.fromkeys(filter(None, map(_unequal_limit, results)))
     unweighted = {
         short_name(result.cell.algorithm)
         for result in results
         if Path(result.report["config"].get("topology", "")).parent.name == UNWEIGHTED
     }
-    sentences += [
+    messages += [
         f"{name} can't use edge weights, so it ran on the same graph without them." for name in sorted(unweighted)
     ]
-    sentences += [
+    messages += [
         f"{entry.label} in scenario {entry.scenario}: {entry.wasted_fraction:.1%} of all gradients were dropped. The data of a "
         f"peer has {entry.least_share:.2f} to {entry.sample_skew:.2f} times the weight of an equal share."
         for entry in summaries
         if entry.wasted_fraction and entry.sample_skew is not None and entry.least_share is not None
     ]
-    return sentences
+    return messages
 
 
 def _unequal_limit(result: CellResult) -> str | None:
@@ -354,12 +354,9 @@ def _unequal_limit(result: CellResult) -> str | None:
     if report["wall_seconds"] >= (config.get("max_seconds") or math.inf):
         return None
     has_all_rounds = report["rounds"] >= (config.get("max_rounds") or math.inf)
-    if has_all_rounds and result.cell.algorithm == ALONE:
-        cause = "--max-rounds, which gives it the samples of only one peer"
-    elif not has_all_rounds and report["samples"] < 0.9 * (config.get("max_samples") or 0):
-        cause = "--max-samples, which counts its partial or missing batches as full ones"
-    else:
+    if not has_all_rounds or result.cell.algorithm != ALONE:
         return None
+    cause = "--max-rounds, which gives it the samples of only one peer"
     return f"{result.cell.label} in scenario {result.cell.scenario} stopped at {cause}. --max-seconds is equal for all methods."
 
 

@@ -19,12 +19,17 @@ from grapevine.assembly.parts import parameter_server_of
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.fault_watch import FaultWatch
 from grapevine.daemon.healing import keep_healing
+from grapevine.daemon.health_watch import HealthWatch
 from grapevine.daemon.joining import Joining
 from grapevine.daemon.link_watch import LinkWatch
 from grapevine.daemon.peer_parts import Parts
+from grapevine.gossip.core.broadcast import Broadcast
+from grapevine.gossip.core.coordination import Status
+from grapevine.gossip.partitions import component
 from grapevine.members.deadlines import PRESETS
 from grapevine.members.digest import Digest
 from grapevine.members.findings import finding_of, findings
+from grapevine.members.outcome import NO_LIMITS, Limits
 from grapevine.members.records import Checkpoint, Member, State
 from grapevine.members.script_status import ScriptStatus
 from grapevine.monitoring.evaluation import Evaluation
@@ -36,13 +41,10 @@ from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from grapevine.options.config import SCRIPT, Config, options_of_run
 from grapevine.options.run_names import name_of
-from grapevine.protocols.gossip.broadcast import Broadcast
-from grapevine.protocols.gossip.coordination import Status
-from grapevine.protocols.gossip.partitions import component
 from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
-from grapevine.training.accumulator import Samples
+from grapevine.training.chunks.accumulator import Samples
 from grapevine.transport.base import Identity, Traffic, Transport
 from grapevine.transport.records import encode_script
 from grapevine.wire.gossip_pb2 import Eviction, Finding, Invitation, Neighbor, StatusReply
@@ -145,6 +147,8 @@ class BasePeer(ABC):
         self.fault_watch = FaultWatch(
             self.control.coordination.members, self.monitor.note, prints=config.task == SCRIPT
         )
+        self.health = HealthWatch(peer, config.round_timeout, self.monitor.note, prints=config.task == SCRIPT)
+        self.monitor.problems = lambda: self.health.problems
         self.control.evictions.on_own = self._leave_evicted
         self.monitor.parts = lambda: self.control.progress().parts
         self.monitor.end, self.monitor.reason = self._end_of_training, self._reason
@@ -172,6 +176,8 @@ class BasePeer(ABC):
             figures=PeerSummary,
             script=lambda: self.script_status(),
             is_elastic=self.is_elastic,
+            problems=self.monitor.problems,
+            checkpoint_age=self.health.checkpoint_age,
         )
 
     @property
@@ -213,23 +219,25 @@ class BasePeer(ABC):
         try:
             self.monitor.start(control.coordination)
             self._background += map(asyncio.create_task, (self._link_watch.run(), self.fault_watch.run()))
+            self._background.append(asyncio.create_task(self.health.run(self._rounds_to_save)))
             yield
         finally:
             for task in self._background:
                 task.cancel()
             control.announce_exit(is_complete=self._is_complete)
-            for protocol in (control.stepping, control.calling):
-                if protocol is not None:
-                    protocol.close()
+            control.close_protocols()
             await self._leave()
             self.monitor.stop()
             lag.stop()
 
-    async def _join(self, address_book: AddressBook, checkpoints: tuple[Checkpoint, ...] = ()) -> None:
+    async def _join(
+        self, address_book: AddressBook, checkpoints: tuple[Checkpoint, ...] = (), limits: Limits = NO_LIMITS
+    ) -> None:
         """Connect to the other peers, and wait until the training can start or the peer must stop.
 
         Args:
             checkpoints: The checkpoints from which this peer could resume.
+            limits: The options that end its training.
         """
         try:
             address = await self.transport.start(self.control)
@@ -241,9 +249,9 @@ class BasePeer(ABC):
             return
         self._background.append(neighbors.start(book))
         address = neighbors.addresses.get(self.peer, address)
-        machine = socket.gethostname() if self.config.task == SCRIPT else ""
-        own = {"address": address, "machine": machine, "start_clock": self._joining.first_model}
-        self.control.announce(State.STARTING, checkpoints=checkpoints, **own)
+        hostname = socket.gethostname() if self.config.task == SCRIPT else ""
+        own = {"address": address, "hostname": hostname, "start_clock": self._joining.first_model}
+        self.control.announce(State.STARTING, checkpoints=checkpoints, limits=limits, **own)
         self._background += map(asyncio.create_task, (self._joining.keep_introducing(), self._defend_slot()))
         self._background.append(asyncio.create_task(keep_healing(self.control)))
         if self.config.task == SCRIPT:
@@ -345,14 +353,17 @@ class BasePeer(ABC):
         new.sort(key=lambda slot: self._offered.get(slot, now) > now)
         if (offered := empty or new) and self.config.task == SCRIPT:
             self._offered[offered[0]] = now + OFFER_SECONDS
+        options = options_of_run(self.config.model_dump(mode="json", exclude_unset=True))
+        if self.config.resume != "auto":  # the new peer's old checkpoints must not undo a new start or a rollback
+            options["resume"] = "never"
         return Invitation(
-            options=json.dumps(options_of_run(self.config.model_dump(mode="json", exclude_unset=True))),
+            options=json.dumps(options),
             addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(num_slots)],
             empty_slots=empty,
             new_slots=new,
             growth_obstacle=growth_obstacle(self.config, self.schedule),
             release=__version__,
-            machines=[record.machine if record else "" for record in records],
+            hostnames=[record.hostname if record else "" for record in records],
             lost_slots=[record.slot for record in records if record and not coordination.is_alive(record.slot)],
             is_joining=self.state == "starting" and not self._joining.begins,
         )
@@ -376,6 +387,7 @@ class BasePeer(ABC):
             findings=[Finding(**each._asdict()) for each in findings(self.control.coordination.members)],
             evictions=self.control.evictions.orders.values(),
             gain_reason=self._reason(),
+            problems=self.health.problems,
             script=encode_script(self.script_status()),
             **with_further(PeerSummary.shown_in("status", self._measure()), StatusReply.DESCRIPTOR.fields_by_name),
         )
@@ -390,9 +402,22 @@ class BasePeer(ABC):
         """Return how many peers train or are ready to train, including this one."""
         return len(self.control.coordination.ready())
 
+    def _watch_script(self, work: Callable[[], int | None]) -> None:
+        """Report if the script hangs while it takes part in the training."""
+
+        def while_training() -> int | None:
+            script = self.script_status()
+            return work() if script and script.state in ("training", "resting", "fast_forwarding", "cut_off") else None
+
+        self.health.watch("script", while_training)
+
+    def _rounds_to_save(self) -> int | None:
+        script = self.script_status()
+        return self.totals.rounds if script is None or script.state in ("training", "cut_off") else None
+
     def _end_of_training(self) -> PeerEnd | None:
         if self._fatal is not None:
-            return PeerEnd("failed", self._fatal.sentence)
+            return PeerEnd("failed", self._fatal.message)
         if not self.stop_reason:
             return None
         how = "finished" if self._is_complete else "stopped"
@@ -402,7 +427,9 @@ class BasePeer(ABC):
         """Return the current statistics of this peer, which it publishes for the web pages of all peers."""
         digest = self.monitor.recent_rounds.digest(self.totals, self.exchanges, self.seconds())
         figures = with_further(PeerSummary.shown_in("state", self._measure()), Digest._fields)
-        return digest._replace(**figures, script=self.script_status(), links=self._link_watch.published())
+        return digest._replace(
+            **figures, script=self.script_status(), links=self._link_watch.published(), problems=self.health.problems
+        )
 
     def summary(self) -> PeerSummary:
         return PeerSummary.of(self._measure())

@@ -8,33 +8,29 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from grapevine.daemon.evictions import PREFIX as OF_EVICTION
 from grapevine.daemon.evictions import Evictions
-from grapevine.daemon.mean_model import MeanModel
 from grapevine.daemon.neighbors import Neighbors
 from grapevine.daemon.peer_parts import Parts
-from grapevine.daemon.piece_streams import PREFIX as OF_MEAN
 from grapevine.daemon.ring_watch import PREFIX as OF_RING_WATCH
 from grapevine.daemon.ring_watch import RingWatch
-from grapevine.members.records import Closed, Member, NewRecord, State
+from grapevine.gossip.allreduce.ring import RingAlgorithm
+from grapevine.gossip.core.broadcast import BroadcastLinks, decode, encode
+from grapevine.gossip.core.coordination import MAY_END_ROUND, Coordination, Status
+from grapevine.gossip.round_closing.policies import make_closing
+from grapevine.members.records import Closed, Member, NewRecord, State, Tally
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
 from grapevine.options.config import SCRIPT, Config
-from grapevine.protocols.gossip.broadcast import BroadcastLinks, decode, encode
-from grapevine.protocols.gossip.closing import make_closing
-from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
-from grapevine.protocols.gossip.ring import RingAlgorithm
-from grapevine.protocols.shared_calls.encoding import PREFIX
 from grapevine.system.logs import event
 from grapevine.transport.base import RELEASED, ExchangeKey, Identity, LossReason, Transport
 from grapevine_topology import Schedule
 
 if TYPE_CHECKING:
-    from grapevine.daemon.shared_batches.driver import StepDriver
-    from grapevine.daemon.shared_calls.driver import CallDriver
     from grapevine.monitoring.spans import PeerSpans
 
 log = logging.getLogger("grapevine.conversation")
@@ -44,7 +40,7 @@ class RefusedLink(NamedTuple):
     """A connection that either peer refused: the fields of `handshake.Refusal`, and the time on the event loop's clock."""
 
     field: str
-    sentence: str
+    message: str
     time: float
 
 
@@ -61,6 +57,20 @@ class Progress(NamedTuple):
     parts: Mapping[int, float]
     gain: float
     limit: Callable[[], tuple[str, str]]
+
+
+class Handlers(NamedTuple):
+    """The functions that pass the events of the links to a protocol.
+
+    Attributes:
+        receive: Takes the sender and a message with its prefix. Returns why the link must be closed, or "".
+        close: Called when this peer exits.
+    """
+
+    receive: Callable[[int, bytes], str]
+    link_up: Callable[[int], object] = lambda peer: None
+    link_down: Callable[[int], object] = lambda peer: None
+    close: Callable[[], object] = lambda: None
 
 
 class Change(asyncio.Event):
@@ -87,10 +97,8 @@ class ControlLinks:
     Attributes:
         state_changed: Is set after a message, a new or lost link, a finished batch, or a request to stop.
         refusals: The latest refused connection to each peer without a link.
-        broadcast_links: The broadcast protocol, if the algorithm uses it. At most one of this and `stepping` is set.
-        stepping: The driver of loader sharding, if any.
-        calling: The driver of the default engine. A script has it in addition to `stepping`.
-        means: Averages the final model of scripts that use gossip.
+        broadcast_links: The broadcast protocol, if the algorithm uses it.
+        progress: Returns the statistics of the protocol with which this peer shards its batches.
         on_membership: Called when peers have become reachable or unreachable, or propose other members for the next all-reduce.
         on_broadcast: Called after each frame of the broadcast.
     """
@@ -113,17 +121,18 @@ class ControlLinks:
         self.spans = spans
         self.state_changed = Change()
         self.refusals: dict[int, RefusedLink] = {}
+        self._protocols: dict[bytes, Handlers] = {}
         self.broadcast_links: BroadcastLinks | None = None
         if algorithm is not None and algorithm.broadcast is not None:
-            self.broadcast_links = BroadcastLinks(
+            links = self.broadcast_links = BroadcastLinks(
                 algorithm.broadcast, lambda peer, frame: transport.send(peer, encode(frame)), loop.time, loop.call_at
             )
+            self.register(b"", Handlers(partial(self._receive_broadcast, links), links.link_up, links.link_down))
         self.ring_watch: RingWatch | None = None
         if isinstance(algorithm, RingAlgorithm):
             self.ring_watch = RingWatch(transport, is_script=config.task == SCRIPT)
-        self.stepping: StepDriver | None = None
-        self.calling: CallDriver | None = None
-        self.means: MeanModel | None = None
+            self.register(OF_RING_WATCH, Handlers(self.ring_watch.receive))
+        self.progress: Callable[[], Progress] = lambda: Progress(0, {}, 0.0, lambda: ("", ""))
         self.coordination = Coordination(
             self.peer,
             schedule,
@@ -136,6 +145,7 @@ class ControlLinks:
         )
         self.neighbors = Neighbors(self.coordination, transport, metrics)
         self.evictions = Evictions(transport, self.coordination.members, self.on_members)
+        self.register(OF_EVICTION, Handlers(lambda _, data: self.evictions.receive(data)))
         records = self.coordination.dissemination
         records.wake_at = self._send_records_at
         self._records_timer: asyncio.TimerHandle | None = None
@@ -158,16 +168,21 @@ class ControlLinks:
     def round(self, round: int) -> None:
         self.coordination.round = round
 
-    def progress(self) -> Progress:
-        """Return the statistics of the protocol with which this peer shards its batches."""
-        if self.calling is not None and self.calling.member.status.position:
-            totals = self.calling.totals
-            return Progress(totals.steps, self.calling.parts(), totals.gain, lambda: (totals.limit, totals.reason))
-        if self.stepping is None:
-            return Progress(0, {}, 0.0, lambda: ("", ""))
-        steps = self.stepping.steps
-        parts = {} if steps.plan is None else {peer: part.size for peer, part in steps.plan.parts.items()}
-        return Progress(steps.num_steps, parts, self.stepping.pace.gain, self.stepping.limit)
+    def register(self, prefix: bytes, handlers: Handlers) -> None:
+        """Pass the link events and the messages that start with `prefix` to a protocol. The longest matching prefix wins.
+
+        A prefix has one protocol. The broadcast and loader sharding both use the empty one, so they exclude each other."""
+        self._protocols[prefix] = handlers
+
+    def close_protocols(self) -> None:
+        for protocol in self._protocols.values():
+            protocol.close()
+
+    def is_cut_off(self, local: Iterable[int] = ()) -> bool:
+        """Return whether this peer has lost other peers, and reaches none but the `local` ones of its own process."""
+        others = self.coordination.members.held.keys() - {self.peer, *local}
+        statuses = {self.coordination.status(slot) for slot in others}
+        return Status.SUSPECT in statuses and Status.ALIVE not in statuses
 
     def required_role(self, peer: int) -> str:
         """Return the role that makes `peer` indispensable, such as the parameter server, or "" if training can continue without it."""
@@ -231,6 +246,9 @@ class ControlLinks:
         if kind in MAY_END_ROUND:
             self.state_changed.set()
 
+    def on_tally(self, peer: int, tally: Tally) -> None:
+        self.coordination.on_tally(peer, tally)
+
     def on_members(self, peer: int, members: Sequence[Member]) -> None:
         changes = self.coordination.receive_members(peer, [*filter(self.evictions.admits, members)], self._now())
         urgent = [change for change in changes if change.is_urgent]
@@ -269,16 +287,14 @@ class ControlLinks:
         self.evictions.link_up(peer)  # before the records, which depend on the orders
         if self.coordination.link_up(peer, process, self._now()) and was_missing:
             log.warning("peer %d has a link to peer %d again", self.peer, peer, extra=event("link-back", neighbor=peer))
-        for protocol in (self.stepping, self.broadcast_links, self.calling):
-            if protocol is not None:
-                protocol.link_up(peer)
+        for protocol in self._protocols.values():
+            protocol.link_up(peer)
         self._membership_changed()
         self.state_changed.set()
 
     def on_link_down(self, peer: int, reason: str) -> None:
-        for protocol in (self.stepping, self.broadcast_links, self.calling, self.means):
-            if protocol is not None:
-                protocol.link_down(peer)
+        for protocol in self._protocols.values():
+            protocol.link_down(peer)
         if reason == RELEASED:
             self._seen.discard(peer)
             self.coordination.link_down(peer, self._now(), is_released=True)
@@ -296,33 +312,25 @@ class ControlLinks:
         self.state_changed.set()
 
     def on_message(self, peer: int, data: bytes) -> str:
-        if data.startswith(OF_EVICTION):
-            return self.evictions.receive(data)
-        if self.calling is not None and data.startswith(PREFIX):
-            return self.calling.receive(peer, data)
-        if self.means is not None and data.startswith(OF_MEAN):
-            return self.means.receive(peer, data)
-        if self.ring_watch is not None and data.startswith(OF_RING_WATCH):
-            return self.ring_watch.receive(peer, data)
-        if self.stepping is not None:
-            return self.stepping.receive(peer, data)
-        if self.broadcast_links is None:
-            return "it sent an unexpected message"
-        fault = self.broadcast_links.receive(peer, decode(data))
+        prefix = max(filter(data.startswith, self._protocols), key=len, default=None)
+        return "it sent an unexpected message" if prefix is None else self._protocols[prefix].receive(peer, data)
+
+    def _receive_broadcast(self, links: BroadcastLinks, peer: int, data: bytes) -> str:
+        fault = links.receive(peer, decode(data))
         self.on_broadcast()
         return fault
 
-    def on_refused(self, peer: int | None, field: str, sentence: str) -> None:
+    def on_refused(self, peer: int | None, field: str, message: str) -> None:
         self._metrics.refused(field)
-        self._monitor.refused(sentence)
+        self._monitor.refused(message)
         if peer is not None:
             before = self.refusals.get(peer)
             if before is None or before.field != field:
-                refused = event("refused", neighbor=peer, reason=sentence)
+                refused = event("refused", neighbor=peer, reason=message)
                 # Scripts show only errors, and a peer with another version or a revoked certificate may not report the cause itself.
                 level = logging.ERROR if field in ("protocol", "revoked") else logging.WARNING
-                log.log(level, "peer %d has no link to peer %d: %s", self.peer, peer, sentence, extra=refused)
-            self.refusals[peer] = RefusedLink(field, sentence, self._now())
+                log.log(level, "peer %d has no link to peer %d: %s", self.peer, peer, message, extra=refused)
+            self.refusals[peer] = RefusedLink(field, message, self._now())
             if field == "evicted":
                 self.evictions.fetch(peer, self.neighbors.addresses.get(peer, ""))
         self.state_changed.set()

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.gossip.core.effects import Exchange
 from grapevine.monitoring.report.totals import Exchanges
-from grapevine.protocols.gossip.effects import Exchange
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Outcome
 
 

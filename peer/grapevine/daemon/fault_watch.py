@@ -52,8 +52,8 @@ class FaultWatch:
             self.check()
             if self._prints:
                 self._printing.remove(self)
-                for sentence in () if self._printing else self.summary():
-                    print_warning(sentence)
+                for message in () if self._printing else self.summary():
+                    print_warning(message)
 
     def summary(self) -> list[str]:
         """Return the warnings for the end of a run. The updates of a dispute stay in the model after that dispute has ended."""
@@ -80,7 +80,8 @@ class FaultWatch:
             if not anomaly.is_quarantined:
                 self._disputes.setdefault(peer, anomaly)
             target = f"{own.address} {peer if anomaly.is_quarantined else 'PEER'}"
-            advice = f"Check the data and the options, or remove the faulty peer with `grapevine evict {target}`"
+            advice = "Check the data and the options. If they are right and this persists, restart all peers with --no-quarantine; "
+            advice += f"remove a faulty peer with `grapevine evict {target}`"
             text = ". ".join(filter(None, (text, advice, self.keep_checkpoints(anomaly))))
         fields = event("fault", member=peer, verdict=verdict, reason=anomaly.reason if anomaly else "")
         log.log(logging.DEBUG if self.is_repeating() else logging.WARNING, "peer %d: %s", own.slot, text, extra=fields)

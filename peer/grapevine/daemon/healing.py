@@ -7,8 +7,8 @@ import logging
 from typing import Final
 
 from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.gossip.core.healer import BATCH_SECONDS
 from grapevine.members.records import State
-from grapevine.protocols.gossip.healer import BATCH_SECONDS
 from grapevine.system.logs import event
 
 log = logging.getLogger("grapevine.peer")

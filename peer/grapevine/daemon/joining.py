@@ -200,9 +200,11 @@ class Joining:
             self._copied_at = now
         if now < self._copied_at + self._config.start_timeout:
             return
-        if now < self._deadline or (
-            self._is_enough(self._present()) and now < self._deadline + self._config.start_timeout
-        ):
+        # Peers beyond `--peers` get their links only when the graph begins to heal, which may be at the deadline.
+        members = self._coordination.members
+        added = (j for j in members.held if j >= self._config.peers and members.runs(j))
+        may_begin = self._is_enough([*{*self._present(), *added}])
+        if now < self._deadline + may_begin * self._config.start_timeout:
             return
         waited = f"{self._config.start_timeout:g} s"
         if self._refusal:
@@ -212,10 +214,12 @@ class Joining:
         absent = self._neighbors.missing() or [j for j in range(self._config.peers) if j not in present]
         refused = next((self._control.refusals[j] for j in absent if j in self._control.refusals), None)
         if refused is not None:
-            raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {refused.sentence}")
+            raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {refused.message}")
         names = ", ".join(f"peer {j} ({addresses.get(j, 'no known address')})" for j in absent[:5])
         others = " and others" if len(absent) > 5 else ""
-        raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {names}{others} did not appear within {waited}")
+        has_trained = self._coordination.members.own.checkpoints and len(present) == 1
+        hint = "; the run may have ended while this peer was down" if has_trained else ""
+        raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {names}{others} did not appear within {waited}{hint}")
 
     def _check_refusals(self) -> None:
         """Raise Fatal if all neighbours refuse the options of this peer. If only some do, their own options may be wrong."""
@@ -229,7 +233,7 @@ class Joining:
                 self._config.task == SCRIPT and reasons[0].field == "run"
             )  # the script then looks for the run again
             raise Fatal(
-                ExitCode.ABSENT if has_moved_on else ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].sentence}"
+                ExitCode.ABSENT if has_moved_on else ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].message}"
             )
 
     async def keep_introducing(self) -> None:

@@ -8,10 +8,10 @@ import math
 from typing import ClassVar, Final
 
 from grapevine.channel.events import LinksChanged, emit
+from grapevine.gossip.core.coordination import Coordination
 from grapevine.members.digest import publish_every
 from grapevine.members.links import MAX_FORWARDER, MAX_LINKS, ROUTES, LinkStatus, Pair, by_pair, describe
 from grapevine.monitoring.report.edge_rates import EdgeRates
-from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.system.logs import event
 from grapevine.transport.base import Transport
 

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, Self
 from torch import Tensor
 
 from grapevine.daemon.piece_streams import PIECE, Kind, Message, Rows, Stream, StreamBroken, Streams
-from grapevine.protocols.gossip.algorithm import zeros
+from grapevine.gossip.core.algorithm import zeros
 from grapevine.transport.base import Transport
 
 #: A peer has more children only if the graph requires it, because they share its bandwidth.
@@ -71,11 +71,13 @@ class Summand(NamedTuple):
         read: Returns a piece of the local model, which the caller may change.
         memory: Returns the vector [d] for the mean.
         on_mean: Called when this vector is complete.
+        tail: At the root: values that replace the last elements of the mean.
     """
 
     read: Callable[[slice], Awaitable[Tensor]]
     memory: Callable[[], Tensor]
     on_mean: Callable[[], object] = lambda: None
+    tail: Tensor | None = None
 
     @classmethod
     def in_place(cls, vector: Tensor, on_mean: Callable[[], object]) -> Self:
@@ -99,6 +101,7 @@ class MeanModel:
         received: The buffer in which incoming pieces of the mean are assembled.
         mean: The latest complete mean.
         num_left_out: How many peers are missing from the last mean that this peer computed.
+        num_summands: How many peers have contributed to it.
         quarantined: Returns the peers that receive a mean, but do not contribute to it.
         interim: Returns this peer's part in a mean that a script has requested after this many steps.
     """
@@ -113,7 +116,7 @@ class MeanModel:
     ) -> None:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
-        self.num_left_out = 0
+        self.num_left_out = self.num_summands = 0
         self.quarantined: Callable[[], Collection[int]] = tuple
         self.interim: Callable[[int], Awaitable[Summand]] | None = None
         self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
@@ -125,10 +128,10 @@ class MeanModel:
         """Return whether a transfer with this neighbour is in progress."""
         return any(j == neighbor for j, _ in self._streams.open)
 
-    async def compute(self, others: Collection[int], round: int) -> Tensor:
-        """Return the mean [d] of this model and those of the other peers, and send it to them."""
+    async def compute(self, others: Collection[int], round: int, tail: Tensor | None = None) -> Tensor:
+        """Return the mean [d] of this model and those of the other peers, and send it to them. `tail` replaces its last elements."""
         self.received, mean = None, zeros(self._num_elements)
-        own = Summand(lambda place: self._read(place, round), lambda: mean)
+        own = Summand(lambda place: self._read(place, round), lambda: mean, tail=tail)
         tree = await self._all_reduce(others, "reduce", round, own)
         self.received, self.num_left_out = mean, len(others) - len(tree)
         return mean
@@ -158,6 +161,7 @@ class MeanModel:
                 faults.update([broken.peer] if broken.peer in in_tree else in_tree)
                 await asyncio.sleep(RETRY_SECONDS)
             else:
+                self.num_summands = len(healthy)
                 return tree
 
     async def fetch(self, neighbor: int) -> Tensor:
@@ -200,7 +204,10 @@ class MeanModel:
             children = self._open_children(stack, request)
             own = own or await self._summand(request)
             for place in self._places():
-                own.memory()[place] = piece = (await self._sum(place, own, children, request)).div_(count)
+                piece = (await self._sum(place, own, children, request)).div_(count)
+                if own.tail is not None and (end := place.stop - self._num_elements + len(own.tail)) > 0:
+                    piece[-end:] = own.tail[max(end - len(piece), 0) : end]
+                own.memory()[place] = piece
                 for child in children:
                     await child.write(piece)
             own.on_mean()

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
+from grapevine.gossip.core.coordination import Coordination
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
-from grapevine.protocols.gossip.coordination import Coordination
 from grapevine.transport.base import Transport
 
 UPDATE_SECONDS: Final = 0.25
@@ -26,11 +26,13 @@ class Neighbors:
         wanted: The peers to which this peer needs a link now.
         addresses: The address of each peer. The user supplies the initial values. Membership records override them, because a restarted
             peer may have a new address.
+        is_in_use: Returns whether a mean is being transferred over the link to a peer.
     """
 
     def __init__(self, coordination: Coordination, transport: Transport, metrics: PeerMetrics) -> None:
         self.wanted: set[int] = set()
         self.addresses: dict[int, str] = {}
+        self.is_in_use: Callable[[int], bool] = lambda peer: False
         self._coordination = coordination
         self._transport = transport
         self._metrics = metrics
@@ -87,13 +89,13 @@ class Neighbors:
             self.update()
             now = self._now()
             self._lingering = {peer: until for peer, until in self._lingering.items() if now < until}
-            needed = self.wanted | self._lingering.keys()
+            needed = self.wanted | self._lingering.keys() | set(filter(self.is_in_use, self._transport.linked()))
             if not needed.issuperset(self._transport.linked()) and self._is_mean_pending():
                 needed.update(self._transport.linked())
             self._transport.keep_only(needed)
 
     def _is_mean_pending(self) -> bool:
-        """Return whether a script's training loop has ended, and a peer still lacks the final mean, which may use any link."""
+        """Return whether a training has ended, and a peer still lacks the final mean, which may use any link."""
         own = self._coordination
         loops = [own.members.held[slot].member.loop for slot in (own.peer, *own.connected())]
         return max(max(loop.num_ended, loop.mean) for loop in loops) > min(loop.mean for loop in loops)

@@ -1,4 +1,4 @@
-"""Collects one peer's evidence that its run is partitioned, or that its peers can't mix (protocols/gossip/partitions.py).
+"""Collects one peer's evidence that its run is partitioned, or that its peers can't mix (gossip/partitions.py).
 
 The records can't tell a dead peer from one that trains on behind a cut. So this peer asks the address of each lost peer once. It asks soon
 after the loss, because the other part may have finished and exited by the end of the training.
@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.interpreter import RoundInterpreter
+from grapevine.gossip.partitions import Split, StalledEdges, one_way, partitioned, unmixed
 from grapevine.members.records import MAX_BROKEN_LINKS, State
-from grapevine.protocols.gossip.host import RoundInterpreter
-from grapevine.protocols.gossip.partitions import Split, StalledEdges, one_way, partitioned, unmixed
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.system.logs import event
 from grapevine.transport.client import PeerUnreachable
 
@@ -32,6 +32,8 @@ SETTLE_SECONDS: Final = 12.0
 OUTLIVED_SECONDS: Final = 60.0
 #: The peers of a part share this many simultaneous questions, but each may ask one. Every question costs a new TLS connection.
 MAX_ASKED: Final = 32
+#: The states in which a peer can contribute to the final model.
+_RUNNING: Final = (State.TRAINING, State.FINISHED)
 
 
 @dataclass(slots=True)
@@ -43,13 +45,13 @@ class _Loss:
 class PartitionWatch:
     """Tracks whether this peer shares a model with all others that train.
 
-    When a peer has completed its training, the run is about to end, and its graph falls apart. So later losses are ignored.
+    When a peer has the final model and is complete, the graph is about to fall apart. So later losses are ignored.
     """
 
-    def __init__(self, control: ControlLinks, host: RoundInterpreter) -> None:
+    def __init__(self, control: ControlLinks, interpreter: RoundInterpreter) -> None:
         self._control, self._coordination, self._members = control, control.coordination, control.coordination.members
         self._now = asyncio.get_running_loop().time
-        self._stalled = StalledEdges(control.peer, host)
+        self._stalled = StalledEdges(control.peer, interpreter)
         self._losses: dict[int, _Loss] = {}
         self._part = {control.peer}
         self._unmixed: Split | None = None
@@ -122,14 +124,14 @@ class PartitionWatch:
         if not self._is_running:
             return
         coordination, records = self._coordination, {j: each.member for j, each in self._members.held.items()}
-        training = {j for j, each in records.items() if each.state is State.TRAINING}
+        training = {j for j, each in records.items() if each.state in _RUNNING}
         lost = training - coordination.connected() - {coordination.peer}
         is_ending = any(each.is_complete for each in records.values())
-        self._losses = {
-            j: self._losses.get(j) or _Loss(self._now()) for j in lost if j in self._losses or not is_ending
-        }
-        if not is_ending:
+        is_over = any(m.is_complete and m.loop.mean >= m.loop.num_ended for m in records.values())
+        self._losses = {j: self._losses.get(j) or _Loss(self._now()) for j in lost if j in self._losses or not is_over}
+        if not is_over:
             self._part = training - lost | {coordination.peer}
+        if not is_ending:
             # Peers that stop in order do not count, because at the end all of them do so, one after the other.
             slots = range(coordination.schedule.num_peers)
             remaining = (j for j in slots if not (j in lost and self._losses[j].finding))
@@ -152,7 +154,7 @@ class PartitionWatch:
         with suppress(PeerUnreachable):
             async with transport.donor(member.address, peer) as donor:
                 status = await donor.status()
-            is_same = (status.peer, status.process, int(status.state)) == (peer, member.process, State.TRAINING)
+            is_same = (status.peer, status.process) == (peer, member.process) and int(status.state) in _RUNNING
             loss.finding = "running" if is_same else "ended"
             return
         loss.finding = "silent" if await transport.is_silent(member.address, peer) else "ended"

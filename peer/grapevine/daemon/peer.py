@@ -20,30 +20,33 @@ from grapevine.daemon.joining import JoiningWithState
 from grapevine.daemon.partition_watch import PartitionWatch
 from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.daemon.round_runner import RoundRunner
-from grapevine.daemon.script_watch import is_cut_off
 from grapevine.daemon.snapshots import Snapshots
+from grapevine.daemon.task_end import COMPLETE, TaskEnd
 from grapevine.daemon.task_steps import TaskSteps
+from grapevine.gossip.actions import Stopped
+from grapevine.gossip.core.algorithm import RoundBroken
+from grapevine.gossip.core.outliers import CORRUPT, OUTLIER
+from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.partitions import Split
 from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import Digest
+from grapevine.members.outcome import Outcome
 from grapevine.members.records import State
 from grapevine.monitoring.evaluation import Evaluation
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.monitoring.tracing import open_tracing
 from grapevine.monitoring.web.cluster_monitor import PeerEnd
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithm import RoundBroken
-from grapevine.protocols.gossip.host import Stopped
-from grapevine.protocols.gossip.outliers import CORRUPT, OUTLIER
-from grapevine.protocols.gossip.partitions import Split
-from grapevine.protocols.gossip.round import RoundReport
+from grapevine.options.request import CHECKPOINT_AT_STOP_SECONDS
 from grapevine.security.keyring import is_local
-from grapevine.system.event_loop import Interrupted, unless_stopped
+from grapevine.system import stopping
+from grapevine.system.event_loop import Interrupted, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
-from grapevine.training.accumulator import NONFINITE_LIMIT, Samples, Verdict
-from grapevine.training.gradient_process import GradientWorkerDied, GradientWorkerFailed
+from grapevine.training.chunks.accumulator import NONFINITE_LIMIT, Samples, Verdict
+from grapevine.training.chunks.gradient_process import GradientWorkerDied, GradientWorkerFailed
+from grapevine.training.chunks.trainer import ChunkEvent, Trainer
 from grapevine.training.task import Task
-from grapevine.training.trainer import ChunkEvent
 from grapevine.transport.base import ExchangeKey, Transport
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
 from grapevine.wire.gossip_pb2 import StatusReply
@@ -52,10 +55,15 @@ __all__ = ["BoundPorts", "Peer"]
 
 log = logging.getLogger("grapevine.peer")
 
-#: How long the current round may continue after a request to stop, so that the last checkpoint contains it.
+#: How long the current round may continue after a request to stop, so that the last checkpoint contains it. A round that has
+#: changed the state gets CHECKPOINT_AT_STOP_SECONDS, because no checkpoint is possible without its end.
 LAST_ROUND_SECONDS = 2.0
+#: After this time, such a round no longer waits for its batch, because the trainer may hang.
+LAST_BATCH_SECONDS = 15.0
 #: How long the trainer may need to finish its chunk at the end of the training. After that, the peer no longer waits for its thread.
 TRAINER_SECONDS = 10.0
+#: The same, if the trainer hangs or a stop has no time left.
+HUNG_TRAINER_SECONDS = 1.0
 #: If the link to a peer is lost, how long to wait for the record in which that peer announces its exit.
 GOODBYE_SECONDS = 2.0
 #: After its time limit, a peer with a stale model waits this long for the others to end the training, because their clocks differ.
@@ -72,7 +80,11 @@ class Peer(BasePeer):
         begins: Whether this peer may start a new run together with others. Otherwise it waits for peers that already train.
 
     Attributes:
-        has_reached_limit: Whether a limit for rounds, samples or seconds has ended the training.
+        has_reached_limit: Whether a limit for rounds, samples or seconds has ended the training, or the run is complete.
+        has_own_limit: Whether that limit was only this peer's, so that the others continue.
+        end: For a task, agrees on the final model with the other peers.
+        on_finished: Called when a lingering peer only waits for `request_stop`.
+        missing_sites: After a complete training, the error message if it lacks the private data of a site.
         newer_peer: After the training, the peer with the newest model if this one has missed steps, for instance because it was idle.
         split: After a complete training, why the peers have no common model. The caller must save the model, and then fail.
     """
@@ -88,13 +100,17 @@ class Peer(BasePeer):
         *,
         begins: bool = True,
     ) -> None:
-        self.has_reached_limit = False
+        self.has_reached_limit = self.has_own_limit = False
+        self.missing_sites = ""
+        self.on_finished: Callable[[], object] = lambda: None
         self.newer_peer: int | None = None
         self.split: Split | None = None
-        self._trainer_stopped = False
+        self._trainer_stopped = self._had_extra_round = self._was_overtaken = False
         self._fates: Counter[str] = Counter()  # chunks by what happened to them; only the trainer's thread writes it
         self._time_limit: asyncio.TimerHandle | None = None
         self._last_round: asyncio.TimerHandle | None = None  # cancels the current round after a request to stop
+        self._stopped_at = math.inf
+        self._position: int | None = None  # in a task's data, after the last round
 
         with ExitStack() as after_error:  # the caller can't clean up if the constructor fails
             self.parts = parts = make_parts(config, peer, self._on_trainer_event)  # first, because it may fork
@@ -120,7 +136,7 @@ class Peer(BasePeer):
         self.after_round: Callable[[], Awaitable[None]] = self.snapshots.copy_if_behind
         self._joining = JoiningWithState(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
         self.fault_watch.keep_checkpoints = self._keep_checkpoints
-        self.partitions = PartitionWatch(control, self.runner.host)
+        self.partitions = PartitionWatch(control, self.runner.interpreter)
         self._task_steps: TaskSteps | None = None
         if parts.algorithm.shares_batches and parts.task is not None:
             self._task_steps = self.runner.task_steps = TaskSteps(
@@ -134,16 +150,42 @@ class Peer(BasePeer):
                 ratio=config.compression,
                 shapes=parts.shapes,
             )
+        self.end = None if parts.task is None else self._make_end()
         self._evaluation = Evaluation(parts.task, config, self.runner.snapshot)
         self.monitor.evaluation = self._evaluation.latest
+        self.health.watch("evaluation", self._evaluation.current_work)
+        if isinstance(parts.trainer, Trainer):
+            self.health.watch("trainer", parts.trainer.current_work)
+            self.health.watch("optimizer", self.runner.current_work)
+        if self._checkpoints.are_written:
+            self.health.checkpoints = self._checkpoints.health
         self._export(
-            self.runner.host.deadline_seconds, self._fates, self._evaluation if config.metrics_eval_every else None
+            self.runner.interpreter.waits.deadline_seconds,
+            self._fates,
+            self._evaluation if config.metrics_eval_every else None,
         )
+
+    def _make_end(self) -> TaskEnd:
+        control, steps = self.control, self._task_steps
+        end = TaskEnd(self.config, self.parts, control, self.runner, self.partitions, self._end_with_run)
+
+        def see_records() -> None:
+            self.runner.update_view()
+            end.changed.set()
+
+        control.on_membership, control.neighbors.is_in_use = see_records, end.means.uses
+        end.is_behind = lambda: steps is not None and steps.is_behind
+        return end
 
     @property
     def resumed(self) -> str:
         """The round and the model with which this process continued; "" for a new run."""
         return self._joining.resumed
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """Describes the final model of a task, if this peer has it."""
+        return None if self.end is None else self.end.outcome
 
     @property
     def task(self) -> Task:
@@ -161,26 +203,40 @@ class Peer(BasePeer):
         control = self.control
         async with self._running():
             await self._evaluation.prepare()
-            await self._join(address_book, self._checkpoints.found)
+            if (end := self.end) is None:
+                await self._join(address_book, self._checkpoints.found)
+            else:
+                self._background += map(asyncio.create_task, (end.watch(), end.keep_publishing()))
+                await first_of(self._join(address_book, self._checkpoints.found, end.limits), end.until_missed())
             if not self.stop_reason:
                 await self._train()
-            if self._is_complete and self.parts.task is not None:  # a script gets it with the final mean
-                self.split = self.partitions.split()
-            if self._task_steps is not None and self.has_reached_limit:
-                with suppress(Interrupted):
-                    await unless_stopped(self._stop_requested, self._task_steps.finish())
+            if end is not None:
+                await self._finish(end)
             if linger and not self._stop_requested.is_set():
                 # Neighbours that still want to exchange vectors get a refusal at once. Otherwise they would wait until their deadlines.
                 self.transport.advance(ExchangeKey(AFTER_ALL_ROUNDS, 0))
                 control.announce(State.FINISHED, is_complete=self._is_complete)
+                self.on_finished()
                 await self._stop_requested.wait()
         return self.summary()
+
+    async def _finish(self, end: TaskEnd) -> None:
+        """Get the final model, if the run is complete."""
+        if self.has_own_limit:
+            end.leave_at_own_limit()
+        elif self.has_reached_limit and not self._stop_requested.is_set():
+            with suppress(Interrupted):
+                if self._task_steps is not None and not self._was_overtaken:
+                    await unless_stopped(self._stop_requested, self._task_steps.finish())
+                await unless_stopped(self._stop_requested, end.finish())
+        if self._is_complete:
+            self.split, self.missing_sites = self.partitions.split(), end.missing_sites()
 
     async def _train(self) -> None:
         control, trainer, task_steps = self.control, self.parts.trainer, self._task_steps
         self._checkpoints.begin(self.parts.algorithm.state.samples_clock, is_late=self._joining.is_late)
         self._announce_training()
-        self.runner.host.origin = time.monotonic()
+        self.runner.interpreter.origin = time.monotonic()
         trainer.begin()
         for begin in self.on_start:
             begin()
@@ -200,15 +256,17 @@ class Peer(BasePeer):
         except Stopped:
             self._raise_fatal()
             if task_steps is not None and task_steps.has_ended:
-                self._reach_limit("the training is complete")
+                self._reach_limit(COMPLETE)
         except RoundBroken as broken:
             self._raise_fatal()
-            if await self._has_left_in_order(broken.peer):
-                self._end(f"peer {broken.peer} left, and {self.config.algorithm} needs {broken.needs}")
-            else:
+            if not await self._has_left_in_order(broken.peer):
                 raise Fatal(ExitCode.LOST, broken.sentence(self.config.algorithm)) from None
+            if self.end is not None and self.end.has_begun:
+                self._end_with_run(COMPLETE)
+            else:
+                self._end(f"peer {broken.peer} left, and {self.config.algorithm} needs {broken.needs}")
         finally:
-            self.runner.host.cancel_exchanges()
+            self.runner.interpreter.cancel_exchanges()
             self.snapshots.end()
             self._ended_at = self._loop.time()
             if task_steps is not None:
@@ -216,6 +274,8 @@ class Peer(BasePeer):
             for running in (self._time_limit, self._last_round):
                 if running is not None:
                     running.cancel()
+            if self.stop_reason and self._fatal is None:
+                await self._save_at_stop()
             await self._stop_trainer()
             # The trainer has computed the gradients of these samples, but no finished round contains them. Count them as abandoned.
             trainer.revoke(trainer.samples.applied - self.runner.totals.samples)
@@ -223,16 +283,16 @@ class Peer(BasePeer):
     async def _run_rounds(self) -> None:
         control, limit = self.control, max_rounds(self.config, self.peer)
         self._check_samples()  # a checkpoint may have reached this limit already
-        while (limit is None or control.round < limit) and not self.stop_reason:
+        while (limit is None or control.round < limit) and (not self.stop_reason or self._take_extra_round()):
             control.neighbors.update()
             report = await self.runner.run_round()
             if report is None:
                 continue
             if self.parts.algorithm.shares_batches:  # a step has no exchanges that could be dropped
-                self.runner.totals.count_alone(is_cut_off(control))
+                self.runner.totals.count_alone(control.is_cut_off())
             elif control.coordination.healer is not None and not (report.num_received or report.lost):
                 # A repaired graph has no edges to lost peers, so no exchange with them is dropped.
-                self.runner.totals.rounds_alone += is_cut_off(control)
+                self.runner.totals.rounds_alone += control.is_cut_off()
             self.edge_rates.add(report.mixed, self._loop.time())
             self.metrics.round(report)
             self.monitor.round(report)
@@ -241,13 +301,39 @@ class Peer(BasePeer):
             if self._task_steps is not None:
                 await self._task_steps.round_ended()
             self._check_samples()
-            is_last = control.round == limit or bool(self.stop_reason)
             if self._checkpoints.are_written:
                 self.fault_watch.check()  # before a new checkpoint replaces one that must be kept
-            await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
+            await self._between_rounds(is_last=control.round == limit or bool(self.stop_reason))
             await self.after_round()
         if control.round == limit:
-            self._reach_limit(f"{control.round} rounds are done")
+            self._reach_limit(f"{control.round} rounds are done", "max_rounds")
+
+    async def _between_rounds(self, *, is_last: bool) -> None:
+        self._position = self.parts.trainer.position
+        await self.snapshots.between_rounds(self._checkpoints, is_last=is_last)
+
+    @property
+    def _needs_common_round(self) -> bool:
+        """Whether the run resumes from a round that all peers have saved. A stop can reach them a round apart, so each saves two."""
+        return self.config.closing == "barrier" and self.parts.algorithm.has_rounds and self.num_ready() > 1
+
+    def _take_extra_round(self) -> bool:
+        has_ended = self._is_complete or self.has_reached_limit
+        is_resumable = self._checkpoints.are_written and self.parts.task is not None and not has_ended
+        had, self._had_extra_round = self._had_extra_round, True
+        return is_resumable and self._needs_common_round and not (had or self.runner.interpreter.waits.is_stopping)
+
+    async def _save_at_stop(self) -> None:
+        """Write a checkpoint of the last finished round, unless it has one."""
+        checkpoints, round = self._checkpoints, self.runner.master.rounds
+        if not checkpoints.are_written or self._position is None or checkpoints.last_round == round:
+            return
+        if not self.runner.is_state_whole:
+            checkpoints.failed(round, ": the stop cancelled a round that had changed the model", continues=False)
+            return
+        if self.parts.trainer.local_optimizer is not None:  # the trainer changes its state
+            await self._stop_trainer()
+        await self.snapshots.between_rounds(checkpoints, is_last=True, position=self._position)
 
     def _log_refused(self, report: RoundReport) -> None:
         """Log the vectors that have arrived from neighbours in this round, but were not used because they were damaged or too different."""
@@ -270,7 +356,7 @@ class Peer(BasePeer):
 
     def _check_samples(self) -> None:
         if self.parts.algorithm.state.samples_clock >= (self.config.max_samples or math.inf):
-            self._reach_limit(f"{self.config.max_samples:,} samples are done")
+            self._reach_limit(f"{self.config.max_samples:,} samples are done", "max_samples")
 
     def _reach_time_limit(self) -> None:
         """Handle `--max-seconds`.
@@ -281,33 +367,71 @@ class Peer(BasePeer):
         if steps is not None and steps.is_behind and steps.newer_peer() is not None:
             self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._end_with_old_model, reason)
         else:
-            self._reach_limit(reason)
+            self._reach_limit(reason, "max_seconds")
 
     def _end_with_old_model(self, reason: str) -> None:
         """Stop only this peer. Do nothing if another peer already ended the run, because this one is then getting the final model."""
         if (steps := self._task_steps) is not None and not steps.is_ending:
             self._end(reason)
 
-    def _reach_limit(self, reason: str) -> None:
-        self.has_reached_limit = self._is_complete = True
+    def _reach_limit(self, reason: str, option: str = "") -> None:
+        """End the training at the limit of an option, or without one because the run is complete."""
+        self.has_own_limit = bool(option and not self._is_complete and self.end and self.end.is_own_limit(option))
+        self.has_reached_limit, self._is_complete = True, not self.has_own_limit
         self._end(reason)
+
+    def _end_with_run(self, reason: str) -> None:
+        if not self.stop_reason:
+            self._was_overtaken = True
+            self._reach_limit(reason)
 
     def _end(self, reason: str) -> None:
         """End the training of this peer.
 
-        With checkpoints, the first call gives the current round up to LAST_ROUND_SECONDS to finish. A second call cancels it at once.
+        With checkpoints, the current round first gets some time to finish.
         """
-        if self._checkpoints.are_written and self.state == "training" and self._last_round is None:
-            self.stop_reason = self.stop_reason or reason
-            self._last_round = self._loop.call_later(LAST_ROUND_SECONDS, self._interrupt)
-        else:
+        if not (self._checkpoints.are_written and self.state == "training"):
             super()._end(reason)
+        elif self._last_round is None:
+            self.stop_reason = self.stop_reason or reason
+            self._last_round = self._loop.call_later(LAST_ROUND_SECONDS, self._cancel_last_round)
+
+    def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
+        if self.parts.task is not None and not is_complete:
+            self._stopped_at = at = min(self._stopped_at, self._loop.time())
+            self._checkpoints.stop_by = at + stopping.CHECKPOINT_SECONDS + self._write_seconds
+            self.monitor.scrape_by = at + stopping.SCRAPE_SECONDS
+        super().request_stop(reason, is_complete=is_complete, has_failed=has_failed)
+
+    @property
+    def stop_seconds(self) -> float:
+        """How long a task's peer may need from `request_stop` until it has written its checkpoint and its model."""
+        return stopping.EXIT_SECONDS + 2 * self._write_seconds
+
+    @property
+    def _write_seconds(self) -> float:
+        return self.parts.model_bytes / stopping.SLOW_DISK_BYTES
+
+    def _cancel_last_round(self) -> None:
+        """Cancel the round now if the state before it can be saved exactly, and otherwise at the deadline."""
+        is_exact = self.runner.is_state_whole and self.parts.trainer.local_optimizer is None
+        if is_exact or self._position is None or self._checkpoints.last_round == self.runner.master.rounds:
+            self._interrupt()
+        else:
+            self._last_round = self._loop.call_later(LAST_BATCH_SECONDS - LAST_ROUND_SECONDS, self._cut_last_batch)
+
+    def _cut_last_batch(self) -> None:
+        if not self.runner.is_state_whole:
+            self.runner.cut_batch()
+        self._last_round = self._loop.call_later(CHECKPOINT_AT_STOP_SECONDS - LAST_BATCH_SECONDS, self._interrupt)
 
     def _interrupt(self) -> None:
         self.runner.request_stop()
 
     async def _leave(self) -> None:
         await self._stop_trainer()
+        if self.end is not None:
+            self.end.means.close()
         await super()._leave()
         await self._checkpoints.finish()
         self._checkpoints.close()
@@ -325,10 +449,14 @@ class Peer(BasePeer):
         if self._trainer_stopped:
             return
         self._trainer_stopped = True
+        left = min(self._stopped_at + CHECKPOINT_AT_STOP_SECONDS - self._loop.time(), TRAINER_SECONDS)
+        seconds = HUNG_TRAINER_SECONDS if "trainer_hung" in self.health.problems else max(left, HUNG_TRAINER_SECONDS)
+        stopped = stopping.detached(self.parts.trainer.stop, seconds)
         await self._evaluation.stop()
-        if not await self._loop.run_in_executor(None, self.parts.trainer.stop, TRAINER_SECONDS):
-            stuck = event("trainer-stuck", seconds=TRAINER_SECONDS)
-            log.error("peer %d: the trainer did not stop within %g s", self.peer, TRAINER_SECONDS, extra=stuck)
+        await asyncio.wait([stopped], timeout=2 * seconds)  # a process that hangs in a driver survives SIGKILL
+        if not (stopped.done() and stopped.result()):
+            stuck = event("trainer-stuck", seconds=seconds)
+            log.error("peer %d: the trainer did not stop within %.0f s", self.peer, seconds, extra=stuck)
 
     # events of the trainer
 
@@ -338,9 +466,9 @@ class Peer(BasePeer):
             self._spans.chunk(event)
         if event.verdict is not None:
             carried = event.staleness and event.verdict is Verdict.COUNTED
-            self._fates["carried" if carried else _FATES[event.verdict]] += 1
-        drains = self.config.in_flight == "drain"
-        if event.quota_done or drains or event.verdict is not Verdict.COUNTED:
+            self._fates["carried" if carried else _FATES[event.verdict]] += event.num_chunks
+        is_awaited = self.config.in_flight == "drain" or event.num_samples >= self.config.batch_size
+        if event.quota_done or is_awaited or event.verdict is not Verdict.COUNTED:
             self._loop.call_soon_threadsafe(self._on_chunk, event)
 
     def _on_chunk(self, event: ChunkEvent) -> None:
@@ -358,8 +486,8 @@ class Peer(BasePeer):
     # the model and the statistics
 
     def final_model(self) -> tuple[Tensor, Mapping[str, Tensor]]:
-        """Return (the parameters [d], the integer buffers by name) of the trained model. Call this after the end of the training."""
-        return self.runner.master.params, self.parts.integers
+        """Return (the parameters [d], the integer buffers by name) of the run's final model, or else of this peer's replica."""
+        return (self.end.model() if self.end else None) or (self.runner.master.params, self.parts.integers)
 
     async def snapshot(self) -> tuple[int, Tensor]:
         return await self.runner.snapshot()
@@ -373,7 +501,8 @@ class Peer(BasePeer):
         return status
 
     def _end_of_training(self) -> PeerEnd | None:
-        return PeerEnd("failed", self.split.sentence) if self.split else super()._end_of_training()
+        error = self.split.message if self.split else self.missing_sites
+        return PeerEnd("failed", error) if error else super()._end_of_training()
 
     def _digest(self) -> Digest:
         return super()._digest()._replace(**self.runner.awaited_peers())

@@ -26,22 +26,25 @@ from grapevine.assembly.parts import (
     make_stragglers,
     make_stream,
     nominal_chunk_seconds,
+    project_schedule,
 )
+from grapevine.assembly.splitting import make_planner
 from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, make_gradient_worker
+from grapevine.gossip.core.algorithm import Algorithm, Optimizer
+from grapevine.gossip.core.effects import Accumulated
+from grapevine.gossip.round_closing.policies import ClosingPolicy
 from grapevine.options.config import Config, flag
 from grapevine.options.scenario import Scenario
-from grapevine.protocols.gossip.algorithm import Algorithm, Optimizer
-from grapevine.protocols.gossip.closing import ClosingPolicy
-from grapevine.protocols.gossip.effects import Accumulated
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.torch_internals import BatchNorm
-from grapevine.training.accumulator import Samples
-from grapevine.training.chunk import LocalGradientWorker
-from grapevine.training.devices import device_of_peer
-from grapevine.training.flat import FlatModel
+from grapevine.training.chunks.accumulator import Samples
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
+from grapevine.training.data import with_shards
+from grapevine.training.devices import CPU, device_of_peer
+from grapevine.training.flat import FlatModel, Layout
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.task import Task, build_model, check_task, load_task
-from grapevine.training.trainer import ChunkEvent, Trainer
 from grapevine.transport.base import Identity
 from grapevine_topology import Schedule
 
@@ -96,9 +99,13 @@ class Parts:
         trainer_kind: Whether a thread or a process computes the gradients.
         fingerprint: A hash of the names, shapes and dtypes in the model. It must be equal on all peers.
         integers: The integer buffers of the model in the trainer, by name.
-        data: The training set. None if another process computes the gradients, because then only that process may read the data.
+        data: The training set, for `warm_up`. None if another process computes the gradients, because then only that process may read the
+            data. Also None for a mostly frozen model, because the warm-up would copy it.
+        layout: The tensors in the vector of a task.
         min_samples: How many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
         shapes: The shapes of the trained parameters of a task.
+        gradient_worker: Computes the gradients of a task. Once the trainer has started, only the trainer may use it.
+        model_bytes: The size of all parameters of a task, including frozen ones.
     """
 
     task: Task | None
@@ -112,8 +119,11 @@ class Parts:
     identity: Identity
     integers: Mapping[str, Tensor]
     data: Dataset[Any] | None
+    layout: Layout | None = None
     min_samples: int = 1
     shapes: tuple[tuple[int, ...], ...] = ()
+    gradient_worker: GradientWorker | None = None
+    model_bytes: int = 0
 
 
 def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str, **more: str) -> Identity:
@@ -135,7 +145,7 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         notify: A function that the trainer calls after each chunk.
     """
     task = load_task(config.task, check=False)
-    device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
+    device = device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
     data = check_task(task)
     scenario = make_real_scenario(config)
     schedule = schedule_of_peer(config, make_schedule(config), peer)
@@ -143,32 +153,47 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}, and {obstacle}")
     # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
     shares = make_shares(config, task, data, peer + 1)
+    data = with_shards(task, data, shares[0])
     order = partial(make_stream, config, shares, peer)
+    module = build_model(task, config.seed)
+    # A mostly frozen model has a small vector, and a second copy of its weights may not fit into memory.
+    is_frozen = sum(-each.numel() if each.requires_grad else each.numel() for each in module.parameters()) > 0
+    master = FlatModel(module) if is_frozen else None
     # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
-    gradient_worker, trainer_kind = make_gradient_worker(config, peer, task, data, order())
+    gradient_worker, trainer_kind = make_gradient_worker(config, peer, task, data, order(), module)
     try:
-        master = make_model(config, task)
+        master = master or make_model(config, task)
         fingerprint = master.layout.fingerprint()
         algorithm = make_algorithm(config, peer, master.vector, make_optimizer(config, task, master, master.vector))
         accumulator = make_accumulator(
-            config, master.vector, partial(make_optimizer, config, task, master), owns_worker=True
+            config,
+            master.vector,
+            partial(make_optimizer, config, task, master),
+            owns_worker=True,
+            num_params=algorithm.state.num_parameters,
+            device=device if trainer_kind == "thread" else CPU,
         )
         stragglers, chunk_seconds = (
             make_stragglers(config, scenario, peer + 1)[peer],
             nominal_chunk_seconds(config, scenario),
         )
+        project_schedule(config, algorithm.state, accumulator.local_optimizer)
+        planner = make_planner(config, is_emulated=bool(chunk_seconds or stragglers.trace or stragglers.draws))
         return Parts(
             task=task,
             schedule=schedule,
             scenario=scenario,
             algorithm=algorithm,
             closing=make_policy(config, peer),
-            trainer=Trainer(gradient_worker, order(), accumulator, stragglers, chunk_seconds, notify),
+            trainer=Trainer(gradient_worker, order(), accumulator, stragglers, chunk_seconds, notify, planner=planner),
+            gradient_worker=gradient_worker,
             trainer_kind=trainer_kind,
             fingerprint=fingerprint,
             identity=identity(config, peer, schedule, fingerprint),
             integers=gradient_worker.integers,
-            data=data if trainer_kind == "thread" else None,
+            data=data if trainer_kind == "thread" and not is_frozen else None,
+            layout=master.layout,
+            model_bytes=sum(each.numel() * each.element_size() for each in master.module.parameters()),
             min_samples=1 + any(isinstance(layer, BatchNorm) for layer in master.module.modules()),
             shapes=tuple((*each.shape,) for each in master.layout.parameters(master.vector).values()),
         )
@@ -180,18 +205,22 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
 def warm_up(config: Config, parts: Parts) -> None:
     """Compute the gradient of one chunk and one step of the optimizer, and discard the results. The peer does not change.
 
-    The first calls of torch functions are slow. Without this, they would delay the first round. If another process computes the gradients,
-    this function only runs the step. That process computes a first chunk itself.
+    The first calls of torch functions are slow. Without this, they would delay the first round. Without `parts.data`, this function only
+    runs the step. A gradient process computes a first chunk itself.
     """
-    if parts.task is None:
+    if parts.task is None or parts.layout is None:
         return  # the training loop is a script in another process
-    # Only the process that computes the gradients needs the GPU.
-    device = "cpu" if parts.data is None else device_of_peer(config.device, parts.identity.peer)
-    model = FlatModel(build_model(parts.task, config.seed).to(device))
+    assert isinstance(parts.trainer, Trainer)
+    parts.trainer.check_split()
     with suppress(Exception):  # the first chunk of the training reports the error of a task
         if parts.data is None:
-            gradient = torch.zeros_like(model.vector)
+            vector, gradient = torch.zeros(parts.layout.dim), torch.zeros(parts.layout.dim)
         else:
+            device = device_of_peer(config.device, parts.identity.peer)
+            model = FlatModel(build_model(parts.task, config.seed).to(device))
             worker = LocalGradientWorker(parts.task, model, parts.data)
-            gradient = worker.compute(first_chunk(config, parts.data)).gradient
-        MasterOptimizer(parts.task, model.layout, model.vector.cpu(), config.optimizer, config.lr).step(gradient, 0)
+            vector, gradient = (
+                model.vector.cpu(),
+                worker.compute(first_chunk(config, parts.identity.peer, parts.data)).gradient.cpu(),
+            )
+        MasterOptimizer(parts.task, parts.layout, vector, config.optimizer, config.lr).step(gradient, 0)

@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple, Self, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.protocols.gossip.algorithm import is_finite
+from grapevine.gossip.core.algorithm import is_finite
 from grapevine.transport.base import Transport
 from grapevine.wire.encoding import Encoding, Number
 

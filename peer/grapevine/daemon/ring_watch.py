@@ -111,11 +111,11 @@ class RingWatch:
             link.seconds = 0.0
 
     def _warn(self, peer: int, transfer_seconds: float, round_seconds: float) -> None:
-        sentence = (
+        message = (
             f"the link from peer {peer} to peer {self._transport.identity.peer} limits the ring all-reduce: its transfers take "
             f"{transfer_seconds:.3g} s of a round of {round_seconds:.3g} s. Use --algorithm dpsgd, which trains on during slow transfers, "
             "or send less with more --local-steps or --wire-dtype int8"
         )
-        log.warning("%s", sentence, extra=event("slow-link", neighbor=peer, seconds=transfer_seconds))
+        log.warning("%s", message, extra=event("slow-link", neighbor=peer, seconds=transfer_seconds))
         if self._is_script:
-            print_notice(f"warning: {sentence}")
+            print_notice(f"warning: {message}")

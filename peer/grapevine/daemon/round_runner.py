@@ -1,5 +1,5 @@
 """Runs the rounds of a real peer.
-It executes the actions of the `RoundInterpreter` (protocols/gossip/host.py) with the trainer and the transport.
+It executes the actions of the `RoundInterpreter` (gossip/interpreter.py) with the trainer and the transport.
 
 The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond.
 """
@@ -22,11 +22,21 @@ from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
 from grapevine.daemon.peer_parts import Parts
-from grapevine.members.digest import MAX_SHARES
-from grapevine.monitoring.report.totals import Totals
-from grapevine.protocols.gossip.algorithm import RoundBroken, Update, zeros
-from grapevine.protocols.gossip.closing import CloseReason
-from grapevine.protocols.gossip.effects import (
+from grapevine.gossip.actions import (
+    Action,
+    Advance,
+    CatchUp,
+    CloseBatch,
+    Compute,
+    FinishChunk,
+    OpenBatch,
+    Stopped,
+    Superseded,
+    WaitForChange,
+    WaitForExchanges,
+)
+from grapevine.gossip.core.algorithm import RoundBroken, Update, zeros
+from grapevine.gossip.core.effects import (
     Accumulated,
     AllReduceGradient,
     BatchGradient,
@@ -36,25 +46,15 @@ from grapevine.protocols.gossip.effects import (
     Inbox,
     Publish,
 )
-from grapevine.protocols.gossip.host import (
-    Action,
-    Advance,
-    CatchUp,
-    CloseBatch,
-    Compute,
-    FinishChunk,
-    OpenBatch,
-    RoundInterpreter,
-    RoundSettings,
-    Stopped,
-    Superseded,
-    WaitForChange,
-    WaitForExchanges,
-)
-from grapevine.protocols.gossip.round import RoundReport, advance
+from grapevine.gossip.core.round import RoundReport, advance
+from grapevine.gossip.interpreter import RoundInterpreter, RoundSettings
+from grapevine.gossip.round_closing.policies import CloseReason
+from grapevine.members.digest import MAX_SHARES
+from grapevine.monitoring.report.totals import Totals
 from grapevine.system.logs import event
+from grapevine.system.torch_internals import version_of
+from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.optimizer import MasterOptimizer
-from grapevine.training.trainer import Trainer
 from grapevine.transport.base import ExchangeKey
 
 log = logging.getLogger("grapevine.peer")
@@ -92,7 +92,7 @@ class BatchSharing(Protocol):
 
 
 class RoundRunner:
-    """Runs the rounds of one peer in sequence. Implements `Driver` for the `RoundInterpreter` in `host`.
+    """Runs the rounds of one peer in sequence. Implements `Driver` for the `RoundInterpreter` in `interpreter`.
 
     Args:
         catch_up: Executes a `CatchUp` action, which brings a lagging peer to the state of the others.
@@ -112,10 +112,12 @@ class RoundRunner:
     ) -> None:
         algorithm, state = parts.algorithm, parts.algorithm.state
         self.carrier = LinkCarrier(control, self._on_exchange_changed)
-        self.host = RoundInterpreter(algorithm, parts.schedule, control.coordination, self, self.carrier, settings)
+        self.interpreter = RoundInterpreter(
+            algorithm, parts.schedule, control.coordination, self, self.carrier, settings
+        )
         self.totals = Totals(parts.trainer.quota_chunks)
         self.exchanges = self.carrier.totals
-        self.exchanges.waited = self.host.waited
+        self.exchanges.waited = self.interpreter.waits.waited
         self.master = Master(state.params, threading.Lock())
         self.num_parameters = state.num_parameters
         self.task_steps: BatchSharing | None = None
@@ -128,13 +130,34 @@ class RoundRunner:
         self._exchanges_changed = Change()
         self._is_small = state.params.numel() <= INLINE // state.wire.work
         self._math_thread = ThreadPoolExecutor(1, thread_name_prefix="grapevine-math")
+        self._math_calls, self._is_in_math = 0, False
         self._view_timer: asyncio.TimerHandle | None = None
+        self._num_advances = 0  # of the algorithm in the current round
+        self._versions_before: list[int] = []
+        self._is_batch_cut = False
         self._has_span = False  # whether the span of the current round has begun
+
+    @property
+    def is_state_whole(self) -> bool:
+        """Whether the algorithm has the state of a finished round, so that a snapshot is valid even if the current round is cancelled."""
+        if self.interpreter.views or self._algorithm.broadcast or self._algorithm.shares_batches:
+            return True
+        return not self._num_advances or (self._num_advances == 1 and self._versions() == self._versions_before)
+
+    def _versions(self) -> list[int]:
+        """Return numbers that change with the algorithm's vectors."""
+        saved = [getattr(self._algorithm, name) for name in self._algorithm.saved_attributes]
+        return [id(each) + version_of(each) for each in (self.master.params, *saved) if isinstance(each, Tensor)]
 
     def request_stop(self) -> None:
         """Cancel the current round as soon as possible. `run_round` then raises Stopped."""
-        self.host.is_stopping = True
+        self.interpreter.waits.is_stopping = True
         self._exchanges_changed.set()
+        self._control.state_changed.set()
+
+    def cut_batch(self) -> None:
+        """Let the last round end with the gradients that the trainer has finished so far."""
+        self._is_batch_cut = True
         self._control.state_changed.set()
 
     def close(self) -> None:
@@ -144,7 +167,18 @@ class RoundRunner:
 
     async def off_loop(self, work: Callable[[], T]) -> T:
         """Run a function on the math thread, so that it does not block the event loop. With small vectors, run it directly."""
-        return work() if self._is_small else await self._loop.run_in_executor(self._math_thread, work)
+        return work() if self._is_small else await self._loop.run_in_executor(self._math_thread, self._tracked, work)
+
+    def current_work(self) -> int | None:
+        """Return a number that changes with each function on the math thread, such as an optimizer step, or None if none runs."""
+        return self._math_calls if self._is_in_math else None
+
+    def _tracked(self, work: Callable[[], T]) -> T:
+        self._math_calls, self._is_in_math = self._math_calls + 1, True
+        try:
+            return work()
+        finally:
+            self._is_in_math = False
 
     def free_memory(self) -> None:
         """Let the algorithm free the memory of received broadcast messages, unless another thread uses the algorithm."""
@@ -179,7 +213,7 @@ class RoundRunner:
                     self._algorithm.continue_with(vector)
 
         if state is not None:
-            self.host.carried.cancel_all()
+            self.interpreter.carried.cancel_all()
         if self._control.broadcast_links is None:
             await self.off_loop(take_over)
         else:  # on the event loop, because messages of the broadcast also change the model there
@@ -194,7 +228,7 @@ class RoundRunner:
 
     def awaited_peers(self) -> dict[str, Any]:
         """Return the `Digest` fields that say for whom this peer is waiting and for how long. The dict is empty for a short wait."""
-        peers, seconds = self.host.awaited(time.monotonic())
+        peers, seconds = self.interpreter.waits.awaited(time.monotonic())
         if not peers or seconds < SHOWN_WAIT_SECONDS:
             return {}
         return {"waits_for": tuple(sorted(peers)[:MAX_SHARES]), "waits_seconds": seconds}
@@ -203,15 +237,16 @@ class RoundRunner:
         """Run the next round and return its report. Return None if the other peers finished the round without this peer.
 
         Raises Stopped if the peer must stop, RoundBroken if the algorithm needs a peer that was lost, and Fatal."""
-        host, spans = self.host, self._control.spans
+        interpreter, spans = self.interpreter, self._control.spans
         result: object = None
         self._has_span = False
-        host.begin()
+        self._num_advances, self._versions_before = 0, self._versions()
+        interpreter.begin()
         try:
-            while not isinstance(action := host.resume(time.monotonic(), result), RoundReport):
+            while not isinstance(action := interpreter.resume(time.monotonic(), result), RoundReport):
                 result = await self._execute(action)
         except BaseException as error:
-            host.cancel_round(error)
+            interpreter.cancel_round(error)
             if isinstance(error, Superseded):
                 return None
             if spans is not None and self._has_span and isinstance(error, Stopped | RoundBroken):
@@ -234,7 +269,10 @@ class RoundRunner:
             self._has_span = True
 
     def is_batch_done(self) -> bool:
-        return self._trainer.quota_done
+        return self._trainer.quota_done or self._is_batch_cut
+
+    def computes_whole_batch(self) -> bool:
+        return isinstance(self._trainer, Trainer) and self._trainer.computes_whole_batch
 
     def revoke(self, num_samples: int, fate: str) -> None:
         self._trainer.revoke(num_samples, fate)
@@ -248,15 +286,15 @@ class RoundRunner:
 
     def update_view(self) -> None:
         """Advance the agreement on the ring's members. This also runs during computation, so that other peers need not wait."""
-        views, control, now = self.host.views, self._control, time.monotonic()
+        views, control, now = self.interpreter.views, self._control, time.monotonic()
         if views is None:
             return
         if self._view_timer is not None:
             self._view_timer.cancel()
         before = views.view
-        if (again_at := self.host.update_view(now)) is not None:
+        if (again_at := self.interpreter.update_view(now)) is not None:
             self._view_timer = self._loop.call_later(again_at - now, self.update_view)
-        if self.host.is_sum_broken:
+        if self.interpreter.waits.is_sum_broken:
             self._exchanges_changed.set()
         if (view := views.view) is not None and view is not before:
             members = ", ".join(map(str, view.members))
@@ -273,9 +311,9 @@ class RoundRunner:
             case Advance():
                 return await self._advance(action)
             case WaitForExchanges():
-                if self.host.exchanger.pending:
+                if self.interpreter.exchanger.pending:
                     await self._exchanges_changed.next(action.until - time.monotonic())
-                return not self.host.exchanger.pending
+                return not self.interpreter.exchanger.pending
             case WaitForChange():
                 await control.state_changed.next(action.until - time.monotonic())
             case OpenBatch():
@@ -283,11 +321,11 @@ class RoundRunner:
                 await self.off_loop(lambda: trainer.open(round, x.params, x.lock, samples_clock))
             case CloseBatch(reason):
                 return await self.off_loop(lambda: trainer.close(round, reason))
-            case FinishChunk():
+            case FinishChunk(until):
                 was_in_flight = trainer.hold()
-                while trainer.in_flight:
-                    self.host.check_stop()
-                    await control.state_changed.next()
+                while trainer.in_flight and (left := until - time.monotonic()) > 0:
+                    self.interpreter.waits.check_stop()
+                    await control.state_changed.next(left)
                 return was_in_flight
             case Compute(work):
                 return await self.off_loop(lambda: self._locked(work))
@@ -301,8 +339,10 @@ class RoundRunner:
                 return self._take_part(action)
             case AllReduceGradient():
                 assert self.task_steps is not None
-                assert self.host.gradients is not None
-                return await self.task_steps.all_reduce(action, self.host.gradients, self.host.accumulating)
+                assert self.interpreter.gradients is not None
+                return await self.task_steps.all_reduce(
+                    action, self.interpreter.gradients, self.interpreter.accumulating
+                )
         return None
 
     def _locked(self, work: Callable[[], T]) -> T:
@@ -314,19 +354,21 @@ class RoundRunner:
             with self.master.lock, torch.no_grad():
                 step = advance(action.generator, action.answer)
                 self.master.rounds += isinstance(step, Update)
+                self._num_advances *= not isinstance(step, Update)
                 return step
 
         spans = self._control.spans
         began = spans.now() if spans is not None else 0
+        self._num_advances += 1
         step = await self.off_loop(work)
         if spans is not None:
             spans.mixed(began)
         return step
 
     def _on_exchange_changed(self, exchange: LinkExchange) -> None:
-        if self.host.exchanger.update(exchange, time.monotonic()):
+        if self.interpreter.exchanger.update(exchange, time.monotonic()):
             self._control.state_changed.set()
-        elif not self.host.exchanger.pending:
+        elif not self.interpreter.exchanger.pending:
             self._exchanges_changed.set()
 
     def _take_part(self, effect: ComputeShard) -> Accumulated | None:

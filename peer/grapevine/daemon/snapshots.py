@@ -26,10 +26,10 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.gossip.actions import CatchUp
+from grapevine.gossip.core.algorithm import is_finite
 from grapevine.members.records import State
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithm import is_finite
-from grapevine.protocols.gossip.host import CatchUp
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.transport.client import PeerUnreachable
@@ -80,7 +80,7 @@ class Snapshots:
     async def for_other_peer(self) -> Tensor | None:
         """Return a snapshot as bytes [n] as soon as one can be taken, or None if there is none. Several callers may get the same tensor."""
         algorithm, state = self._parts.algorithm, self._control.coordination.members.own.state
-        is_always_valid = self._runner.host.views or algorithm.broadcast or algorithm.shares_batches
+        is_always_valid = self._runner.interpreter.views or algorithm.broadcast or algorithm.shares_batches
         if state is State.TRAINING and not is_always_valid:
             return await self.next()
         if State.READY <= state <= State.FINISHED:
@@ -95,11 +95,12 @@ class Snapshots:
         self._requests.append(asyncio.get_running_loop().create_future())
         return await self._requests[-1]
 
-    async def between_rounds(self, checkpoints: Checkpointing, *, is_last: bool) -> None:
+    async def between_rounds(self, checkpoints: Checkpointing, *, is_last: bool, position: int | None = None) -> None:
         """Answer the waiting calls of `next`, and write a checkpoint if one is due.
 
         Args:
             is_last: Whether the training ends now.
+            position: See `take`.
         """
         round, round_seconds = self._runner.master.rounds, self._runner.totals.typical_round_seconds
         if is_last:
@@ -111,7 +112,7 @@ class Snapshots:
                 self._answer(None)
         if checkpoints.is_due(round, round_seconds, self.seconds_before + self._seconds(), is_last=is_last):
             try:
-                packed = await self.take(with_edges=True)
+                packed = await self.take(with_edges=True, position=position)
             except BadSnapshot as error:
                 checkpoints.failed(round, f": it {error}")
             else:
@@ -127,19 +128,22 @@ class Snapshots:
             if not (request := self._requests.pop()).done():
                 request.set_result(packed)
 
-    async def take(self, *, with_edges: bool = False) -> Tensor:
+    async def take(self, *, with_edges: bool = False, position: int | None = None) -> Tensor:
         """Return a snapshot of the current state, as bytes [n]. Call this between two rounds. Raises BadSnapshot.
 
         Args:
             with_edges: Whether to include the state of the links, which only a later process of the same peer can use.
+            position: The position in the data, if the trainer has moved on in a cancelled round.
         """
         algorithm = self._parts.algorithm
         of_script = None if self.optimizer_state is None else await self.optimizer_state(with_edges)
         settings = {name: getattr(self._config, name) for name in SETTINGS}
         if self._control.coordination.members.own.is_quarantined:
             settings["quarantined"] = True
-        if any(sizes := self._runner.host.screening.history):
+        if any(sizes := self._runner.interpreter.screening.history):
             settings["update sizes"] = sizes
+        if (clock := self._runner.interpreter.clock) is not None and not with_edges:  # a resumed run counts anew
+            settings["sample counts"] = clock.to_share()
 
         def pack() -> Tensor:
             with self._runner.master.lock:
@@ -153,7 +157,7 @@ class Snapshots:
                     round=self._runner.master.rounds,
                     samples_clock=algorithm.state.samples_clock,
                     seconds=self.seconds_before + self._seconds(),
-                    position=self._parts.trainer.position,
+                    position=self._parts.trainer.position if position is None else position,
                     model=model,
                     integers=self._parts.integers,
                     optimizer=(of_script or self._optimizer.state_dict)(),
@@ -176,7 +180,7 @@ class Snapshots:
         if not action.sources:
             await self._runner.resume(action.round)
             return True
-        seconds = self._runner.host.settings.agreement_timeout / 2  # the other members wait for this peer
+        seconds = self._runner.interpreter.settings.agreement_timeout / 2  # the other members wait for this peer
 
         def extend() -> None:
             if not limit.expired():
@@ -257,7 +261,9 @@ class Snapshots:
         elif not self._parts.algorithm.has_rounds:  # the position of a peer with average speed
             self._parts.trainer.seek(snapshot.samples_clock // self._config.peers)
         if same_algorithm and same_optimizer:
-            self._runner.host.screening.inherit(old.get("update sizes"))
+            self._runner.interpreter.screening.inherit(old.get("update sizes"))
+        if (clock := self._runner.interpreter.clock) is not None:
+            clock.inherit(old.get("sample counts"))
         self.seconds_before = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 

@@ -1,4 +1,4 @@
-"""Runs the steps of a task together with the other peers. Each of them computes a shard of every batch (protocols/shared_batches).
+"""Runs the steps of a task together with the other peers. Each of them computes a shard of every batch (shared_batch).
 
 `TaskSteps` connects the round of the algorithm `shared-batch` with the protocol. It does for a task what `LoopLink` does for a script.
 """
@@ -16,14 +16,14 @@ from grapevine.allreduce.contribution import Shapes
 from grapevine.checkpoints.snapshot import BadSnapshot, unpack
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.round_runner import RoundRunner
-from grapevine.daemon.shared_batches.driver import StepDriver
 from grapevine.daemon.snapshots import Snapshots
-from grapevine.protocols.gossip.effects import Accumulated, AllReduceGradient, BatchGradient, ExtraSamples
-from grapevine.protocols.gossip.host import Stopped, Superseded
-from grapevine.protocols.shared_batches.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
-from grapevine.protocols.shared_batches.leader import LOCAL_BYTES
-from grapevine.protocols.shared_batches.messages import Done, Origin
-from grapevine.protocols.shared_batches.steps import Steps
+from grapevine.daemon.step_driver import StepDriver
+from grapevine.gossip.actions import Stopped, Superseded
+from grapevine.gossip.core.effects import Accumulated, AllReduceGradient, BatchGradient, ExtraSamples
+from grapevine.shared_batch.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
+from grapevine.shared_batch.leader import LOCAL_BYTES
+from grapevine.shared_batch.messages import Done, Origin
+from grapevine.shared_batch.steps import Steps
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.base import Transport
 
@@ -70,9 +70,10 @@ class TaskSteps:
             min_samples=min_samples,
         )
         self._shapes = shapes if ratio else ()
-        self._stepping = control.stepping = StepDriver(self._steps, transport, self, {}, control.state_changed.set)
+        self._driver = StepDriver(self._steps, transport, self, {}, control.state_changed.set)
+        self._driver.attach(control)
         if is_local:
-            self._stepping.small_bytes = LOCAL_BYTES
+            self._driver.small_bytes = LOCAL_BYTES
         self._done: Done | More | None = None  # the answer for which the round waits
         self._memory: Tensor | None = None  # receives another peer's state
         self._state: Tensor | None = None  # a received state that is yet to be loaded
@@ -83,15 +84,15 @@ class TaskSteps:
 
     # for the rounds
 
-    async def begin(self, num_machines: int, *, is_late: bool) -> None:
+    async def begin(self, num_peers: int, *, is_late: bool) -> None:
         """Wait until the steps begin, or until this peer has copied the state of another one.
 
         Args:
-            num_machines: How many peers begin together.
+            num_peers: How many peers begin together.
             is_late: Whether the others train already.
         """
-        self._steps.start_with(num_machines)
-        self._stepping.begin("", None if is_late else START)
+        self._steps.start_with(num_peers)
+        self._driver.begin("", None if is_late else START)
         while not self._has_begun:
             await self._wait()
             if self._state is not None:
@@ -118,7 +119,7 @@ class TaskSteps:
         vector, self._done = effect.gradient, None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
         gradient = self._steps.task_gradient(effect.weight, part.num_samples, seconds, vector.numel(), num_exact)
-        self._stepping.add(gradient._replace(about=gradient.about._replace(shapes=self._shapes)), vector)
+        self._driver.add(gradient._replace(about=gradient.about._replace(shapes=self._shapes)), vector)
         while self._done is None:
             await self._wait()
             if self._state is not None:
@@ -139,8 +140,8 @@ class TaskSteps:
 
     async def finish(self) -> None:
         """End the training of all peers, and wait until none of them needs the model of this one any more."""
-        self._stepping.end()
-        await self._stepping.wait_until_needless()
+        self._driver.end()
+        await self._driver.wait_until_needless()
 
     @property
     def is_ending(self) -> bool:
@@ -164,7 +165,7 @@ class TaskSteps:
         """Wait until something has changed. Raises Stopped if the training ends, and Fatal if this peer can't participate."""
         if self._done is None and self._state is None and not self.has_ended and self._fatal is None:
             self._control.state_changed.clear()
-            self._runner.host.check_stop()
+            self._runner.interpreter.waits.check_stop()
             await self._control.state_changed.wait()
         if self._fatal is not None:
             raise self._fatal
@@ -174,7 +175,7 @@ class TaskSteps:
     # state transfer
 
     async def _save(self) -> None:
-        self._stepping.saved(await self._snapshots.take())
+        self._driver.saved(await self._snapshots.take())
 
     async def _load_state(self) -> None:
         assert self._state is not None
@@ -183,8 +184,8 @@ class TaskSteps:
             snapshot = unpack(state.numpy().tobytes())
             await self._snapshots.take_over(snapshot, snapshot.round)
         except BadSnapshot as error:
-            sentence = f"peer {self._control.peer}: the state of another peer {error}"
-            raise Fatal(ExitCode.REFUSED, sentence) from None
+            message = f"peer {self._control.peer}: the state of another peer {error}"
+            raise Fatal(ExitCode.REFUSED, message) from None
 
     # `Loop`
 
@@ -208,6 +209,6 @@ class TaskSteps:
                 self._saving = asyncio.create_task(self._save(), name="save the final state")
             case Ended():
                 self.has_ended = True
-            case Failed(sentence):  # a task can't continue without its peer
-                self._fatal = Fatal(ExitCode.REFUSED, f"peer {self._control.peer}: {sentence}")
+            case Failed(message):  # a task can't continue without its peer
+                self._fatal = Fatal(ExitCode.REFUSED, f"peer {self._control.peer}: {message}")
         self._control.state_changed.set()

@@ -28,11 +28,16 @@ from torch.utils.data import Dataset, IterableDataset
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
-from grapevine.training.chunk import LocalGradientWorker
-from grapevine.training.data import Indices, SampleStream
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.chunks.gradient_process import (
+    GradientProcess,
+    GradientWorkerDied,
+    GradientWorkerFailed,
+    shared_model,
+)
+from grapevine.training.data import Indices, SampleStream, ShardedStream
 from grapevine.training.devices import device_of_peer
 from grapevine.training.flat import FlatModel
-from grapevine.training.gradient_process import GradientProcess, GradientWorkerDied, GradientWorkerFailed, shared_model
 from grapevine.training.task import Task, build_model, num_samples
 
 log = logging.getLogger("grapevine.peer")
@@ -54,18 +59,27 @@ STALLED_SECONDS: Final = 5.0
 
 
 def make_gradient_worker(
-    config: Config, peer: int, task: Task, data: Dataset[Any], order: SampleStream | None = None
+    config: Config,
+    peer: int,
+    task: Task,
+    data: Dataset[Any],
+    order: SampleStream | None = None,
+    module: torch.nn.Module | None = None,
 ) -> tuple[LocalGradientWorker | GradientProcess, TrainerKind]:
     """Return (the object that computes the gradients of a peer, its kind). Raises ConfigError if `--trainer process` is not possible.
 
-    Call this before the process starts threads, and before it allocates the vectors of the peer, of which a fork would keep a copy."""
-    model = FlatModel(build_model(task, config.seed))
+    Call this before the process starts threads, and before it allocates the vectors of the peer, of which a fork would keep a copy.
+
+    Args:
+        module: The initial model, if it is already built. Its parameters move into a new vector.
+    """
+    model = FlatModel(build_model(task, config.seed) if module is None else module)
     has_workers = bool(task.loader.get("num_workers"))
     if trainer_kind(config, peer, model.layout.dim, has_workers=has_workers) == "process":
         try:
             model = shared_model(model.module)
             worker = LocalGradientWorker(task, model, data, order)
-            return _start_process(config, peer, worker, model, first_chunk(config, data)), "process"
+            return _start_process(config, peer, worker, model, first_chunk(config, peer, data)), "process"
         except (OSError, GradientWorkerDied, GradientWorkerFailed) as error:
             if not _can_use_thread(config):
                 raise ConfigError(
@@ -135,10 +149,12 @@ def num_threads() -> int:
     return len(os.listdir("/proc/self/task"))
 
 
-def first_chunk(config: Config, data: Dataset[Any]) -> Indices:
+def first_chunk(config: Config, peer: int, data: Dataset[Any]) -> Indices:
     """Return the indices of some samples, with which a new gradient worker computes its first gradient as a test."""
-    size = config.chunk_samples if isinstance(data, IterableDataset) else num_samples(data)
-    return np.arange(min(config.chunk_samples, size))
+    size = config.chunk_samples if config.chunks or config.method.shares_batches else config.batch_size
+    if isinstance(data, ShardedStream) and data.shards:  # it must open only the shard of this peer
+        return peer + len(data.shards) * np.arange(size)
+    return np.arange(size if isinstance(data, IterableDataset) else min(size, num_samples(data)))
 
 
 def _start_process(
@@ -148,7 +164,9 @@ def _start_process(
 
     Raises OSError, GradientWorkerDied or GradientWorkerFailed."""
     device = str(device_of_peer(config.device, peer))
-    process = GradientProcess(worker, model, first, num_cores(config, peer), device)
+    process = GradientProcess(
+        worker, model, first, num_cores(config, peer), device, max(config.round_timeout, config.start_timeout)
+    )
     try:
         if _can_use_thread(config):
             process.test(STALLED_SECONDS, config.start_timeout / 2)

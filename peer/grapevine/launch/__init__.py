@@ -1,1 +1,1 @@
-"""Starts processes, as torchrun does for DDP: on this host (local/, tasks/), through ssh (ssh/), and in Slurm (slurm.py)."""
+"""Starts a peer in its slot (slots/), and the local peers of a task (tasks/)."""

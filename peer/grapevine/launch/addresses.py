@@ -22,8 +22,8 @@ def check_address(address: str, option: str = "") -> None:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) <= LAST_PORT:
         example = {"--announce": "203.0.113.5:7000", "--listen": "0.0.0.0:7000"}.get(option, "127.0.0.1:7000")
-        sentence = f"{address!r} is not an address of a peer; write HOST:PORT, as in {example}"
-        raise ConfigError(f"{option}: {sentence}" if option else sentence)
+        message = f"{address!r} is not an address of a peer; write HOST:PORT, as in {example}"
+        raise ConfigError(f"{option}: {message}" if option else message)
 
 
 def free_address() -> str:

@@ -1,4 +1,4 @@
-"""Describes how long federated training continued without the data of one site. protocols/gossip/scripts/missing_sites.py measures this."""
+"""Describes how long federated training continued without the data of one site. scripts/gossip/protocol/missing_sites.py measures this."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Absence(NamedTuple):
         has_texts = self.cause in ("", *CAUSES) and len(self.host) <= 255
         return has_texts and 0 <= self.site < num_slots and all(0 <= each < 1 << 53 for each in numbers)
 
-    def sentence(self, *, has_ended: bool) -> str:
+    def message(self, *, has_ended: bool) -> str:
         """Return the text for the summary and the page.
 
         Args:

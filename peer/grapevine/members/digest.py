@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from grapevine.members.health import MAX_PROBLEM, REASONS
 from grapevine.members.links import MAX_LINKS, LinkStatus
 from grapevine.members.script_status import ScriptStatus
 
@@ -54,6 +55,7 @@ class Digest(NamedTuple):
     history: tuple[float, ...] = ()
     script: ScriptStatus | None = None
     links: tuple[LinkStatus, ...] = ()
+    problems: Mapping[str, str] = _NOTHING
 
     @property
     def is_alone(self) -> bool:
@@ -87,6 +89,7 @@ def invalid_field(digest: Digest, num_slots: int) -> str | None:
         and len(digest.further) <= MAX_FURTHER
         and all(len(name) <= MAX_FURTHER for name in digest.further),
         "links": len(digest.links) <= MAX_LINKS and all(link.is_valid(num_slots) for link in digest.links),
+        "problems": all(reason in REASONS and len(text) <= MAX_PROBLEM for reason, text in digest.problems.items()),
         "script": digest.script is None or digest.script.is_valid(num_slots),
     }
     return next((field for field, valid in checks.items() if not valid), None)

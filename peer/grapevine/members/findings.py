@@ -27,12 +27,14 @@ def finding_of(member: Member) -> Finding | None:
     anomaly = member.anomaly
     if anomaly is None and not member.is_evicted:
         return None
-    host = member.machine.partition(".")[0]
+    host = member.hostname.partition(".")[0]
     name = f"peer {member.slot}" + (f" on {host}" if host and host.isprintable() else "")
     if anomaly is None or member.is_evicted:
         return Finding(member.slot, "evicted", f"{name} was evicted by the operator")
-    if anomaly.is_quarantined:
-        verdict, effect = "quarantined", "the model does not learn from its data"
+    if anomaly.is_quarantined and anomaly.reason == "nonfinite":
+        verdict, effect = "quarantined", "they are dropped"
+    elif anomaly.is_quarantined:
+        verdict, effect = "quarantined", "the cause may be a fault or unusual data, so its influence is limited"
     elif anomaly.is_outvoted:
         verdict, effect = "outvoted", "it trains with their settings"
     else:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
+from grapevine.members.outcome import NO_LIMITS, NO_OUTCOME, Limits, Outcome
 
 #: The maximum number of peers' records in one message.
 MAX_IN_MESSAGE: Final = 32
@@ -34,7 +35,7 @@ MAX_VERSION: Final = 1 << 62
 MAX_INCARNATION_STEP: Final = 1 << 32
 #: The maximum number of checkpoints in one record.
 MAX_CHECKPOINTS: Final = 8
-#: The epoch of a valid proposal (protocols/gossip/views.py) is smaller than this. A new epoch begins when the set of members changes.
+#: The epoch of a valid proposal (gossip/allreduce/views.py) is smaller than this. A new epoch begins when the set of members changes.
 MAX_EPOCH: Final = 1 << 20
 #: The epoch may also increase by at most this number at once. This limit applies after this peer has made its first proposal.
 MAX_EPOCH_STEP: Final = 1 << 18
@@ -55,6 +56,8 @@ _urgent_fields = attrgetter(
         "loop.is_skipping",
         "loop.num_ended",
         "loop.mean",
+        "loop.checksum",
+        "outcome",
         "loop.rounds",
         "loop.measured",
         "loop.stride",
@@ -82,7 +85,7 @@ class Checkpoint(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """A peer's proposal for the members (the view) of the next all-reduce, and its training state (protocols/gossip/views.py).
+    """A peer's proposal for the members (the view) of the next all-reduce, and its training state (gossip/allreduce/views.py).
 
     Attributes:
         members: A hash of the proposed peers.
@@ -109,6 +112,21 @@ class Closed(NamedTuple):
     seconds: float = 0.0
 
 
+class Tally(NamedTuple):
+    """The samples on which one process has trained. proto/grapevine/v1/gossip.proto documents each field."""
+
+    peer: int
+    first_round: int
+    rounds: int
+    samples: int
+    rate: float
+    final_clock: int = 0
+
+    def is_valid(self, num_slots: int) -> bool:
+        is_consistent = self.first_round < self.rounds and self.rate * self.rounds <= MAX_COUNT
+        return self.peer < num_slots and is_consistent and all(0 <= number <= MAX_COUNT for number in self)
+
+
 class Member(NamedTuple):
     """The membership record of a peer. proto/grapevine/v1/gossip.proto documents each field.
 
@@ -127,7 +145,7 @@ class Member(NamedTuple):
     checkpoints: tuple[Checkpoint, ...] = ()
     start_clock: int = 0
     proposal: Proposal = Proposal()
-    machine: str = ""
+    hostname: str = ""
     loop: LoopProgress = NO_LOOP
     revision: int = 0
     watch: int = 0
@@ -137,6 +155,8 @@ class Member(NamedTuple):
     stalled_edges: tuple[int, ...] = ()
     anomaly: Anomaly | None = None
     update_sizes: tuple[float, ...] = ()
+    limits: Limits = NO_LIMITS
+    outcome: Outcome = NO_OUTCOME
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -198,7 +218,7 @@ class NewRecord(NamedTuple):
             return True
         if before.revision != after.revision:
             return True
-        if before.has_left and after.has_left:
+        if before.has_left and after.has_left and not (before.state is State.FINISHED and before.loop.num_ended):
             return before.round != after.round or before.watch != after.watch
         return _urgent_fields(before) != _urgent_fields(after)
 
@@ -213,7 +233,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "round": 0 <= member.round <= MAX_COUNT,
         "proposal": member.proposal.epoch < MAX_EPOCH and min(member.proposal) >= 0,
         "address": len(member.address) <= MAX_ADDRESS and member.address.isprintable(),
-        "machine": len(member.machine) <= MAX_ADDRESS,
+        "hostname": len(member.hostname) <= MAX_ADDRESS,
         "broken_links": len(links) <= MAX_BROKEN_LINKS and all(0 <= slot < num_slots for slot in links),
         "extra_links": len(member.extra_links) <= MAX_BROKEN_LINKS
         and all(0 <= slot < num_slots for slot in member.extra_links),
@@ -221,9 +241,11 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
         "stalled_edges": len(member.stalled_edges) <= MAX_BROKEN_LINKS,
         "anomaly": member.anomaly is None or member.anomaly.is_valid(num_slots),
-        "update_sizes": len(member.update_sizes) in (0, 3) and all(size >= 0 for size in member.update_sizes),
+        "update_sizes": len(member.update_sizes) in (0, 4) and all(size >= 0 for size in member.update_sizes),
         "start_clock": 0 <= member.start_clock <= MAX_COUNT,
         "loop": member.loop is NO_LOOP or member.loop.is_valid,
+        "limits": all(limit >= 0 for limit in member.limits),
+        "outcome": member.outcome is NO_OUTCOME or member.outcome.is_valid(num_slots),
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),
         "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
     }

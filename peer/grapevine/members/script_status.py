@@ -23,7 +23,7 @@ STATES: Final = {
 }
 #: In these states, a script trains without the other peers and needs the user's attention.
 PROBLEMS: Final = ("cut_off", "differs", "left_out")
-#: The possible bottlenecks, each with its display label. grapevine/script/shared_calls/profile/advice.py has the suggested fixes.
+#: The possible bottlenecks, each with its display label. grapevine/scripts/forward/hooks/profile/advice.py has the suggested fixes.
 BOTTLENECKS: Final = {
     "loading": "data loading",
     "short": "short forward passes",

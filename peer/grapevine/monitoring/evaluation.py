@@ -17,6 +17,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from grapevine.options.config import Config
+from grapevine.system.stopping import abandon
 from grapevine.training.evaluate import EvaluationResult, Evaluator
 from grapevine.training.task import Task
 
@@ -47,6 +48,7 @@ class Evaluation:
         self._loop = asyncio.get_running_loop()
         self._evaluator: Evaluator | None = None
         self._stopping = threading.Event()
+        self._is_evaluating = False
         self._thread = threading.Thread(target=self._run, name="evaluation", daemon=True)
         self.seconds = (0.0, 0)  # total duration of the evaluations, and their number
         self.newest: tuple[int, EvaluationResult] | None = None  # (number of finished rounds, result)
@@ -58,7 +60,9 @@ class Evaluation:
         config = self._config
         try:
             if self._every and self._task is not None:
-                self._evaluator = await asyncio.to_thread(Evaluator, self._task, config.seed, config.eval_samples)
+                self._evaluator = await asyncio.to_thread(
+                    Evaluator, self._task, config.seed, config.eval_samples, batch_size=config.batch_size
+                )
         except Exception as error:
             self._log_failure(error)
 
@@ -71,6 +75,12 @@ class Evaluation:
         self._stopping.set()
         if self._thread.is_alive():
             await self._loop.run_in_executor(None, self._thread.join, STOP_SECONDS)
+        if self._thread.is_alive() and self._is_evaluating:
+            abandon(self._thread)
+
+    def current_work(self) -> int | None:
+        """Return a number that changes with each batch, or None between evaluations."""
+        return self._evaluator.num_batches if self._evaluator is not None and self._is_evaluating else None
 
     def latest(self) -> dict[str, float]:
         """Return the loss, the accuracy and the task's metrics of the latest evaluation, by name. Empty before the first one."""
@@ -89,11 +99,11 @@ class Evaluation:
             pause = self._every
             while not self._stopping.wait(pause):
                 pause = self._evaluate(self._evaluator)
-        except Exception as error:
+        except (Exception, SystemExit) as error:  # see `abandon`
             if not self._stopping.is_set():
                 self._log_failure(error)
 
-    def _log_failure(self, error: Exception) -> None:
+    def _log_failure(self, error: BaseException) -> None:
         log.error("the model is not evaluated any more: %s: %s", type(error).__name__, error)
 
     def _evaluate(self, evaluator: Evaluator) -> float:
@@ -105,7 +115,11 @@ class Evaluation:
             request.cancel()  # the peer is busy, so try again after the interval
             return self._every
         began, cpu_began = time.monotonic(), time.thread_time()
-        self.newest = rounds, evaluator.evaluate(model, self._stopping.is_set)
+        self._is_evaluating = True
+        try:
+            self.newest = rounds, evaluator.evaluate(model, self._stopping.is_set)
+        finally:
+            self._is_evaluating = False
         elapsed = time.monotonic() - began
         self.seconds = self.seconds[0] + elapsed, self.seconds[1] + 1
         return pause_after(elapsed, time.thread_time() - cpu_began, self._every)

@@ -19,8 +19,13 @@ import torch
 
 from grapevine.assembly.parts import in_effect
 from grapevine.assembly.plug_in_options import declarations
+from grapevine.gossip.core.algorithm import Algorithm
+from grapevine.gossip.core.algorithm_metrics import AlgorithmMetric
+from grapevine.gossip.core.broadcast import Broadcast
+from grapevine.gossip.core.coordination import Coordination, Status
 from grapevine.members.absence import Absence
 from grapevine.members.findings import finding_of
+from grapevine.members.health import REASONS
 from grapevine.members.links import ROUTES, LinkStatus
 from grapevine.members.records import State
 from grapevine.members.script_status import BOTTLENECKS, STATES, TIME_PARTS, ScriptStatus
@@ -29,10 +34,6 @@ from grapevine.monitoring.report.edge_rates import MAX_LABELS, OTHER, EdgeRates
 from grapevine.monitoring.report.figures import CLOSE_REASONS, Measured, PeerSummary
 from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithm import Algorithm
-from grapevine.protocols.gossip.algorithm_metrics import AlgorithmMetric
-from grapevine.protocols.gossip.broadcast import Broadcast
-from grapevine.protocols.gossip.coordination import Coordination, Status
 from grapevine.system.version import __version__
 from grapevine.training.evaluate import EvaluationResult
 from grapevine.transport.base import Traffic, Transport
@@ -54,6 +55,7 @@ class MeteredPeer:
         evaluation: The periodic evaluation, if enabled.
         script: Returns the script's status, or None for a task.
         is_elastic: Whether any number of peers may join, so that empty slots do not count as missing peers.
+        problems: Returns why the peer is unhealthy: descriptions by reason.
     """
 
     config: Config
@@ -74,6 +76,8 @@ class MeteredPeer:
     figures: type[PeerSummary] = PeerSummary
     script: Callable[[], ScriptStatus | None] = lambda: None
     is_elastic: bool = False
+    problems: Callable[[], Mapping[str, str]] = dict
+    checkpoint_age: Callable[[], float | None] = lambda: None
 
     @property
     def neighbors(self) -> tuple[int, ...]:
@@ -273,6 +277,20 @@ SECTIONS["Run information"] = [
     ),
 ]
 
+SECTIONS["Health"] = [
+    Metric(
+        "grapevine_unhealthy",
+        "1 while this peer has the problem, otherwise 0",
+        {"reason": f"{', '.join(REASONS)}. The monitoring guide explains them"},
+        read=lambda peer: {reason: float(reason in peer.problems()) for reason in REASONS},
+    ),
+    Metric(
+        "grapevine_checkpoint_age_seconds",
+        "Seconds since the last checkpoint of this process, or since its first round if it has none. Needs --checkpoint",
+        read=lambda peer: peer.checkpoint_age(),
+    ),
+]
+
 SECTIONS["Scripts"] = [
     Metric(
         "grapevine_script_info",
@@ -390,7 +408,8 @@ SECTIONS["Work"] = [
         "Computed samples, by outcome. The rate of applied samples is the throughput",
         {
             "fate": "applied, redone, nonfinite, dropped, abandoned. Applied: the gradient updated the model. Redone: discarded and "
-            "recomputed. Nonfinite: the loss or the gradient was NaN or infinite. Dropped: the parameter server did not use it. "
+            "recomputed. Nonfinite: the loss or the gradient was NaN or infinite. Dropped: the parameter server did not use it, "
+            "or it was an outlier that could not be scaled down. "
             "Abandoned: training ended first"
         },
         read=_samples,
@@ -592,7 +611,8 @@ SECTIONS["Neighbours and membership"] = [
     ),
     Metric(
         "grapevine_faulty",
-        "1 while the contributions or the optimizer settings of this peer differ greatly from those of the others, otherwise 0",
+        "1 while the contributions or the optimizer settings of this peer differ greatly from those of the others, otherwise 0. "
+        "The cause may be a fault or unusual data",
         {
             "verdict": "none, quarantined, disputed, outvoted",
             "reason": "none, or what differs, such as gradient, update or learning_rate",

@@ -14,9 +14,9 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessColl
 from prometheus_client import Metric as Family
 from prometheus_client.registry import Collector
 
+from grapevine.gossip.core.round import RoundReport
 from grapevine.monitoring import metrics
 from grapevine.monitoring.metrics import METRICS, MeteredPeer, Metric
-from grapevine.protocols.gossip.round import RoundReport
 
 #: How often the delay of the event loop is measured.
 EVERY_SECONDS: Final = 0.1

@@ -32,10 +32,10 @@ from opentelemetry.sdk.trace.id_generator import RandomIdGenerator
 from opentelemetry.trace import SpanContext, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from grapevine.protocols.gossip.effects import Exchange
-from grapevine.protocols.gossip.round import RoundReport
+from grapevine.gossip.core.effects import Exchange
+from grapevine.gossip.core.round import RoundReport
 from grapevine.system.version import __version__
-from grapevine.training.trainer import ChunkEvent
+from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, Outcome
 
 #: The maximum number of span ids from neighbours that are kept for exchanges that this peer has not opened yet.

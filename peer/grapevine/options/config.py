@@ -69,7 +69,7 @@ DAEMON_OPTIONS = (
     *("checkpoint", "checkpoint_every", "resume"),
 )
 #: Options that may differ between hosts. `grapevine join` gets all other options from the cluster.
-MACHINE_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
+HOST_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
 
 
 #: Options that earlier versions had, and what Grapevine does now instead. They cause a warning.
@@ -162,7 +162,7 @@ class Config(BaseModel):
     )
     quarantine: bool = Field(
         True,
-        description="Gossip leaves out a peer whose updates are far larger than the others'. --no-quarantine keeps it in [alike]",
+        description="Gossip scales down updates that are far larger than the other peers'. --no-quarantine uses them as they are [alike]",
     )
 
     # training
@@ -178,18 +178,20 @@ class Config(BaseModel):
         "the global batch size; with other algorithms, it is the batch size per peer",
     )
     chunks: int = Field(
-        CHUNKS,
-        ge=1,
-        description="Number of micro-batches (chunks) per batch. If a round ends early, the finished ones count. With shared-batch, "
-        "this only affects --chunk-seconds",
+        0,
+        ge=0,
+        description="Always compute a batch in this many micro-batches (chunks). If a round ends early, the finished ones count. "
+        "0: use one pass, unless the peer is a straggler or an emulated device, and chunks give the same gradient. With shared-batch, "
+        "this only affects --chunk-seconds (default: 0; built-in tasks have 4 or 8)",
     )
     lr: float = Field(0.1, gt=0, description="Learning rate [alike]")
     optimizer: str = Field(
         "sgd", description="Optimizer: sgd, momentum, adam or adamw. A task can define others [alike]"
     )
-    partition: Literal["iid", "sorted", "shards", "dirichlet", "own"] = Field(
+    partition: Literal["iid", "iid-fixed", "sorted", "shards", "dirichlet", "own"] = Field(
         "iid",
-        description="How the training data is partitioned among the peers. iid: at random; sorted, shards, dirichlet: non-IID, "
+        description="How the training data is partitioned among the peers. iid: random shards, which rotate among the peers; "
+        "iid-fixed: each peer keeps its random shard; sorted, shards, dirichlet: non-IID, "
         "by class label; own: federated training, in which each peer has its own dataset [alike]",
     )
     trainer: Literal["auto", "thread", "process"] = Field(
@@ -227,7 +229,7 @@ class Config(BaseModel):
     max_samples: int | None = Field(
         None,
         ge=1,
-        description="Stop when the cluster has trained on this many samples. Gossip in rounds counts a partial batch as a full one. "
+        description="Stop when the cluster has trained on this many samples. "
         "The learning-rate schedule of a task can use this number",
     )
     max_seconds: float | None = Field(None, gt=0, description="Stop after this many seconds of training")
@@ -378,6 +380,8 @@ class Config(BaseModel):
             values = {**values, "topology": "base"}
         algorithm = str(values.get("algorithm", default_algorithm(values)))
         defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
+        if not is_class_spec(str(values.get("task", ""))):
+            defaults.setdefault("chunks", CHUNKS)
         made = handler({**defaults, **{name: value for name, value in values.items() if name not in CHOICE_OPTIONS}})
         made.model_fields_set.difference_update(defaults.keys() - values.keys())
         left = {name: value for name, value in values.items() if name in CHOICE_OPTIONS}
@@ -398,7 +402,7 @@ class Config(BaseModel):
 
     @model_validator(mode="after")
     def _together(self) -> Config:
-        if self.batch_size % self.chunks:
+        if self.batch_size % self.batch_chunks:
             divisors = [c for c in range(1, self.batch_size + 1) if self.batch_size % c == 0]
             near = min(divisors, key=lambda c: abs(c - self.chunks))
             raise ValueError(
@@ -429,24 +433,35 @@ class Config(BaseModel):
         Args:
             strict: The options for which even the default value is an error.
         """
-        sentences = {}
+        messages = {}
         for name, value in self._misplaced.items():
             if name not in strict and CHOICE_OPTIONS[name].is_default(value):
                 continue
             choice, having = CHOICE_OPTIONS[name].choice, joined(CHOICE_OPTIONS[name].fields, "or")
-            sentences[name] = (
+            messages[name] = (
                 f"{flag(name)}: {getattr(self, choice)} does not have this option; it is for {flag(choice)} {having}"
             )
         for choice, built_in in (("algorithm", METHODS), ("topology", (*TOPOLOGIES, *VARYING))):
             if getattr(self, name := f"{choice}_options") and (value := getattr(self, choice)) in built_in:
-                sentences[name] = (
+                messages[name] = (
                     f"{flag(name)}: {value} is built in, and this option is for {flag(choice)} module:Class"
                 )
-        return sentences
+        return messages
+
+    @property
+    def is_iid(self) -> bool:
+        """Whether one peer's samples can replace those of another. In a shared batch, they must be the very same samples."""
+        return self.partition == "iid" or (self.partition == "iid-fixed" and not self.method.shares_batches)
+
+    @property
+    def batch_chunks(self) -> int:
+        """The number of chunks in a batch. Without --chunks, one pass usually computes all of them."""
+        size = self.batch_size  # with fewer than CHUNKS chunks, a straggler could not contribute to every round
+        return self.chunks or next((count for count in range(CHUNKS, size) if size % count == 0), size)
 
     @property
     def chunk_samples(self) -> int:
-        return self.batch_size // self.chunks
+        return self.batch_size // self.batch_chunks
 
     @property
     def step_samples(self) -> int:
@@ -473,7 +488,7 @@ class Config(BaseModel):
     @property
     def round_chunks(self) -> int:
         """The micro-batches per peer in a full round, including all local steps. With shared-batch, a shard is one micro-batch."""
-        return 1 if self.method.shares_batches else self.local_steps * self.chunks
+        return 1 if self.method.shares_batches else self.local_steps * self.batch_chunks
 
 
 @dataclass(frozen=True, slots=True)
@@ -559,7 +574,7 @@ def validated(values: Mapping[str, object]) -> Config:
     try:
         return Config.model_validate(values)
     except ValidationError as error:
-        raise ConfigError(_sentence(error)) from None
+        raise ConfigError(_message(error)) from None
 
 
 def message_of(error: Mapping[str, Any]) -> str:
@@ -567,7 +582,7 @@ def message_of(error: Mapping[str, Any]) -> str:
     return str(error["msg"]).removeprefix("Value error, ").replace("a valid tuple", "a list")
 
 
-def _sentence(error: ValidationError) -> str:
+def _message(error: ValidationError) -> str:
     first: Mapping[str, Any] = error.errors()[0]
     where = first["loc"]
     message = message_of(first)
@@ -596,7 +611,7 @@ def is_alike(name: str) -> bool:
 
 def options_of_run(given: Mapping[str, object]) -> dict[str, object]:
     """Return only the options that are the same for the whole run, without host-specific options, such as --listen."""
-    return {name: value for name, value in given.items() if name not in MACHINE_OPTIONS}
+    return {name: value for name, value in given.items() if name not in HOST_OPTIONS}
 
 
 def alike(config: Config) -> dict[str, object]:

@@ -66,8 +66,8 @@ def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArr
 
 
 @cache  # a process can read the same file several times
-def warn_once(sentence: str) -> None:
-    log.warning("%s", sentence)
+def warn_once(message: str) -> None:
+    log.warning("%s", message)
 
 
 def split_header(rows: list[TableRow], num_peers: int) -> tuple[list[TableRow], list[TableRow]]:

@@ -13,10 +13,13 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from grapevine.options.request import COMPRESS_RATIO
 
-#: The default of --chunks.
+#: The usual number of chunks in a batch.
 CHUNKS: Final = 8
 #: The default of --max-staleness.
 MAX_STALENESS: Final = 256
+CLIPS_ONLY_MODELS: Final = (
+    "--mix-gradients: --clipped-gossip clips only models, not gradients; leave one of the two out"
+)
 
 
 class RunOptions(Protocol):
@@ -134,6 +137,23 @@ class RobustMixing(MixingOptions):
     )
 
 
+class GradientMixingOptions(RobustMixing):
+    """A script's config never has `mix_gradients`, because its default depends on the optimizer. It is in the `ClusterRequest`."""
+
+    mix_gradients: bool = Field(
+        default=False,
+        description="Neighbours also average their gradients before the optimizer step. This helps Adam on non-IID data, and doubles the "
+        "traffic [alike]",
+    )
+
+    def conflict(self, config: RunOptions) -> str | None:
+        if self.mix_gradients and self.local_steps > 1:
+            return "--mix-gradients: with --local-steps, peers exchange only models; leave one of the two out"
+        if self.mix_gradients and self.clipped_gossip:
+            return CLIPS_ONLY_MODELS
+        return super().conflict(config)
+
+
 class RandomGraphs(Options):
     """The options of an algorithm that also converges if peers get other neighbours during the run."""
 
@@ -188,7 +208,7 @@ class SharedBatchOptions(Compressing):
         return {**cls.defaults, **({"chunks": 1} if size.isdecimal() and int(size) % CHUNKS else {})}
 
 
-class DPSGDOptions(RobustMixing, RandomGraphs):
+class DPSGDOptions(GradientMixingOptions, RandomGraphs):
     pass
 
 
@@ -196,7 +216,7 @@ class PlugInOptions(MixingOptions, RandomGraphs):
     """The options of every plug-in algorithm. They do not depend on its class, so a config can be validated without importing it."""
 
 
-class MatchaOptions(RobustMixing):
+class MatchaOptions(GradientMixingOptions):
     budget: Budget = 0.5
 
 
@@ -234,7 +254,7 @@ class NoLoCoOptions(OuterStep):
 
     def max_consensus_step(self, num_peers: int) -> float:
         """Return the --consensus-step from which on the models diverge without any gradients.
-        protocols/gossip/algorithms/noloco.py derives it."""
+        gossip/algorithms/noloco.py derives it."""
         if num_peers < 2:
             return float("inf")
         pulled = (num_peers // 2) / (num_peers - 1)  # q
@@ -327,7 +347,7 @@ class RelayOptions(ADPSGDOptions):
         return None
 
 
-#: The table of built-in algorithms, with their options. Each class is in the module of that name in grapevine/protocols/gossip/algorithms.
+#: The table of built-in algorithms, with their options. Each class is in the module of that name in grapevine/gossip/algorithms.
 METHODS: Mapping[str, type[Options]] = {
     "shared-batch": SharedBatchOptions,
     "ring-all-reduce": RingOptions,

@@ -17,6 +17,10 @@ COMPRESS_RATIO: Final = 64.0
 #: The options for the log and the traces of a script's daemon.
 OF_LOGS: Final = ("log_level", "log_format", "tracing")
 CHECKPOINT_SECONDS: Final = 30.0
+#: How long a stop waits for its checkpoint. By default, Slurm and Kubernetes kill a process 30 s after SIGTERM.
+CHECKPOINT_AT_STOP_SECONDS: Final = 20.0
+#: The limit for the files that `--hosts` copies, apart from those named with `--copy`.
+MAX_MEGABYTES: Final = 200
 SHARED_BATCH: Final = "shared-batch"
 #: The algorithms that have the option --mix-gradients.
 MIXING_GRADIENTS: Final = ("dpsgd", "matcha")

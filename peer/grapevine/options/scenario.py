@@ -300,12 +300,12 @@ def _validated(values: Mapping[str, object], source: ScenarioFile) -> Scenario:
             message = f"write [{path[0]}] instead of [[{path[0]}]], because there can be only one"
         else:
             given = "" if first["type"] in ("value_error", "missing") else f", not {first['input']!r}"
-            sentence = f"{message[0].lower()}{message[1:]}{given}"
+            text = f"{message[0].lower()}{message[1:]}{given}"
             field = next((str(part) for part in reversed(path) if isinstance(part, str)), "")
             # Some errors concern a whole table, such as the one of `_Interval._order`. Their text begins with the name of the field.
             names_field = first["type"] == "value_error" and isinstance(path[-1], int)
-            message = sentence if names_field else f"{field}: {sentence}"
-            path = (*path, sentence.partition(":")[0]) if names_field else path
+            message = text if names_field else f"{field}: {text}"
+            path = (*path, text.partition(":")[0]) if names_field else path
         raise source.error(path, message) from None
     specs = tuple(_beside(source.file.parent, spec) for spec in scenario.straggler)
     scenario, network = scenario.model_copy(update={"straggler": specs}), scenario.network

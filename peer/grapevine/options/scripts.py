@@ -24,7 +24,7 @@ from grapevine.options.config import (
     flag,
     validated,
 )
-from grapevine.options.methods import LocalStepsOptions
+from grapevine.options.methods import CLIPS_ONLY_MODELS, LocalStepsOptions
 from grapevine.options.plug_ins import OPTION_TABLES, is_plug_in, overridden
 from grapevine.options.request import (
     MIN_BATCH_NORM,
@@ -197,6 +197,7 @@ def read_options(
     given = without_removed(overridden({name: values[name] for name in values if name not in others}, typed))
     # `grapevine init` writes these values, so they are no error where they have no effect.
     unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
+    unchanged.discard("mix_gradients")  # off is the default only for tasks
     for name in unchanged:
         is_idle = name == "checkpoint_every" and "checkpoint" not in given
         if name not in SCRIPT_OPTIONS or name in ("listen", "run") or is_idle or (name == "peers" and counts_peers):
@@ -236,8 +237,8 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
         given.keys() - unchanged - ({"local_steps"} if given.get("local_steps") == 1 else set())
     )
     conflicts = _gossip_conflicts(config, given) if is_gossip else _shared_conflicts(given, unchanged)
-    if sentence := next(chain(_refusals(config, given), misplaced.values(), conflicts), None):
-        raise ConfigError(sentence)
+    if message := next(chain(_refusals(config, given), misplaced.values(), conflicts), None):
+        raise ConfigError(message)
     has_effect = (*OF_ALL, *ONLY_OF_SCRIPTS, *(config.options_in_effect() if is_gossip else ()))
     return ScriptOptions({name: value for name, value in given.items() if name in has_effect}, implied)
 
@@ -245,7 +246,7 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
 def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the algorithm, and the defaults for scripts that do not depend on the cluster."""
     has_own_data = given.get("partition") == "own"
-    without_steps = {name: value for name, value in given.items() if name != "local_steps"}
+    without_steps = {name: value for name, value in given.items() if name not in ("local_steps", "mix_gradients")}
     implied: dict[str, Any]
     if "algorithm" in given:
         implied = {"algorithm": given["algorithm"]}
@@ -278,7 +279,8 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     if config.in_flight == "redo":
         yield "--in-flight: a step of a script can't be undone, so redo is impossible; use carry or drain"
     if config.partition not in ("iid", "own"):
-        yield f"--partition: {config.partition} needs the labels of a task; use iid, or own with a dataset on each peer"
+        needs = "a task" if config.partition == "iid-fixed" else "the labels of a task"
+        yield f"--partition: {config.partition} needs {needs}; use iid, or own with a dataset on each peer"
     if given.get("split") not in (None, "calls", "loader"):
         yield f"--split: use calls or loader, not {given['split']!r}"
     if "loss_reduction" in given:
@@ -295,7 +297,7 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
     if given.get("mix_gradients") and given.get("clipped_gossip"):
-        yield "--mix-gradients: --clipped-gossip clips only models, not gradients; leave one of the two out"
+        yield CLIPS_ONLY_MODELS
     for name in _OF_SITES:
         if given.get(name) and config.partition != "own":
             yield f"{flag(name)}: this option needs --partition own"
@@ -359,8 +361,8 @@ def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:
 
 def _check_graph(config: Config) -> None:
     """Raise ConfigError for the errors of a method and its graph that can be found without torch. The daemon finds the others."""
-    if (sentence := config.method.conflict(config)) is not None:
-        raise ConfigError(sentence)
+    if (message := config.method.conflict(config)) is not None:
+        raise ConfigError(message)
     if is_plug_in(config.topology):  # its module may import torch
         return
     graph = config.options_of("topology")

@@ -28,7 +28,7 @@ ENV_ALIASES = {"peer": "RANK", "peers": "WORLD_SIZE"}
 #: pod. They look like options of Grapevine, but must be ignored.
 KUBERNETES_NAME = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$")
 KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
-#: The options of `grapevine run` that no task has: those that `grapevine.join` has too, and those that start processes.
+#: The options of `grapevine run` that are not in its `Config`: those that `grapevine.join` has too, and those that start processes.
 ONLY_OF_SCRIPTS = (
     *("split", "min_batch_norm", "full_precision", "trusted_network", "resume_changed", "reload_data", "announce"),
     *("torchrun", "mix_gradients", "site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm"),

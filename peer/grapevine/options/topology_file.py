@@ -16,7 +16,7 @@ from grapevine.options.config import Config, joined
 from grapevine.options.latency_file import split_header, without_names
 from grapevine.options.plug_ins import option_texts
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.text_file import NotText, TableRow, numbers, parse_table, read_lines
+from grapevine.system.text_file import NotText, TableRow, check_rows, numbers, parse_table, read_bytes, read_lines
 from grapevine_topology import TOPOLOGIES, Topology, TopologyError, build
 from grapevine_topology.directed import DirectedSchedule
 from grapevine_topology.graph import Matrix
@@ -67,12 +67,14 @@ def _format(options: Sequence[str]) -> str | None:
 
 def _read(path: Path, *, has_format: bool, needs_direction: bool) -> Matrix | None:
     """Return the numbers in a file. Return None for a JSON list of undirected edges or matchings, which `build` reads."""
-    with path.open("rb") as file:
-        start = file.read(4096)
+    content = read_bytes(path)
+    start = content[:4096]
     is_npy = start.startswith(np.lib.format.MAGIC_PREFIX)
     text = start.decode(json.detect_encoding(start), "replace")
     if not is_npy and path.suffix != ".json" and not text.lstrip().startswith(("[", "{")):
         return _read_text(path)
+    if not is_npy:
+        check_rows(path, content.count(b"[") - 1)
     if is_npy or has_format:
         return _read_array(path, is_npy=is_npy)
     try:
@@ -91,6 +93,7 @@ def _read_array(path: Path, *, is_npy: bool) -> Matrix:
         raise TopologyError(f"{path}: expected a dense array of numbers: {error}") from None
     if array.ndim != 2 or not array.size or array.dtype.kind not in "biuf":
         raise TopologyError(f"{path}: expected a 2-D array of real numbers, not {array.dtype} {list(array.shape)}")
+    check_rows(path, len(array))
     return np.array(array, dtype=np.float64)
 
 

@@ -10,6 +10,7 @@ from cryptography import x509
 
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.own_process import print_warning
+from grapevine.system.text_file import read_bytes
 
 CRL_FILE: Final = "ca.crl"
 
@@ -19,7 +20,7 @@ _PEM_BLOCK: Final = re.compile(rb"-----BEGIN X509 CRL-----.+?-----END X509 CRL--
 def read_lists(path: Path, authorities: bytes) -> list[x509.CertificateRevocationList]:
     """Return the CRLs in a PEM or DER file. Raise ConfigError unless each is signed by one of the PEM certificates in `authorities`."""
     try:
-        content = path.read_bytes()
+        content = read_bytes(path)
         lists = [x509.load_pem_x509_crl(block) for block in _PEM_BLOCK.findall(content)]
         lists = lists or [x509.load_der_x509_crl(content)]
     except OSError as error:

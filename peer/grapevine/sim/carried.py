@@ -1,4 +1,4 @@
-"""Simulates the exchanges that outlive their round (protocols/gossip/carrying.py).
+"""Simulates the exchanges that outlive their round (gossip/exchange/carrying.py).
 
 Each end sends its vector when it opens the exchange. It votes when it has opened the exchange and the other vector has arrived. The
 exchange ends with the arrival of the other end's vote.

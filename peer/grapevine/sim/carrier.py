@@ -15,8 +15,8 @@ from typing import Final, Protocol
 
 from torch import Tensor
 
-from grapevine.protocols.gossip.effects import Exchange
-from grapevine.protocols.gossip.exchanges import PeerExchange
+from grapevine.gossip.core.effects import Exchange
+from grapevine.gossip.exchange.exchanges import PeerExchange
 from grapevine.sim.carried import SimCarriedExchange
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel

@@ -7,16 +7,7 @@ from collections.abc import Callable, Sequence
 from copy import deepcopy
 from typing import Any, Protocol, cast
 
-from grapevine.members.records import Closed, Member, State
-from grapevine.monitoring.report.totals import Totals
-from grapevine.protocols.gossip.algorithm import Algorithm, RoundBroken
-from grapevine.protocols.gossip.broadcast import BroadcastFrame, BroadcastLinks, encode
-from grapevine.protocols.gossip.closing import ClosingPolicy
-from grapevine.protocols.gossip.coordination import MAY_END_ROUND, Coordination
-from grapevine.protocols.gossip.effects import AllReduceGradient, ComputeShard, Inbox, Publish
-from grapevine.protocols.gossip.exchanges import PeerExchange
-from grapevine.protocols.gossip.healer import BATCH_SECONDS
-from grapevine.protocols.gossip.host import (
+from grapevine.gossip.actions import (
     Action,
     Advance,
     CatchUp,
@@ -24,15 +15,23 @@ from grapevine.protocols.gossip.host import (
     Compute,
     FinishChunk,
     OpenBatch,
-    RoundInterpreter,
-    RoundSettings,
     Superseded,
     WaitForChange,
     WaitForExchanges,
 )
-from grapevine.protocols.gossip.partitions import StalledEdges
-from grapevine.protocols.gossip.ring import RingAlgorithm
-from grapevine.protocols.gossip.round import RoundReport, advance
+from grapevine.gossip.allreduce.ring import RingAlgorithm
+from grapevine.gossip.core.algorithm import Algorithm, RoundBroken
+from grapevine.gossip.core.broadcast import BroadcastFrame, BroadcastLinks, encode
+from grapevine.gossip.core.coordination import MAY_END_ROUND, Coordination
+from grapevine.gossip.core.effects import AllReduceGradient, ComputeShard, Inbox, Publish
+from grapevine.gossip.core.healer import BATCH_SECONDS
+from grapevine.gossip.core.round import RoundReport, advance
+from grapevine.gossip.exchange.exchanges import PeerExchange
+from grapevine.gossip.interpreter import RoundInterpreter, RoundSettings
+from grapevine.gossip.partitions import StalledEdges
+from grapevine.gossip.round_closing.policies import ClosingPolicy
+from grapevine.members.records import Closed, Member, State, Tally
+from grapevine.monitoring.report.totals import Totals
 from grapevine.sim.carrier import Fabric, SimCarrier
 from grapevine.sim.device import Device
 from grapevine.sim.witnesses import SimWitnesses
@@ -118,14 +117,14 @@ class SimPeer:
             all_train=True,
         )
         self.carrier = SimCarrier(self, simulation)
-        self.host = RoundInterpreter(algorithm, self.schedule, self.coordination, self, self.carrier, settings)
-        if self.host.views is not None:
-            self.host.views.assume_all()
+        self.interpreter = RoundInterpreter(algorithm, self.schedule, self.coordination, self, self.carrier, settings)
+        if self.interpreter.views is not None:
+            self.interpreter.views.assume_all()
         self.witnesses: SimWitnesses = SimWitnesses(
             self.coordination, lambda j: simulation.peers[j].witnesses, self._sizes_changed
         )
-        self.host.screening.witnesses = self.witnesses
-        self.stalled = StalledEdges(self.peer, self.host)
+        self.interpreter.screening.witnesses = self.witnesses
+        self.stalled = StalledEdges(self.peer, self.interpreter)
         self._simulation = simulation
         self._events = simulation.event_queue
         self._linked = simulation.linked_peers(peer)
@@ -151,7 +150,7 @@ class SimPeer:
 
     def begin(self) -> None:
         if not self.has_stopped and (self.sharing is None or self.sharing.has_begun()):
-            self.host.begin()
+            self.interpreter.begin()
             self.resume_round(None)
 
     def resume_round(self, result: object) -> None:
@@ -159,10 +158,10 @@ class SimPeer:
         if self.has_stopped:
             return
         self._wait = None
-        host, now = self.host, self._events.now
+        interpreter, now = self.interpreter, self._events.now
         try:
             while True:
-                action = host.resume(now, result)
+                action = interpreter.resume(now, result)
                 if isinstance(action, Advance):
                     result = advance(action.generator, action.answer)
                 elif isinstance(action, Compute):
@@ -173,22 +172,22 @@ class SimPeer:
                         self.sharing.round_ended()
                     if not self._simulation.round_ended(self, action):
                         return
-                    host.begin()
+                    interpreter.begin()
                     result = None
                 elif (result := self._execute(action)) is None:
                     return
         except Superseded as error:
-            host.cancel_round(error)
+            interpreter.cancel_round(error)
             self.begin()
         except (RoundBroken, Fatal) as error:
-            host.cancel_round(error)
+            interpreter.cancel_round(error)
             self._simulation.broken(self, error)
 
     def _execute(self, action: Action) -> object:
         """Execute an action and return its result. Return None if it takes time. Then an event continues the round."""
         now, round, state = self._events.now, self.coordination.round, self.algorithm.state
         if isinstance(action, (WaitForChange, WaitForExchanges)):
-            if isinstance(action, WaitForExchanges) and not self.host.exchanger.pending:
+            if isinstance(action, WaitForExchanges) and not self.interpreter.exchanger.pending:
                 return self._after_exchanges()
             self._wait = action
             self._set_timer(action.until)
@@ -202,7 +201,7 @@ class SimPeer:
             done = self.device.close(round, now, action.reason, self._params)
             return None if self.device.nonfinite_in_a_row and self._simulation.diverged(self) else done
         elif isinstance(action, FinishChunk):
-            ends_at = self.device.hold(now)
+            ends_at = self.device.hold(now, action.until)
             self._events.call_at(ends_at, self.resume_round, ends_at > now)
         elif isinstance(action, Publish):
             assert self._broadcast is not None
@@ -223,7 +222,7 @@ class SimPeer:
         self.coordination.announce(State.DRAINING, self._events.now)
         self.stop()
         if not self.algorithm.has_parameter_server:  # whose exit ends the whole run
-            self.host.cancel_exchanges()
+            self.interpreter.cancel_exchanges()
             self.carrier.refuse_early(math.inf, "left")
             self.carrier.refuse_offers()
 
@@ -242,6 +241,9 @@ class SimPeer:
     def is_batch_done(self) -> bool:
         return self._is_batch_done
 
+    def computes_whole_batch(self) -> bool:
+        return self.device.computes_whole_batch
+
     def revoke(self, num_samples: int, fate: str) -> None:
         self.device.accumulator.revoke(num_samples, fate)
 
@@ -253,10 +255,10 @@ class SimPeer:
         return self.totals.typical_round_seconds
 
     def update_view(self) -> None:
-        if (again_at := self.host.update_view(self._events.now)) is not None:
+        if (again_at := self.interpreter.update_view(self._events.now)) is not None:
             self._update_view_at(again_at)
-        if self.host.views is not None and self.host.views.view is not None:
-            self.carrier.num_members = len(self.host.views.view.members)
+        if self.interpreter.views is not None and self.interpreter.views.view is not None:
+            self.carrier.num_members = len(self.interpreter.views.view.members)
 
     # the end of a wait
 
@@ -290,7 +292,7 @@ class SimPeer:
 
     def exchange_changed(self, exchange: PeerExchange) -> None:
         """Handle an exchange whose vector has arrived, or that has ended."""
-        exchanger, now = self.host.exchanger, self._events.now
+        exchanger, now = self.interpreter.exchanger, self._events.now
         if self._exchanges_end_at < exchange.ended_at < math.inf:
             self._exchanges_end_at = exchange.ended_at
         if exchanger.update(exchange, now):
@@ -334,11 +336,11 @@ class SimPeer:
 
     def _members_changed(self) -> None:
         """Handle a changed link or record. The round may end, and a ring may need other members."""
-        if self.host.views is not None and not self.host.views.is_assumed:
+        if self.interpreter.views is not None and not self.interpreter.views.is_assumed:
             self._update_view_at(self._events.now)  # once for all changes at this time
         if self.coordination.is_open:
             self._wake()
-        elif self.host.exchanger.expected:
+        elif self.interpreter.exchanger.expected:
             self._events.call_at(self._events.now, self._wake)
 
     def _update_view_at(self, when: float) -> None:
@@ -350,7 +352,7 @@ class SimPeer:
         if when == self._next_view_at and not self.has_stopped:
             self._next_view_at = math.inf
             self.update_view()
-            if self.host.is_sum_broken and isinstance(self._wait, WaitForExchanges):
+            if self.interpreter.waits.is_sum_broken and isinstance(self._wait, WaitForExchanges):
                 self.resume_round(False)
             else:
                 self._wake()
@@ -409,6 +411,13 @@ class SimPeer:
     def send_closed(self, peer: int, *closed: Closed) -> bool:
         return all(self._deliver(peer, self._simulation.peers[peer].receive_closed, each) for each in closed)
 
+    def send_tally(self, peer: int, tally: Tally) -> bool:
+        return self._deliver(peer, self._simulation.peers[peer].receive_tally, tally)
+
+    def receive_tally(self, sender: int, tally: Tally) -> None:
+        if not self.has_stopped and sender in self._linked:
+            self.coordination.on_tally(sender, tally)
+
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
         return self._deliver(peer, self._simulation.peers[peer].receive_members, members)
 
@@ -440,8 +449,8 @@ class SimPeer:
         if self.has_stopped or sender not in self._linked:
             return
         if self.coordination.receive_members(sender, members, self._events.now):
-            if self.host.views is not None and any(member.proposal.epoch for member in members):
-                self.host.views.is_assumed = False
+            if self.interpreter.views is not None and any(member.proposal.epoch for member in members):
+                self.interpreter.views.is_assumed = False
             self._members_changed()
 
     def link_up(self, other: int) -> None:
@@ -450,7 +459,7 @@ class SimPeer:
         self.coordination.link_up(other, 0, self._events.now)
         if (protocol := self.sharing or self._broadcast) is not None:
             protocol.link_up(other)
-        if self.host.views is not None:
+        if self.interpreter.views is not None:
             self._members_changed()
 
     def link_down(self, other: int) -> None:
@@ -459,7 +468,7 @@ class SimPeer:
         self.coordination.link_down(other, self._events.now)
         if (protocol := self.sharing or self._broadcast) is not None:
             protocol.link_down(other)
-        if self.host.views is not None:
-            self.host.views.is_assumed = False
+        if self.interpreter.views is not None:
+            self.interpreter.views.is_assumed = False
         self.carrier.link_down(other)
         self._members_changed()

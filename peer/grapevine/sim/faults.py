@@ -12,7 +12,7 @@ from torch.utils.data import Dataset
 
 from grapevine.options.scenario import Fault
 from grapevine.system.exit_codes import ConfigError
-from grapevine.training.chunk import Chunk, LocalGradientWorker
+from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data import Indices
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import Batch, Task
@@ -57,7 +57,7 @@ class FaultyGradientWorker(LocalGradientWorker):
 
     def _count_classes(self, batch: Batch) -> int:
         with torch.no_grad():
-            outputs = batch.outputs(self._module.eval())
+            _, outputs = self._task.loss_and_outputs(self._module.eval(), batch)
         self._module.train()
         if Task.accuracy(self._task, outputs, batch.targets) is None:
             raise ConfigError("--scenario: wrong_labels needs a task with one class per sample; use gradient_scale")

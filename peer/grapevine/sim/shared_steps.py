@@ -1,5 +1,5 @@
 """Simulates loader sharding: all peers take the same steps, each on a shard of every batch. They use the protocol of real peers
-(protocols/shared_batches).
+(shared_batch).
 
 This module only executes the protocol's actions, in virtual time.
 """
@@ -16,13 +16,13 @@ from torch import Tensor
 
 from grapevine.allreduce.decision import AllReducePlan, weighted_mean
 from grapevine.allreduce.rounding import Int8Codec, num_bytes_of
-from grapevine.protocols.gossip.algorithms.shared_batch import SharedBatch
-from grapevine.protocols.gossip.closing import CloseReason
-from grapevine.protocols.gossip.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
-from grapevine.protocols.shared_batches.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
-from grapevine.protocols.shared_batches.leader import SMALL_BYTES
-from grapevine.protocols.shared_batches.messages import Done, Message, Origin
-from grapevine.protocols.shared_batches.steps import Steps
+from grapevine.gossip.algorithms.shared_batch import SharedBatch
+from grapevine.gossip.core.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
+from grapevine.gossip.round_closing.policies import CloseReason
+from grapevine.shared_batch.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
+from grapevine.shared_batch.leader import SMALL_BYTES
+from grapevine.shared_batch.messages import Done, Message, Origin
+from grapevine.shared_batch.steps import Steps
 from grapevine.sim.device import Device
 from grapevine.sim.driver import Environment, SimPeer
 
@@ -51,7 +51,7 @@ class PartDevice(Device):
         num_samples = part.stop - part.start
         self._gradients.take_part(effect.position + part.start, num_samples)
         self.accumulator.start_chunk(num_samples)
-        self.accumulator.finish(self._gradients.next_chunk(params))
+        self.accumulator.finish(self._gradients.next_pass(params))
         return self.accumulator.close(round, str(CloseReason.QUOTA))
 
 
@@ -91,17 +91,17 @@ class SharedSteps:
 
     def __init__(
         self,
-        host: SimPeer,
+        sim_peer: SimPeer,
         environment: Environment,
         all_steps: Sequence[SharedSteps],
         sums: dict[tuple[int, int, int], PendingAllReduce],
         chunk_samples: int,
     ) -> None:
-        is_common = not host.algorithm.state.different_data
+        is_common = not sim_peer.algorithm.state.different_data
         self.steps = Steps(
-            host.peer, len(environment.peers), stragglers="redo" if is_common else "drop", can_rest=is_common
+            sim_peer.peer, len(environment.peers), stragglers="redo" if is_common else "drop", can_rest=is_common
         )
-        self._host = host
+        self._sim_peer = sim_peer
         self._environment = environment
         self._events = environment.event_queue
         self._all = all_steps
@@ -124,7 +124,7 @@ class SharedSteps:
 
     @property
     def _algorithm(self) -> SharedBatch:
-        return cast(SharedBatch, self._host.algorithm)
+        return cast(SharedBatch, self._sim_peer.algorithm)
 
     # the rounds of the `RoundInterpreter`
 
@@ -139,26 +139,26 @@ class SharedSteps:
 
     def compute(self, effect: ComputeShard) -> None:
         """Compute this peer's shard, and then continue the algorithm."""
-        now, host = self._events.now, self._host
+        now, sim_peer = self._events.now, self._sim_peer
         part = self.steps.part(effect.num_samples)
         self._computed, self._seconds = part.stop - part.start, 0.0
         if not self._computed:
-            host.resume_round(Accumulated(torch.zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA)))
+            sim_peer.resume_round(Accumulated(torch.zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA)))
             return
-        device = cast(PartDevice, host.device)
-        ends_at = device.time_of(now, host.round, self._computed, self._chunk_samples)
-        self._events.call_at(ends_at, self._finish_part, host.round, effect, part, now)
+        device = cast(PartDevice, sim_peer.device)
+        ends_at = device.time_of(now, sim_peer.round, self._computed, self._chunk_samples)
+        self._events.call_at(ends_at, self._finish_part, sim_peer.round, effect, part, now)
 
     def _finish_part(self, round: int, effect: ComputeShard, part: slice, began: float) -> None:
-        host = self._host
-        if host.has_stopped or host.round != round:
+        sim_peer = self._sim_peer
+        if sim_peer.has_stopped or sim_peer.round != round:
             return
         now = self._events.now
         self._seconds = now - began
-        params = host.algorithm.state.params
-        done = cast(PartDevice, host.device).compute_part(round, effect, part, params, began, now)
-        if not (host.device.nonfinite_in_a_row and self._environment.diverged(host)):
-            host.resume_round(done)
+        params = sim_peer.algorithm.state.params
+        done = cast(PartDevice, sim_peer.device).compute_part(round, effect, part, params, began, now)
+        if not (sim_peer.device.nonfinite_in_a_row and self._environment.diverged(sim_peer)):
+            sim_peer.resume_round(done)
 
     def all_reduce(self, effect: AllReduceGradient) -> None:
         """All-reduce the gradients of all peers, and then continue the algorithm."""
@@ -170,9 +170,9 @@ class SharedSteps:
 
     def round_ended(self) -> None:
         """Send the current state to the peers that join after this step."""
-        machines, self._donates_to = self._donates_to, ()
-        for machine in machines:
-            self._donate(machine)
+        peers, self._donates_to = self._donates_to, ()
+        for peer in peers:
+            self._donate(peer)
 
     def end(self) -> None:
         """End the training on this peer, which also ends it on the others."""
@@ -194,16 +194,16 @@ class SharedSteps:
 
     def _receive(self, sender: int, message: Message, num_bytes: int) -> None:
         if self._is_reachable(sender):
-            self._host.bytes_received += num_bytes
+            self._sim_peer.bytes_received += num_bytes
             self.steps.receive(sender, message, self._events.now)
             self._handle()
 
     def _is_reachable(self, peer: int) -> bool:
-        return not self._host.has_stopped and peer in self._environment.linked_peers(self._host.peer)
+        return not self._sim_peer.has_stopped and peer in self._environment.linked_peers(self._sim_peer.peer)
 
     def _handle(self) -> None:
         """Send the protocol's pending messages, and execute its events."""
-        if self._host.has_stopped:
+        if self._sim_peer.has_stopped:
             return
         self.steps.drain(self._send, self._execute)
         when = self.steps.next_at()
@@ -212,7 +212,7 @@ class SharedSteps:
             self._events.call_at(self._tick_at, self._tick, self._tick_at)
 
     def _tick(self, when: float) -> None:
-        if when == self._tick_at and not self._host.has_stopped:
+        if when == self._tick_at and not self._sim_peer.has_stopped:
             self._tick_at = None
             self.steps.tick(when)
             self._handle()
@@ -224,28 +224,28 @@ class SharedSteps:
         if arrives_at == math.inf:
             return  # the network is interrupted
         self._arrived[peer] = arrives_at
-        self._events.call_at(arrives_at, self._all[peer]._receive, self._host.peer, message, num_bytes)
+        self._events.call_at(arrives_at, self._all[peer]._receive, self._sim_peer.peer, message, num_bytes)
 
     def _arrival(self, peer: int, num_bytes: int) -> float:
-        network, now, own = self._environment.network, self._events.now, self._host.peer
+        network, now, own = self._environment.network, self._events.now, self._sim_peer.peer
         if not num_bytes:
             return network.control_arrival(own, peer, now)
-        self._host.bytes_sent += num_bytes
+        self._sim_peer.bytes_sent += num_bytes
         return network.vector_arrival(own, peer, num_bytes, now)
 
     def _execute(self, event: object) -> None:
-        if self._host.has_stopped:
+        if self._sim_peer.has_stopped:
             return
         match event:
             case Begin(donates_to):
                 self._donates_to = donates_to
                 self.round_ended()
-                self._host.begin()
+                self._sim_peer.begin()
             case Result(done):
                 self._finish_step(done)
             case More(keeps):
                 self._effect = None
-                self._host.resume_round(ExtraSamples(keeps))
+                self._sim_peer.resume_round(ExtraSamples(keeps))
             case Transfer(close):
                 self._exchange(close)
             case Copy(donor, origin):
@@ -256,14 +256,14 @@ class SharedSteps:
             case Donate(to):
                 self._donate(to)
             case Ended():
-                self._environment.training_ended(self._host)
+                self._environment.training_ended(self._sim_peer)
 
     def _finish_step(self, done: Done) -> None:
         effect, self._effect, self._donates_to = self._effect, None, done.donates_to
         assert effect is not None
         if done.vector is not None:
             effect.gradient.copy_(done.vector)
-        self._host.resume_round(BatchGradient(effect.gradient, done.sum.weight, self.steps.has_used(done)))
+        self._sim_peer.resume_round(BatchGradient(effect.gradient, done.sum.weight, self.steps.has_used(done)))
 
     # large vectors
 
@@ -271,15 +271,15 @@ class SharedSteps:
         """All-reduce the gradients of a large model. Each peer reduces one slice, and sends it to all others."""
         self._closes.append(close)
         for owner in close.owners:
-            if owner != self._host.peer and not self._is_reachable(owner):
+            if owner != self._sim_peer.peer and not self._is_reachable(owner):
                 self.steps.transferred(close, None, owner, self._events.now)
                 return
         key = self.steps.term, close.step, close.attempt
         total = self._sums.setdefault(key, PendingAllReduce())
         if len(self._sums) > KEPT_SUMS:
             del self._sums[next(iter(self._sums))]
-        if self._effect is not None and self._host.peer in close.owners:
-            total.vectors[self._host.peer] = self._as_sent(self._effect.gradient, close, is_mean=False)
+        if self._effect is not None and self._sim_peer.peer in close.owners:
+            total.vectors[self._sim_peer.peer] = self._as_sent(self._effect.gradient, close, is_mean=False)
         total.waiting.append(self)
         if total.mean is None and total.vectors.keys() >= set(close.owners):
             total.mean = torch.empty_like(next(iter(total.vectors.values())))
@@ -315,7 +315,7 @@ class SharedSteps:
         return ends_at
 
     def _transferred(self, close: AllReducePlan, mean: Tensor) -> None:
-        if not self._host.has_stopped:
+        if not self._sim_peer.has_stopped:
             self.steps.transferred(close, mean, None, self._events.now)
             self._handle()
 
@@ -325,10 +325,12 @@ class SharedSteps:
         state, algorithm = self._algorithm.state, self._algorithm
         optimizer: dict[str, Any] = getattr(state.optimizer, "state_dict", dict)()
         copy = CopiedState(
-            self._host.round, state.samples_clock, algorithm.position, state.params.clone(), _cloned(optimizer)
+            self._sim_peer.round, state.samples_clock, algorithm.position, state.params.clone(), _cloned(optimizer)
         )
         arrives_at = self._arrival(peer, max(self._environment.vector_bytes(state.params), 1))
-        self._events.call_at(arrives_at, self._all[peer]._receive_state, self._host.peer, self.steps.next_step, copy)
+        self._events.call_at(
+            arrives_at, self._all[peer]._receive_state, self._sim_peer.peer, self.steps.next_step, copy
+        )
 
     def _receive_state(self, sender: int, step: int, state: CopiedState) -> None:
         if self._is_reachable(sender):
@@ -356,11 +358,11 @@ class SharedSteps:
         state.params.copy_(copied.model)
         if copied.optimizer:
             cast(Any, state.optimizer).load_state_dict(copied.optimizer)
-        self._host.coordination.round = copied.round
+        self._sim_peer.coordination.round = copied.round
         if self.steps.has_ended:
-            self._environment.training_ended(self._host)
+            self._environment.training_ended(self._sim_peer)
         else:
-            self._host.begin()
+            self._sim_peer.begin()
 
 
 def _cloned(tree: Any) -> Any:

@@ -69,7 +69,7 @@ def _check(config: Config) -> None:
 def _report(config: Config, simulation: Simulation) -> dict[str, Any]:
     run = Run(
         config=config,
-        error=simulation.failure.sentence if simulation.failure is not None else None,
+        error=simulation.failure.message if simulation.failure is not None else None,
         seconds_to_target=simulation.seconds_to_target,
         wall_seconds=simulation.event_queue.now,
         start_seconds=0.0,

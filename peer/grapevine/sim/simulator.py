@@ -34,30 +34,32 @@ from grapevine.assembly.parts import (
     max_rounds,
     nominal_chunk_seconds,
     parameter_server_of,
-    steps_locally,
+    project_schedule,
 )
+from grapevine.assembly.splitting import make_planner, warn_about_split
+from grapevine.channel.gradient_worker import CheckSplit
+from grapevine.gossip.core.algorithm import Optimizer, RoundBroken
+from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.exchange.exchanges import PLACEHOLDERS
+from grapevine.gossip.mixing.gossip_round import payload_bytes
 from grapevine.members.findings import finding_of
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of, time_at_loss
 from grapevine.options.config import TIMING, Config
 from grapevine.options.scenario import Network
-from grapevine.protocols.gossip.algorithm import Optimizer, RoundBroken
-from grapevine.protocols.gossip.exchanges import PLACEHOLDERS
-from grapevine.protocols.gossip.gossip_round import payload_bytes
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.sim.device import Device, NoGradients, TaskGradients
 from grapevine.sim.driver import SimPeer
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.faults import FaultyGradientWorker
 from grapevine.sim.network import NetworkModel
-from grapevine.sim.prefetching import Prefetcher, start_prefetcher
 from grapevine.sim.shared_steps import PartDevice, PendingAllReduce, SharedSteps
 from grapevine.sim.splits import find_split
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.training.accumulator import NONFINITE_LIMIT
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.data import with_shards
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.task import load_task
+from grapevine.training.task import BUILT_IN, load_task
 from grapevine_topology import Schedule
 from grapevine_topology.healing import HealingSchedule
 
@@ -95,8 +97,8 @@ class Simulation:
 
     Args:
         config: The options of the run.
-        exact: Whether to use the same micro-batches as a real peer, for bitwise identical gradients. Otherwise a model without buffers
-            computes all samples of a round in one pass, which is faster.
+        exact: Whether to use the same passes as a real peer, for bitwise identical gradients. Otherwise the chunks of a round are computed
+            in one pass if that gives the same gradient, which is faster.
         num_parameters: The model size to assume for `--task timing`, which has no model. It determines the message sizes.
         progress: Called after each evaluation.
 
@@ -139,7 +141,7 @@ class Simulation:
         self._full_bytes = kind.vectors_in_payload * payload_bytes(wire, num_parameters)
         self._num_shards = cache(partial(kind.num_shards, num_elements=num_parameters, wire=wire))
         self._sized = config.task != TIMING
-        self._prefetcher: Prefetcher | None = None
+        self._planner = make_planner(config, is_emulated=True)
         self.crashed: set[int] = set()
         # For each pair of peers: how many interruptions of the network separate them now. Several can overlap.
         self._num_cuts: Counter[tuple[int, int]] = Counter()
@@ -164,11 +166,14 @@ class Simulation:
         kind = PartDevice if config.method.shares_batches else Device
         stands_for = None if self._sized else self._num_parameters
         for i, (params, optimizer, gradients) in enumerate(trainings):
-            device = kind(gradients, make_accumulator(config, params, optimizer), stragglers[i], chunk_seconds)
             algorithm = make_algorithm(config, i, params, optimizer(params), stands_for)
+            accumulator = make_accumulator(config, params, optimizer, num_params=algorithm.state.num_parameters)
+            device = kind(gradients, accumulator, stragglers[i], chunk_seconds, self._planner.chunks)
+            project_schedule(config, algorithm.state, device.accumulator.local_optimizer)
             self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings))
 
     def _without_model(self) -> Iterator[_Training]:
+        self._planner.is_equal = True
         for _ in range(self.config.peers):
             yield torch.zeros(0), lambda params: _NoOptimizer(), NoGradients(self.config.chunk_samples)
 
@@ -177,20 +182,23 @@ class Simulation:
         task = load_task(config.task)
         model = make_model(config, task)
         data = task.train_data()
-        gradient_worker = LocalGradientWorker(task, make_model(config, task), data)
         shares = make_shares(config, task, data)
-        fuse = not exact and model.layout.num_buffers == 0
-        if fuse and not (steps_locally(config) or config.method.shares_batches):
-            self._prefetcher = start_prefetcher(task, make_model(config, task).module, data)
+        data = with_shards(task, data, shares[0])
+        gradient_worker = LocalGradientWorker(task, make_model(config, task), data)
+        is_equal = warn_about_split(config, gradient_worker, seconds=0)  # a time limit would make it nondeterministic
+        if self._planner.needs_check or (is_equal and config.task not in BUILT_IN):
+            is_equal = gradient_worker.check_split(CheckSplit(config.batch_size, config.chunk_samples)).is_equal
+            self._planner.is_equal = is_equal
+        fuse = is_equal and not exact
         self._params = model.vector.repeat(config.peers, 1)
-        self.evaluator = Evaluator(task, config.seed, config.eval_samples)
+        self.evaluator = Evaluator(task, config.seed, config.eval_samples, batch_size=config.batch_size)
         for i in range(config.peers):
             stream = make_stream(config, shares, i)
             if faults := [fault for fault in self.scenario.fault if fault.peer == i]:
                 own = FaultyGradientWorker(task, make_model(config, task), data, faults, lambda: self.event_queue.now)
                 gradients = TaskGradients(own, stream, fuse=fuse)
             else:
-                gradients = TaskGradients(gradient_worker, stream, fuse=fuse, prefetcher=self._prefetcher)
+                gradients = TaskGradients(gradient_worker, stream, fuse=fuse)
             yield self._params[i], partial(make_optimizer, config, task, model), gradients
 
     # for the peers
@@ -293,11 +301,7 @@ class Simulation:
             event_queue.call_at(0.0, self._observe)
         if config.max_seconds is not None:
             event_queue.call_at(config.max_seconds, self._end, f"{config.max_seconds:g} s are over")
-        try:
-            event_queue.run()
-        finally:
-            if self._prefetcher is not None:
-                self._prefetcher.close()
+        event_queue.run()
         self._check_split()
         for peer in self.peers:
             if not peer.has_stopped:
@@ -320,7 +324,7 @@ class Simulation:
         if self._checks_split and self.failure is None and (peers := {i: self.peers[i] for i in self.alive()}):
             self._checks_split = False
             if split := find_split(peers, usable, self.event_queue.now):
-                self.failure = Fatal(ExitCode.INCOMPLETE, split.sentence)
+                self.failure = Fatal(ExitCode.INCOMPLETE, split.message)
 
     def _observe(self) -> None:
         """Evaluate the mean of all models. End the run if the target loss is reached, otherwise schedule the next evaluation. The observer
@@ -387,7 +391,7 @@ class Simulation:
 
     def _fail(self, failure: Fatal) -> None:
         self.failure = failure
-        self._end(failure.sentence)
+        self._end(failure.message)
 
     def _count_stopped_peer(self) -> None:
         self._num_running -= 1

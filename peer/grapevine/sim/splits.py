@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from grapevine.protocols.gossip.partitions import Split, component, one_way, partitioned, unmixed
+from grapevine.gossip.partitions import Split, component, one_way, partitioned, unmixed
 from grapevine.sim.driver import SimPeer
 
 

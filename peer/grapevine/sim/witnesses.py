@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from grapevine.protocols.gossip.coordination import Coordination
-from grapevine.protocols.gossip.screening import Sizes, Witnesses
+from grapevine.gossip.core.coordination import Coordination
+from grapevine.gossip.robustness.screening import Sizes, Witnesses
 
 
 class SimWitnesses(Witnesses):

@@ -130,6 +130,19 @@ class Background:
     def __init__(self) -> None:
         self._calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]]] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="background", daemon=True)
+        self._progress, self._is_running = 0, False
+
+    def current_work(self) -> int | None:
+        """Return a number that changes with each function and each call of its `IsCancelled`, or None if no function runs."""
+        return self._progress if self._is_running else None
+
+    async def until_hung(self, seconds: float) -> None:
+        """Raise TimeoutError once `current_work` has not changed for this many seconds."""
+        while True:
+            before = self.current_work()
+            await asyncio.sleep(seconds)
+            if before is not None and before == self.current_work():
+                raise TimeoutError
 
     async def run(self, function: Callable[[IsCancelled], T]) -> T:
         """Run `function(cancelled)` on the thread, and return its result. `cancelled()` returns True after this coroutine was cancelled."""
@@ -137,7 +150,12 @@ class Background:
             self._thread.start()
         result: Future[T] = Future()
         cancelled = threading.Event()
-        self._calls.put((result, partial(function, cancelled.is_set)))
+
+        def is_cancelled() -> bool:
+            self._progress += 1
+            return cancelled.is_set()
+
+        self._calls.put((result, partial(function, is_cancelled)))
         try:
             return await asyncio.wrap_future(result)
         finally:
@@ -148,11 +166,13 @@ class Background:
             result, call = self._calls.get()
             if not result.set_running_or_notify_cancel():
                 continue
-            Background.busy = True
+            self._progress += 1
+            Background.busy = self._is_running = True
             try:
                 deliver = partial(result.set_result, call())
             except BaseException as error:  # the code of the task may call sys.exit()
                 deliver = partial(result.set_exception, error)
-            Background.busy = False  # first, because the program may end as soon as it has the result
+            # First, because the program may end as soon as it has the result.
+            Background.busy = self._is_running = False
             deliver()
             del result, call, deliver  # release the memory of their models

@@ -13,9 +13,11 @@ class ExitCode(enum.IntEnum):
     ABSENT = 4  # a peer did not connect or answer in time
     LOST = 5  # a peer was lost without which the algorithm can't continue
     REFUSED = 6  # other peers refused the connection, because they have another run, model or options
-    NONFINITE = 7  # too many chunks in a row had NaN or infinite gradients
+    NONFINITE = 7  # too many chunks in a row had NaN or infinite gradients, or the loss has exploded
     TASK = 8  # the code of the user's task failed
-    INCOMPLETE = 9  # a script has ended without the result of the training, or the peers have no common model
+    INCOMPLETE = (
+        9  # a script has ended without the result of the training, a site is missing, or the peers have no common model
+    )
     EVICTED = 10  # the operator removed this peer with `grapevine evict`
     INTERRUPTED = 130  # Ctrl-C ended the command immediately
 
@@ -28,18 +30,18 @@ class Fatal(Exception):
     """An error that ends the process.
 
     Args:
-        sentence: The message for the user.
+        message: The message for the user.
         code: The exit code of the process.
     """
 
-    def __init__(self, code: ExitCode, sentence: str) -> None:
-        super().__init__(sentence)
+    def __init__(self, code: ExitCode, message: str) -> None:
+        super().__init__(message)
         self.code = code
-        self.sentence = sentence
+        self.message = message
 
     def __reduce__(self) -> tuple[type[Fatal], tuple[ExitCode, str]]:
         """Make the exception picklable, because a worker process may raise it."""
-        return Fatal, (self.code, self.sentence)
+        return Fatal, (self.code, self.message)
 
 
 class SlotTaken(Fatal):

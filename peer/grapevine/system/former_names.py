@@ -16,14 +16,21 @@ from typing import Any, Final
 from grapevine.system.moved_modules import MOVED
 
 
+def _resolved(name: str, paths: Mapping[str, str]) -> str:
+    former = name
+    while former and former not in paths:
+        former = former.rpartition(".")[0]
+    return _resolved(paths[former] + name.removeprefix(former), paths) if former else name
+
+
 def _with_present_packages(moved: Mapping[str, str]) -> dict[str, str]:
     """Add the paths that Python tries for `from PACKAGE import MODULE`. It uses the current name of a package that has moved."""
     paths = dict(moved)
     for former, present in moved.items():
         package, _, name = former.rpartition(".")
-        if package in moved:
-            paths[f"{moved[package]}.{name}"] = present
-    return paths
+        if package:
+            paths[f"{_resolved(package, moved)}.{name}"] = present
+    return {former: present for former, present in paths.items() if former != present}
 
 
 _PATHS: Final = MappingProxyType(_with_present_packages(MOVED))
@@ -31,10 +38,7 @@ _PATHS: Final = MappingProxyType(_with_present_packages(MOVED))
 
 def present_name(name: str) -> str:
     """Return the current import path of the module `name`."""
-    former = name
-    while former and former not in _PATHS:
-        former = former.rpartition(".")[0]
-    return present_name(_PATHS[former] + name.removeprefix(former)) if former else name
+    return _resolved(name, _PATHS)
 
 
 class _FormerNames:
@@ -56,6 +60,11 @@ class _FormerNames:
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         module: ModuleType = spec.loader_state[0]
         return module
+
+    def get_code(self, name: str) -> object:
+        """Return the code for `python -m`. The ssh launcher of an earlier release starts the agent by its former path."""
+        loader: Any = sys.modules[present := present_name(name)].__loader__
+        return loader.get_code(present)
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None

@@ -123,7 +123,8 @@ class OutputFile:
         if self._lock is not None:
             self._unlock_on_windows()
             if not self._written:
-                self._temporary.unlink(missing_ok=True)
+                with suppress(OSError):  # the disk may have become read-only
+                    self._temporary.unlink()
             self._lock.close()
             self._lock = None
 

@@ -63,14 +63,14 @@ def exit_at_once(code: int) -> None:
     os._exit(code)
 
 
-def print_warning(sentence: str) -> None:
+def print_warning(message: str) -> None:
     """Print a warning that reaches the terminal even from the additional workers of `--local`."""
     for function in on_warning:
-        function(sentence)
-    print_notice(f"warning: {sentence}")
+        function(message)
+    print_notice(f"warning: {message}")
 
 
-def print_notice(sentence: str) -> None:
+def print_notice(message: str) -> None:
     """Print a message for the user to standard error, because standard output belongs to the results or to the user's script."""
     with suppress(OSError):  # it may be closed, but the training goes on
-        print(f"grapevine: {sentence}", file=sys.stderr, flush=True)  # noqa: T201
+        print(f"grapevine: {message}", file=sys.stderr, flush=True)  # noqa: T201

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import codecs
 import csv
+import errno
 import re
 import tomllib
 import unicodedata
@@ -14,6 +15,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+#: Parsing needs up to 50 times a file's size in memory. A dense matrix of 1,000 peers from `numpy.savetxt` has 25 MB.
+MAX_BYTES: Final = 32_000_000
+MAX_ROWS: Final = 1_000_000
 #: The byte-order marks with which Notepad, PowerShell and Excel begin a file, and the encoding that each one stands for.
 _MARKS: Final = (
     (codecs.BOM_UTF8, "UTF-8"),
@@ -28,9 +32,26 @@ class NotText(ValueError):
     """The file is binary, or has an unsupported encoding. Callers prefix the message with the file's path."""
 
 
+def read_bytes(path: Path) -> bytes:
+    """Read a file or a pipe. Raises OSError, also if it has more than MAX_BYTES."""
+    with path.open("rb") as file:
+        data = file.read(MAX_BYTES + 1)
+    if len(data) > MAX_BYTES:
+        raise OSError(errno.EFBIG, f"the file exceeds the limit of {MAX_BYTES // 10**6} MB", str(path))
+    return data
+
+
+def check_rows(path: Path, count: int) -> None:
+    """Raise OSError if a file has more than MAX_ROWS."""
+    if count > MAX_ROWS:
+        raise OSError(errno.EFBIG, f"the file exceeds the limit of {MAX_ROWS:,} rows", str(path))
+
+
 def read_text(path: Path, errors: str = "strict") -> str:
     """Read a text file, removing its byte-order mark and normalizing its newlines. Raises OSError or NotText."""
-    return decoded(path.read_bytes(), errors)
+    text = decoded(read_bytes(path), errors)
+    check_rows(path, text.count("\n"))
+    return text
 
 
 def decoded(data: bytes, errors: str = "strict") -> str:

@@ -1,4 +1,4 @@
-"""Aliases for the private torch APIs that Grapevine uses. A test checks that only loader_internals.py uses others.
+"""Aliases for the private torch APIs that Grapevine uses. A test checks that only scripts/system/loader_internals.py uses others.
 
 The import of this module checks them, and raises UntestedTorch for the first one that is missing. The names inside torch's compiler are
 checked when the script has loaded it, because that takes a second. Most names are torch's own objects or an `attrgetter`, so they add no
@@ -283,7 +283,7 @@ _field("torch.utils.data._utils.fetch:_IterableDatasetFetcher.ended")
 MapFetcher: Final[Any] = _find("torch.utils.data._utils.fetch:_MapDatasetFetcher")
 GET_ITERATOR: Final = _member("torch.utils.data:DataLoader._get_iterator")
 pin_batch: Final[Callable[..., Any]] = _find("torch.utils.data._utils.pin_memory:pin_memory")
-# loader_internals.py derives from these two classes.
+# scripts/system/loader_internals.py derives from these two classes.
 _SINGLE: Final = "torch.utils.data.dataloader:_SingleProcessDataLoaderIter"
 _MULTI: Final = "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter"
 SingleProcessIterator: Any = _find(_SINGLE)

@@ -21,14 +21,20 @@ def put_first(folder: str) -> dict[str, ModuleType]:
     return _remove([name for name, path in _names_in(folder).items() if path != _path(name)])
 
 
-def search_as_script(folder: Path) -> None:
-    """Let a script import the modules in its folder, as `python SCRIPT` does."""
+def search_as_script(folder: Path, *late_modules: str) -> None:
+    """Let a script import the modules in its folder, as `python SCRIPT` does.
+
+    Args:
+        late_modules: Modules that Grapevine may import later. They are loaded now if the folder shadows a standard module.
+    """
     if sys.stdlib_module_names & {path.stem for path in folder.iterdir()}:
         from grapevine.system.torch_internals import load_compiler
 
         # torch imports these two later, and they would find a `queue.py` of the user.
         load_compiler()
         import_module("multiprocessing.queues")
+        for name in late_modules:
+            import_module(name)
     put_first(str(folder))
 
 

@@ -3,17 +3,23 @@
 Both depend only on the seed, so every host gets the same result without a message. If two hosts partitioned the training set differently,
 some samples would be used twice and others never. Random orders are made by sorting raw bits of the generator PCG64, because these bits are
 the same in all versions of numpy. This module uses no global generator.
+
+With IID data, the shards rotate: after its own shard, a peer reads that of the next peer, and so on. Equally fast peers then use each
+sample once per epoch. Any one peer reads the whole dataset within N epochs, so no sample depends on a peer that is lost or slow.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
-from grapevine.training.task import Task, num_samples, suggest
+from grapevine.training.task import Task, num_samples, overrides, stream_shard, suggest
 from grapevine_topology.randomness import stable_seed
 
 #: A peer with a small partition shuffles several epochs at once, about this many samples in total.
@@ -25,13 +31,50 @@ Indices: TypeAlias = NDArray[np.int64]
 
 
 class EveryNth(NamedTuple):
-    """One peer's shard of an iterable dataset: every `step`-th sample, starting at index `first`."""
+    """One peer's shard of an iterable dataset: every `step`-th sample, starting at index `first`. The reader does the rotation."""
 
     first: int
     step: int
+    rotates: bool = False
 
 
-DataShare: TypeAlias = Indices | EveryNth
+class RotatingShards(NamedTuple):
+    """All shards of a map-style dataset, and the one that a peer reads first. Shard k is `indices[bounds[k] : bounds[k + 1]]`."""
+
+    indices: Indices
+    bounds: Sequence[int]
+    first: int
+
+
+DataShare: TypeAlias = Indices | RotatingShards | EveryNth
+
+
+class ShardedStream(IterableDataset[Any]):
+    """A stream that N peers share. Index i is sample i // N of peer i % N, so `EveryNth` selects the samples of one peer.
+
+    Attributes:
+        shards: Those from `Task.shard_stream`. Without that method, this is empty, and a shard has every N-th sample.
+    """
+
+    def __init__(self, task: Task, whole: IterableDataset[Any], count: int, *, rotates: bool) -> None:
+        self.whole, self.count, self.rotates = whole, count, rotates
+        indices = range(count) if overrides(task, "shard_stream") else ()
+        self.shards = [stream_shard(task, whole, index, count) for index in indices]
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.whole)
+
+    def shards_of(self, peer: int) -> list[IterableDataset[Any]]:
+        """Return the shards that a peer reads in turn."""
+        return self.shards[peer:] + self.shards[:peer] if self.rotates else [self.shards[peer]]
+
+
+def with_shards(task: Task, dataset: Dataset[Any], share: DataShare) -> Dataset[Any]:
+    """Return the dataset that the peers read, given the share of the first peer."""
+    if isinstance(share, EveryNth) and share.step > 1:
+        assert isinstance(dataset, IterableDataset)
+        return ShardedStream(task, dataset, share.step, rotates=share.rotates)
+    return dataset
 
 
 class PartitionError(ValueError):
@@ -97,22 +140,27 @@ def partition_dataset(
     """Return for each peer which samples of the training set it uses.
 
     With `own`, every host has a different data set, and its peer uses all samples of it. This function sees only the data set of the local
-    host, so only the entry of the local host's peer is correct. If the data set is a stream, only own and iid are possible. With iid, each
-    of the N peers uses every N-th sample of the stream.
+    host, so only the entry of the local host's peer is correct. A stream can't be partitioned by its labels.
 
     Args:
-        scheme: `own`, or one of those that `partition` describes. iid needs no labels.
+        scheme: `own`, one of those that `partition` describes, or `iid-fixed` for the shards of iid without their rotation.
     """
+    is_iid = scheme in ("iid", "iid-fixed")
+    rotates = scheme == "iid" and num_peers > 1
     if isinstance(dataset, IterableDataset):
-        if scheme not in ("own", "iid"):
+        if not is_iid and scheme != "own":
             raise PartitionError(
                 f"partition {scheme!r} needs a dataset with a length, but this one is a stream: use iid or own."
             )
-        return [EveryNth(0, 1) if scheme == "own" else EveryNth(i, num_peers) for i in range(num_peers)]
+        return [EveryNth(i, num_peers, rotates) if is_iid else EveryNth(0, 1) for i in range(num_peers)]
     if scheme == "own":
         return [np.arange(num_samples(dataset))] * num_peers
-    labels = np.zeros(num_samples(dataset), np.int64) if scheme == "iid" else task.targets(dataset)
-    return [*partition(labels, num_peers, scheme, alpha, seed)]
+    labels = np.zeros(num_samples(dataset), np.int64) if is_iid else task.targets(dataset)
+    shards = partition(labels, num_peers, "iid" if is_iid else scheme, alpha, seed)
+    if not rotates:
+        return [*shards]
+    indices, bounds = np.concatenate(shards), [0, *accumulate(map(len, shards))]
+    return [RotatingShards(indices, bounds, peer) for peer in range(num_peers)]
 
 
 def _dirichlet(
@@ -158,12 +206,25 @@ class SampleStream:
     Args:
         stride: The global batch size, if the peers shard each batch. They then use the same order, and each `next` skips to this peer's
             shard of the next batch. If None, the peer uses every sample.
+        batch_samples: The most samples that the peer reads at once, if that is more than a chunk. Readers size their buffers by it.
     """
 
-    def __init__(self, share: DataShare, seed: int, peer: int, chunk_samples: int, stride: int | None = None) -> None:
-        self._every = share if isinstance(share, EveryNth) else None
-        # An IterableDataset has no known length. So it counts as a data set with one sample, and `_pass` is the number of samples so far.
-        self._indices = np.zeros(1, np.int64) if isinstance(share, EveryNth) else np.asarray(share, np.int64)
+    def __init__(
+        self,
+        share: DataShare,
+        seed: int,
+        peer: int,
+        chunk_samples: int,
+        stride: int | None = None,
+        batch_samples: int = 0,
+    ) -> None:
+        self.every = share if isinstance(share, EveryNth) else None
+        if not isinstance(share, RotatingShards):
+            # An IterableDataset has no known length, so it counts as a dataset with one sample.
+            indices = np.zeros(1, np.int64) if isinstance(share, EveryNth) else np.asarray(share, np.int64)
+            share = RotatingShards(indices, (0, len(indices)), 0)
+        self._indices, self._bounds, self._first = share
+        self._num_shards = len(self._bounds) - 1
         if len(self._indices) == 0 or chunk_samples < 1:
             raise PartitionError(
                 f"peer {peer} cannot draw chunks of {chunk_samples} from {len(self._indices)} samples."
@@ -171,6 +232,7 @@ class SampleStream:
         self._seed = seed
         self._peer = peer
         self.chunk_samples = chunk_samples
+        self.batch_samples = max(batch_samples, chunk_samples)
         self.stride = stride
         self._returned: list[Indices] = []
         self._orders: dict[int, Indices] = {}
@@ -179,17 +241,25 @@ class SampleStream:
     @property
     def position(self) -> int:
         """The number of samples consumed so far, excluding those that were pushed back. Pass it to `seek` to resume."""
-        return self._pass * len(self._indices) + self._offset - sum(map(len, self._returned))
+        return self._num_read - sum(map(len, self._returned))
 
     @property
     def seed(self) -> int:
         """The seed for the random numbers that the code of the task draws while it computes the next gradient (`seeded`)."""
         return stable_seed(self._seed, "draws", self._peer, self.position)
 
+    @property
+    def common_seed(self) -> int:
+        """A seed that is the same on all peers."""
+        return stable_seed(self._seed, "common draws")
+
     def seek(self, position: int) -> None:
         """Continue as if `next` had returned exactly the first `position` samples so far."""
-        self._pass, self._offset = divmod(position, len(self._indices))
-        self._order = self._shuffled() if self._every is None else self._indices
+        cycles, place = divmod(self._bounds[self._first] + position, len(self._indices))
+        shard = bisect_right(self._bounds, place) - 1
+        self._pass = cycles * self._num_shards + shard - self._first  # how many shards the peer has finished
+        self._offset, self._num_read = place - self._bounds[shard], position
+        self._order = self._shuffled() if self.every is None else self._indices
         self._returned.clear()
 
     def take_part(self, position: int, num_samples: int) -> None:
@@ -203,8 +273,10 @@ class SampleStream:
         if self.stride is not None:
             self.seek(position)
 
-    def next(self) -> Indices:
-        """Return the samples for the next gradient, as indices [b] of the data set."""
+    def next(self, num_chunks: int = 1) -> Indices:
+        """Return the samples of the next chunks, as indices [b] of the data set."""
+        if num_chunks > 1:
+            return np.concatenate([self.next() for _ in range(num_chunks)])
         if self._returned:
             return self._returned.pop()
         begin = self.position
@@ -214,10 +286,9 @@ class SampleStream:
         return indices
 
     def _next(self) -> Indices:
-        if self._every is not None:
-            first, step = self._every
-            begin, self._pass = self._pass, self._pass + self.chunk_samples
-            return first + step * np.arange(begin, self._pass)
+        begin, self._num_read = self._num_read, self._num_read + self.chunk_samples
+        if self.every is not None:
+            return self.every.first + self.every.step * np.arange(begin, self._num_read)
         parts, missing = [], self.chunk_samples
         while missing:
             if self._offset == len(self._order):
@@ -230,15 +301,16 @@ class SampleStream:
 
     def push_back(self, indices: Indices) -> None:
         """Put back the samples that `next` has returned last. The next call of `next` returns them again."""
-        self._returned.append(indices)
+        self._returned += reversed(np.split(indices, range(self.chunk_samples, len(indices), self.chunk_samples)))
 
     def _shuffled(self) -> Indices:
         if self._pass not in self._orders:
             # With hundreds of peers, each has few samples and starts several epochs per round. Shuffling them together is faster.
-            ahead = range(self._pass, self._pass + 1 + SHUFFLED_AHEAD // len(self._indices))
+            ahead = range(self._pass, self._pass + 1 + SHUFFLED_AHEAD // self._bounds[1])
             self._orders = {number: self._order_of(number) for number in ahead}
         return self._orders[self._pass]
 
     def _order_of(self, number: int) -> Indices:
-        order = permutation(generator(self._seed, "samples", self._peer, number), len(self._indices))
-        return self._indices[order]
+        shard = (self._first + number) % self._num_shards
+        indices = self._indices[self._bounds[shard] : self._bounds[shard + 1]]
+        return indices[permutation(generator(self._seed, "samples", self._peer, number), len(indices))]

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from grapevine.system.exit_codes import ConfigError
+
+CPU: Final = torch.device("cpu")
 
 
 def device_of_peer(name: str, peer: int) -> torch.device:
@@ -84,3 +87,37 @@ def has_streams(device: torch.device) -> bool:
 def has_pinned_memory(device: torch.device) -> bool:
     """Return whether the device supports non-blocking copies through pinned memory. MPS does not."""
     return device.type not in ("cpu", "mps")
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an allocation has failed. Only some backends raise a specific exception."""
+    phrases = "out of memory", "can't allocate memory", "ALLOC_FAILED"
+    has_phrase = isinstance(error, RuntimeError) and any(phrase in str(error) for phrase in phrases)
+    return has_phrase or isinstance(error, torch.OutOfMemoryError | MemoryError)
+
+
+class HostCopy:
+    """Copies a vector from an accelerator to the host, without waiting for work that was queued after the vector's last change.
+
+    Attributes:
+        host: The target of the copies.
+    """
+
+    def __init__(self, vector: Tensor) -> None:
+        self._vector = vector
+        self._backend = torch.get_device_module(vector.device)
+        self._stream = self._backend.Stream(vector.device) if has_streams(vector.device) else None
+        self._changed: Any = None
+        self.host = torch.empty(vector.shape, pin_memory=self._stream is not None)
+
+    def record_change(self) -> None:
+        """Mark the end of the operations that the next copy must wait for."""
+        if self._stream is not None:
+            self._changed = self._backend.current_stream(self._vector.device).record_event()
+
+    def fetch(self) -> None:
+        """Copy the vector to `host`, and wait for the copy."""
+        if self._stream is not None:
+            self._stream.wait_event(self._changed)
+        with nullcontext() if self._stream is None else self._backend.stream(self._stream):
+            self.host.copy_(self._vector)

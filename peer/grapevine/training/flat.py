@@ -2,8 +2,9 @@
 
     vector [d] = [trainable parameters [d_params] | persistent float buffers [d_buffers]]
 
-Parameters and buffers of the module become views of the vector, so a change of the vector changes the model. All values are float32. The
-vector does not contain integer buffers (BatchNorm's number of batches) and non-persistent buffers (masks and caches, equal on all peers).
+All values are finite and float32. Parameters and buffers of the module become views of the vector. Those that are bfloat16 or not finite
+are mirrored instead (mirrors.py), so change the vector with `FlatModel.load`. The vector does not contain integer buffers (BatchNorm's
+number of batches) and non-persistent buffers (masks and caches, equal on all peers).
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from grapevine.system.torch_internals import non_persistent_buffers
+from grapevine.training.fake_quantizers import derive_scale, fake_quantizers
+from grapevine.training.mirrors import Mirror, NonFiniteMirror
 from grapevine.training.task import TaskError
 
 
@@ -59,20 +62,24 @@ class Layout:
 
     def parameters(self, vector: Tensor) -> dict[str, nn.Parameter]:
         """Return the trainable parameters that a vector [d] contains, by name, for an optimizer of torch. They are views of the vector."""
-        starts = itertools.accumulate(self.sizes, initial=0)
-        views = zip(self.views(vector).items(), starts, strict=False)
-        return {name: nn.Parameter(view) for (name, view), start in views if start < self.num_params}
+        views = self.views(vector)
+        return {name: nn.Parameter(views[name]) for name in self.parameter_slices()}
+
+    def parameter_slices(self) -> dict[str, slice]:
+        """Return the position of each trainable parameter in the vector, by name."""
+        bounds = zip(self.names, itertools.pairwise(itertools.accumulate(self.sizes, initial=0)), strict=True)
+        return {name: slice(start, stop) for name, (start, stop) in bounds if start < self.num_params}
 
 
 class FlatModel:
-    """A model whose parameters and float buffers are views of one flat vector [d], initialized from the given module.
+    """A model whose parameters and float buffers are stored in one flat vector [d], initialized from the given module.
 
     Args:
         memory: Allocates a zeroed CPU tensor of a given length, for the vector and for its gradient. By default, both are allocated on the
             module's device.
 
     Raises:
-        TaskError: If a tensor is not float32, not initialised or not finite, or if the module has no trainable parameter.
+        TaskError: If a tensor has an unsupported dtype or is not initialised, or if no parameter is trainable or one is not finite.
     """
 
     def __init__(self, module: nn.Module, memory: Callable[[int], Tensor] | None = None) -> None:
@@ -85,28 +92,57 @@ class FlatModel:
             raise TaskError("the model has no trainable parameter.")
         for name, tensor in tensors.items():
             _check(name, tensor)
+        non_finite = {name for name, buffer in buffers.items() if not buffer.isfinite().all()}
+        # A model that starts calibrated keeps its scales in the vector, where its checkpoints have them.
+        self._quantizers = fake_quantizers(module) if non_finite else []
+        derived = {id(quantizer.scale) for quantizer in self._quantizers}
+        tensors = {name: tensor for name, tensor in tensors.items() if id(tensor) not in derived}
+        self._mirrors = {
+            name: NonFiniteMirror(tensor) if name in non_finite else Mirror(tensor)
+            for name, tensor in tensors.items()
+            if name in non_finite or tensor.dtype != torch.float32
+        }
+        self._buffer_mirrors = [mirror for name, mirror in self._mirrors.items() if name in buffers]
+        stored = tensors | {name: mirror.stored for name, mirror in self._mirrors.items()}
         self.layout = Layout(
-            names=tuple(tensors),
-            shapes=tuple(tuple(t.shape) for t in tensors.values()),
-            dtypes=tuple("float32" for _ in tensors),
+            names=tuple(stored),
+            shapes=tuple(tuple(t.shape) for t in stored.values()),
+            dtypes=tuple("float32" for _ in stored),
             num_params=sum(p.numel() for p in self._parameters.values()),
-            num_buffers=sum(b.numel() for b in buffers.values()),
+            num_buffers=sum(t.numel() for name, t in stored.items() if name in buffers),
         )
-        flat = torch.cat([t.detach().reshape(-1) for t in tensors.values()])
+        flat = torch.cat([t.detach().reshape(-1) for t in stored.values()])
         self.vector = flat if memory is None else memory(flat.numel()).copy_(flat)
-        for tensor, view in zip(tensors.values(), self.layout.views(self.vector).values(), strict=True):
-            tensor.data = view
+        for name, view in self.layout.views(self.vector).items():
+            if name in self._mirrors:
+                self._mirrors[name].stored = view
+            else:
+                tensors[name].data = view
+
+    def load(self, vector: Tensor) -> None:
+        """Copy these parameters and buffers [d] into the model."""
+        self.vector.copy_(vector)
+        for mirror in self._mirrors.values():
+            mirror.load()
+        for quantizer in self._quantizers:
+            derive_scale(quantizer)
+
+    def load_buffers(self, buffers: Tensor) -> None:
+        """Copy these float buffers [d_buffers] into the model."""
+        self.buffers.copy_(buffers)
+        for mirror in self._buffer_mirrors:
+            mirror.load()
+
+    def store_buffers(self) -> Tensor:
+        """Bring `buffers` up to date after a forward pass, and return it."""
+        for mirror in self._buffer_mirrors:
+            mirror.store()
+        return self.buffers
 
     @cached_property
     def gradient(self) -> Tensor:
-        """The gradient [d]. `.grad` of every parameter is a view of a part of it, so `backward()` adds to it.
-
-        Set it to zero with `zero_()`. Do not set `.grad` of a parameter to None: it would then get another tensor."""
-        gradient = torch.zeros_like(self.vector) if self._memory is None else self._memory(self.layout.dim)
-        views = self.layout.views(gradient)
-        for name, param in self._parameters.items():
-            param.grad = views[name]
-        return gradient
+        """The memory for the gradient [d], which a gradient worker fills."""
+        return torch.zeros_like(self.vector) if self._memory is None else self._memory(self.layout.dim)
 
     @property
     def params(self) -> Tensor:
@@ -126,7 +162,7 @@ class FlatModel:
         return {name: b for name, b in buffers if name in saved and not b.is_floating_point()}
 
     def parameters(self) -> list[nn.Parameter]:
-        """Return the trainable parameters for an optimizer of torch. They are views of `vector`."""
+        """Return the trainable parameters of the module, in the order of `vector`."""
         return list(self._parameters.values())
 
 
@@ -146,8 +182,12 @@ def _mixed_buffers(module: nn.Module) -> dict[str, Tensor]:
 def _check(name: str, tensor: Tensor) -> None:
     if isinstance(tensor, (UninitializedParameter, UninitializedBuffer)):
         raise TaskError(f"{name!r} is not initialised: send one sample through the lazy modules in model().")
-    if tensor.dtype != torch.float32:
+    is_parameter = isinstance(tensor, nn.Parameter)
+    # The gradients of float16 parameters would underflow without loss scaling.
+    if tensor.dtype not in (torch.float32, torch.bfloat16) and (is_parameter or tensor.dtype != torch.float16):
         dtype = str(tensor.dtype).removeprefix("torch.")
-        raise TaskError(f"{name!r} is {dtype}, but models are trained in float32: call .float() in model().")
-    if not torch.isfinite(tensor).all():
-        raise TaskError(f"{name!r} is not finite; initialise it, or register a mask with persistent=False.")
+        raise TaskError(
+            f"{name!r} is {dtype}, but models are trained in float32 or bfloat16: call .float() in model()."
+        )
+    if is_parameter and not torch.isfinite(tensor).all():
+        raise TaskError(f"the parameter {name!r} is not finite; initialise it, or register it as a buffer.")

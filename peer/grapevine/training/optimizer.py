@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
@@ -12,7 +13,8 @@ from torch import Tensor, nn
 
 from grapevine.training.flat import Layout
 from grapevine.training.optimizer_reset import reset_state
-from grapevine.training.task import Optimizer, Task
+from grapevine.training.task import Optimizer, Task, overrides
+from grapevine.training.usage import Marks
 
 
 class MasterOptimizer:
@@ -21,9 +23,14 @@ class MasterOptimizer:
     parameters   one step of the task's torch optimizer, lr = base lr * learning_rate_factor(samples)
     buffers      x -= gradient, because the "gradient" of a buffer is minus the change that training made to it
 
-    The built-in optimizers treat all elements alike. So they get all parameters as one tensor. The result has the same bits, and a step of
-    a small model takes a third of the time. Plain SGD is only one addition, which this class makes itself, because an optimizer of torch
-    would import torch._dynamo, which takes some seconds. If the task defines its own optimizer, that one gets each parameter with its name.
+    The built-in optimizers treat all elements alike. So they get all parameters as one tensor, and a step of a small model takes a third of
+    the time. They switch to separate tensors when a step first skips an unused parameter. Plain SGD is only one addition, which this class
+    makes itself, because an optimizer of torch would import torch._dynamo, which takes some seconds. If the task defines its own optimizer,
+    that one gets each parameter with its name.
+
+    Attributes:
+        has_hook: Whether the task defines `before_optimizer_step`.
+        hook_in_step: Whether `step` calls this hook. Otherwise the algorithm calls `prepare_gradient`.
     """
 
     def __init__(
@@ -37,15 +44,19 @@ class MasterOptimizer:
         self._task = task
         self.num_params = layout.num_params
         self._x = x
+        #: Returns a newer estimate of `planned`, or 0.
+        self.projected: Callable[[], int] = lambda: 0
         self._planned: tuple[int | None, ...] = (planned,)
         try:
             inspect.signature(task.learning_rate_factor).bind(0, planned)
         except TypeError:  # the schedule of a task for Grapevine 0.1 has no parameter `planned`
             self._planned = ()
         alike = type(task).optimizer is Task.optimizer
-        self._named = {"": nn.Parameter(x[: layout.num_params])} if alike else layout.parameters(x)
-        self._params = list(self._named.values())
-        self._sizes = [p.numel() for p in self._params]
+        self._named = layout.parameters(x)
+        self._slices = layout.parameter_slices()
+        self._whole = nn.Parameter(x[: layout.num_params])
+        self._marks = Marks(layout, x.device)
+        self.has_hook = self.hook_in_step = overrides(task, "before_optimizer_step")
         self._name, self._lr = name, lr
         self.is_plain_sgd = alike and name == "sgd"  # a step is x - lr g, with one learning rate for all parameters
         self.is_builtin = alike  # whether the task uses one of `OPTIMIZERS`
@@ -53,7 +64,31 @@ class MasterOptimizer:
 
     @cached_property
     def _optimizer(self) -> Optimizer:
-        return self._task.optimizer(self._named, self._name, self._lr)
+        return self._build(is_whole=self.is_builtin)
+
+    def _build(self, *, is_whole: bool) -> Optimizer:
+        optimizer = self._task.optimizer({"": self._whole} if is_whole else dict(self._named), self._name, self._lr)
+        if type(optimizer) in (torch.optim.Adam, torch.optim.AdamW):
+            for group in optimizer.param_groups:
+                if group["fused"] is None and group["foreach"] is None and not group["differentiable"]:
+                    group["fused"] = True
+        return optimizer
+
+    @property
+    def _is_whole(self) -> bool:
+        return self.is_builtin and self._optimizer.param_groups[0]["params"][0] is self._whole
+
+    def _separate(self) -> None:
+        """Replace the optimizer of one tensor by one of separate parameters, with the same state."""
+        state = self._optimizer.state[self._whole]
+        self._optimizer = self._build(is_whole=False)
+        for name, param in self._named.items() if state else ():
+            self._optimizer.state[param] = {
+                key: (value if key == "step" else self._part(value, name)).clone() for key, value in state.items()
+            }
+
+    def _part(self, vector: Tensor, name: str) -> Tensor:
+        return vector[self._slices[name]].view(self._named[name].shape)
 
     @property
     def scales_with_gradient(self) -> bool:
@@ -66,6 +101,8 @@ class MasterOptimizer:
 
     def learning_rate_factor(self, samples_clock: int) -> float:
         """Return the factor for the learning rate after the cluster has trained on this number of samples."""
+        if self._planned and (planned := self.projected() or self._planned[0]):
+            return self._task.learning_rate_factor(min(samples_clock, planned), planned)
         return self._task.learning_rate_factor(samples_clock, *self._planned)
 
     def learning_rate(self, samples_clock: int) -> float:
@@ -76,22 +113,57 @@ class MasterOptimizer:
 
     @torch.no_grad()
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
-        """Make one step with the mean gradient, scale * `gradient` [d]. Optimizers other than plain SGD change `gradient` in place."""
+        """Make one step with the mean gradient, scale * `gradient` [d]. It may change `gradient` in place."""
         factor = self.learning_rate_factor(samples_clock)
         num_params = self.num_params
-        if self.is_plain_sgd:
-            self._x[:num_params].add_(gradient[:num_params], alpha=-self._base_lrs[0] * factor * scale)
-        else:
-            for group, base in zip(self._optimizer.param_groups, self._base_lrs, strict=True):
-                group["lr"] = base * factor
-            mean = gradient[:num_params] if scale == 1.0 else gradient[:num_params].mul_(scale)
-            for param, part in zip(self._params, torch.split(mean, self._sizes), strict=True):
-                param.grad = part.view(param.shape)
-            self._optimizer.step()
-            for param in self._params:
-                param.grad = None  # the memory of the gradient is used again elsewhere
         if num_params < len(self._x):
             self._x[num_params:].add_(gradient[num_params:], alpha=-scale)
+        gradient = gradient[:num_params].contiguous()
+        unused = self._marks.remove(gradient)
+        if scale != 1.0 and (self.hook_in_step or not self.is_plain_sgd):
+            gradient, scale = gradient.mul_(scale), 1.0
+        if self.hook_in_step:
+            unused = self._run_hook(gradient, unused)
+        if self.is_plain_sgd:
+            self._whole.add_(gradient, alpha=-self._base_lrs[0] * factor * scale)
+            return
+        if unused and self._is_whole:
+            if len(self._named) == 1:
+                return
+            self._separate()
+        for group, base in zip(self._optimizer.param_groups, self._base_lrs, strict=True):
+            group["lr"] = base * factor
+        if self._is_whole:
+            self._whole.grad = gradient
+        else:
+            self._attach(gradient, unused)
+            _start_momentum(self._optimizer)
+        self._optimizer.step()
+        for param in (self._whole, *self._named.values()):
+            param.grad = None  # the memory of the gradient is used again elsewhere
+
+    def prepare_gradient(self, gradient: Tensor) -> None:
+        """Apply the task's `before_optimizer_step` to a mean gradient [d], in place."""
+        unused = self._marks.remove(gradient)
+        if self.has_hook:
+            self._run_hook(gradient, unused)
+
+    def _attach(self, gradient: Tensor, unused: set[str]) -> None:
+        for name, param in self._named.items():
+            param.grad = None if name in unused else self._part(gradient, name)
+
+    @torch.no_grad()
+    def _run_hook(self, gradient: Tensor, unused: set[str]) -> set[str]:
+        """Let the task change the gradient. It may also replace a `.grad`, or set it to None. Return the parameters without one."""
+        self._attach(gradient, unused)
+        given = {name: param.grad for name, param in self._named.items()}
+        self._task.before_optimizer_step(dict(self._named))
+        unused = {name for name, param in self._named.items() if param.grad is None}
+        for name, param in self._named.items():
+            if param.grad is not given[name]:
+                self._part(gradient, name)[...] = 0.0 if param.grad is None else param.grad
+            param.grad = None
+        return unused
 
     def reset(self) -> None:
         """Discard the momentum and the moments."""
@@ -109,18 +181,38 @@ class MasterOptimizer:
         """
         if self.is_plain_sgd:
             return
-        before = copy.deepcopy(self._optimizer.state_dict())
+        optimizer = self._optimizer
+        before = None if self.is_builtin else copy.deepcopy(optimizer.state_dict())
         try:
-            self._optimizer.load_state_dict(copy.deepcopy(state))
+            state = copy.deepcopy(state)
             if self.is_builtin:
-                self._check_shapes()
+                optimizer = self._build(is_whole=len(state["param_groups"][0]["params"]) == 1)
+            # torch would also restore the implementation that wrote the state.
+            for saved, group in zip(state.get("param_groups", ()), optimizer.param_groups, strict=False):
+                saved.update({key: group[key] for key in ("fused", "foreach") if key in group})
+            optimizer.load_state_dict(state)
+            _check_fused_state(optimizer)
         except Exception as error:  # the optimizer of a task may raise any error
-            self._optimizer.load_state_dict(before)
+            if before is not None:
+                optimizer.load_state_dict(before)
             raise ValueError(f"the state of the optimizer is invalid: {error}") from None
+        self._optimizer = optimizer
 
-    def _check_shapes(self) -> None:
-        """Raise ValueError if a non-scalar state tensor does not have the shape of its parameter."""
-        for param, entries in self._optimizer.state_dict()["state"].items():
-            for name, value in entries.items():
-                if isinstance(value, Tensor) and value.numel() != 1 and value.shape != self._params[param].shape:
+
+def _start_momentum(optimizer: Optimizer) -> None:
+    """Create the missing momentum buffers of fused SGD, which fails if only some parameters have one."""
+    for group in optimizer.param_groups if isinstance(optimizer, torch.optim.SGD) else ():
+        if group["fused"] and group["momentum"] and not group["dampening"]:
+            for param in group["params"]:
+                if param.grad is not None and optimizer.state[param].get("momentum_buffer") is None:
+                    optimizer.state[param]["momentum_buffer"] = torch.zeros_like(param)
+
+
+def _check_fused_state(optimizer: Optimizer) -> None:
+    """Raise ValueError if a state tensor does not fit its parameter. A fused kernel would write beyond its end."""
+    for group in optimizer.param_groups if type(optimizer).__module__.startswith("torch.optim") else ():
+        for param in group["params"] if group.get("fused") else ():
+            for name, value in optimizer.state.get(param, {}).items():
+                shape = () if name == "step" else param.shape
+                if isinstance(value, Tensor) and (value.shape != shape or not value.is_contiguous()):
                     raise ValueError(f"{name} has the shape {tuple(value.shape)}")

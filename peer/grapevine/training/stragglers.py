@@ -144,6 +144,10 @@ class Slowness:
             factor *= draw.factor(stable_uniform(self.seed, f"straggler-{draw.kind}", self.peer, *at))
         return factor
 
+    def pass_seconds(self, nominal: float, batch: int, first: int, num_chunks: int, size: float = 1.0) -> float:
+        """Return the emulated duration of consecutive chunks, from the chunk `first` on. See `chunk_seconds`."""
+        return sum(self.chunk_seconds(nominal, batch, chunk, size) for chunk in range(first, first + num_chunks))
+
     def chunk_seconds(self, nominal: float, batch: int, chunk: int, size: float = 1.0) -> float:
         """Return the emulated duration of a chunk in seconds, excluding pauses.
 

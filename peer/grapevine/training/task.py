@@ -23,10 +23,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
 from grapevine.system.user_modules import searched_first
-from grapevine.training.devices import is_accelerator, seed_accelerator
+from grapevine.training.devices import has_pinned_memory, is_accelerator, seed_accelerator
+from grapevine.training.fake_quantizers import observe_weights
 from grapevine_topology.suggestion import closest_name
 
 Optimizer: TypeAlias = torch.optim.Optimizer
@@ -34,9 +36,9 @@ Optimizer: TypeAlias = torch.optim.Optimizer
 OPTIMIZERS: Mapping[str, Callable[[list[nn.Parameter], float], Optimizer]] = MappingProxyType(
     {
         "sgd": lambda params, lr: torch.optim.SGD(params, lr=lr),
-        "momentum": lambda params, lr: torch.optim.SGD(params, lr=lr, momentum=0.9),
-        "adam": lambda params, lr: torch.optim.Adam(params, lr=lr),
-        "adamw": lambda params, lr: torch.optim.AdamW(params, lr=lr),
+        "momentum": lambda params, lr: torch.optim.SGD(params, lr=lr, momentum=0.9, fused=True),
+        "adam": lambda params, lr: torch.optim.Adam(params, lr=lr, fused=True),
+        "adamw": lambda params, lr: torch.optim.AdamW(params, lr=lr, fused=True),
     }
 )
 
@@ -87,7 +89,10 @@ class Batch(NamedTuple):
         return module(**self.arguments) if isinstance(self.arguments, Mapping) else module(*self.arguments)
 
     def to(self, device: torch.device) -> Batch:
-        return self if device.type == "cpu" else Batch(_moved(self.arguments, device), _moved(self.targets, device))
+        if device.type == "cpu":
+            return self
+        arguments = _moved(self.arguments, device)
+        return Batch(arguments, arguments if self.targets is self.arguments else _moved(self.targets, device))
 
 
 def _moved(value: Any, device: torch.device) -> Any:
@@ -96,7 +101,12 @@ def _moved(value: Any, device: torch.device) -> Any:
         return {name: _moved(part, device) for name, part in value.items()}
     if isinstance(value, tuple | list):
         return tuple(_moved(part, device) for part in value)
-    return value.to(device) if isinstance(value, Tensor) else value
+    if not isinstance(value, Tensor):
+        return value
+    if has_pinned_memory(device) and value.is_cpu and value.layout == torch.strided and not value.is_nested:
+        # A copy from pageable memory would synchronize.
+        return torch.empty_like(value, pin_memory=True).copy_(value).to(device, non_blocking=True)
+    return value.to(device)
 
 
 class Task(ABC):
@@ -109,9 +119,12 @@ class Task(ABC):
         name: The name of the task in logs and metrics. The default is the name of the class.
         defaults: Default values of options for this task, such as `lr`, `batch_size`, `chunks` (micro-batches per batch) and `optimizer`.
         repeatable: Whether the gradient depends only on the samples and the parameters. Set it only if the task has no dropout, no random
-            augmentation and no state. Grapevine then saves the time for seeding generators, and a long simulation may use two processes.
+            augmentation and no state. Grapevine then saves the time for seeding generators.
         loader: Keyword arguments for `DataLoader`: `collate_fn`, and for training also `num_workers`, `prefetch_factor` and others that do
-            not select samples. With workers, the random numbers that a dataset draws depend on the number of workers.
+            not select samples. With workers, the random numbers that a dataset draws depend on the number of workers. The workers load
+            samples, and `collate_fn` runs in the process that computes the gradients.
+        eval_batch_size: The batch size of evaluations. The default is `--batch-size`, but at most 128. It is halved whenever the device
+            runs out of memory.
 
     Example:
         Save this as the module `signs`, and run `grapevine up --task signs:Signs --peers 2 --max-rounds 100`.
@@ -145,6 +158,7 @@ class Task(ABC):
     defaults: ClassVar[Mapping[str, object]] = MappingProxyType({})
     repeatable: ClassVar[bool] = False
     loader: ClassVar[Mapping[str, Any]] = MappingProxyType({})
+    eval_batch_size: int | None = None
 
     @abstractmethod
     def model(self) -> nn.Module:
@@ -154,7 +168,7 @@ class Task(ABC):
         stay local. The model must change its buffers in place.
 
         Returns:
-            A newly initialised float32 model.
+            A newly initialised model. Its trainable parameters are float32 or bfloat16; the optimizer always gets float32 copies.
         """
 
     @abstractmethod
@@ -162,7 +176,7 @@ class Task(ABC):
         """Load the full training set. Grapevine shards it among the peers, except with `--partition own`.
 
         A `TensorDataset` is read without a Python loop over its samples. An `IterableDataset` keeps its order, and each of N peers gets
-        every N-th sample.
+        every N-th sample, or its `shard_stream`.
 
         Returns:
             A dataset whose samples have one of these forms:
@@ -191,6 +205,33 @@ class Task(ABC):
 
         Returns:
             The mean (not the sum) of the loss over the samples, as a scalar tensor.
+        """
+
+    def loss_and_outputs(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Any]:
+        """Run the forward pass and compute the loss, in training and in evaluation.
+
+        Override this method for `torch.autocast`, or for a loss that needs the model. Do not call `backward()`.
+
+        Args:
+            model: The model, on the peer's device. `model.training` is False in an evaluation.
+            batch: The samples, on the same device. `batch.arguments` is a tuple or a dict of the model's inputs, `batch.outputs(model)`
+                calls the model with them, and `batch.targets` is the second argument of `loss`.
+
+        Returns:
+            The mean loss as a scalar tensor, and the outputs that `accuracy` gets.
+        """
+        outputs = batch.outputs(model)
+        return self.loss(outputs, batch.targets), outputs
+
+    def before_optimizer_step(self, params: Mapping[str, nn.Parameter]) -> None:  # noqa: B027, it is optional
+        """Change the gradients before each optimizer step, for example with `torch.nn.utils.clip_grad_norm_`.
+
+        The gradients are those of the whole batch. If the algorithm all-reduces gradients, the method runs after the all-reduce, as with
+        DDP. It must then compute the same result on all peers.
+
+        Args:
+            params: The trainable parameters by name, in float32. They are on the CPU, or with local steps on `--device`. `.grad` is None
+                if the batch did not use the parameter.
         """
 
     def accuracy(self, outputs: Any, targets: Any) -> float | None:
@@ -242,14 +283,43 @@ class Task(ABC):
         """Define the learning-rate schedule. By default the learning rate is constant.
 
         Args:
-            samples: The number of samples that all peers together have trained on. Many algorithms count full batches, even if a peer did
-                not finish its batch. `relay` counts the samples that a single machine needs for the same progress.
-            planned: The value of `samples` at the end of the run. None without `--max-samples` or `--max-rounds`.
+            samples: The number of samples on which the cluster has trained, at most `planned`.
+            planned: The value of `samples` at the end of the run, or None if it is unknown. With only `--max-rounds`, it is
+                extrapolated in each round, so that ``samples / planned`` is the fraction of the rounds.
 
         Returns:
             The current multiplier of the learning rate.
         """
         return 1.0
+
+    def saved_state(self, model: nn.Module) -> Mapping[str, Tensor]:
+        """Select what `--save` and `grapevine export` write, for example only an adapter. Checkpoints do not depend on it.
+
+        It is also called before training, to reserve disk space.
+
+        Args:
+            model: A copy of the model on the CPU, which this method may change.
+
+        Returns:
+            The tensors by name. The default is `model.state_dict()`.
+        """
+        return model.state_dict()
+
+    def shard_stream(self, dataset: IterableDataset[Any], index: int, count: int) -> IterableDataset[Any]:
+        """Select one peer's shard of a stream, such as some of its files, so that the peer need not read the rest.
+
+        Without an override, each peer reads the whole stream and keeps every N-th sample. The method is not called with `--partition own`,
+        or with `shared-batch`, where any peer may compute any sample.
+
+        Args:
+            dataset: The result of `train_data`. Do not change it.
+            index: The number of the shard, from 0 to `count - 1`.
+            count: The number of shards.
+
+        Returns:
+            A new stream. The shards must be disjoint and should have similar sizes, because each peer repeats its own.
+        """
+        return dataset
 
     def targets(self, dataset: Dataset[Any]) -> NDArray[np.int64]:
         """Read the class labels for a non-IID partition: `--partition sorted`, `shards` or `dirichlet`.
@@ -321,6 +391,12 @@ def preserved_generator() -> Iterator[None]:
         yield
 
 
+def release_generators() -> None:
+    """Make the generators usable again after a thread was abandoned inside `seeded`. Saving a model needs them."""
+    global _GENERATORS
+    _GENERATORS = threading.Lock()
+
+
 def _has_accelerators() -> bool:
     """Return whether this build of torch supports an accelerator. This does not check whether the host has one."""
     built = torch.backends.cuda.is_built() or torch.backends.mps.is_built()  # type: ignore[no-untyped-call]
@@ -337,7 +413,18 @@ def build_model(task: Task, seed: int) -> nn.Module:
             module = task.model()
     if not isinstance(module, nn.Module):
         raise TaskError(f"model() of task {task.name!r} returns {type(module).__name__}, not a torch.nn.Module.")
+    observe_weights(module)
     return module
+
+
+def stream_shard(task: Task, dataset: IterableDataset[Any], index: int, count: int) -> IterableDataset[Any]:
+    """Return the checked result of `Task.shard_stream`. Raises TaskError."""
+    with _explained(f"shard_stream() of task {task.name!r} failed"):
+        shard: object = task.shard_stream(dataset, index, count)
+    if shard is dataset or not isinstance(shard, IterableDataset):
+        found = "its argument" if shard is dataset else type(shard).__name__
+        raise TaskError(f"shard_stream() of task {task.name!r} must return a new IterableDataset, not {found}.")
+    return shard
 
 
 def load_task(spec: str, *, check: bool = True) -> Task:
@@ -375,25 +462,58 @@ def check_task(task: Task) -> Dataset[Any]:
     Raises:
         TaskError: If the check fails.
     """
+    size: object = task.eval_batch_size
+    if size is not None and not (isinstance(size, int) and size > 0):
+        raise TaskError(f"eval_batch_size of task {task.name!r} is {size!r}, but must be a positive integer or None.")
     module = build_model(task, seed=0)
     dataset, samples = _two_samples(task, "train_data")
     _two_samples(task, "test_data")
     with _explained(f"two samples of task {task.name!r} do not form a batch"):
         batch = Batch.of(task.loader.get("collate_fn", default_collate)(samples))
-    with _explained(f"the model of task {task.name!r} fails on two training samples"), preserved_generator():
-        outputs = batch.outputs(module)
-    with _explained(f"loss() of task {task.name!r} fails on two training samples"):
-        loss: object = task.loss(outputs, batch.targets)
+    saved = module.state_dict().keys()
+    shapes = [(name, b, b.shape) for name, b in module.named_buffers() if name in saved and not is_lazy(b)]
+    method = "loss_and_outputs" if overrides(task, "loss_and_outputs") else "loss"
+    subject = f"{method}() of task {task.name!r}"
+    with _explained(f"{subject} fails on two training samples"), preserved_generator():
+        loss = _first_loss(task, module, batch)
+    for name, buffer, shape in shapes:
+        if buffer.is_floating_point() and buffer.shape != shape:
+            raise TaskError(
+                f"the forward pass resizes the buffer {name!r}: send one sample through the model in model()."
+            )
     if not isinstance(loss, Tensor) or loss.ndim != 0:
         found = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__
-        raise TaskError(
-            f"loss() of task {task.name!r} must return the mean over samples, a scalar tensor, not {found}."
-        )
+        raise TaskError(f"{subject} must return the mean over samples, a scalar tensor, not {found}.")
     if not loss.requires_grad:
-        raise TaskError(f"loss() of task {task.name!r} does not depend on trainable parameters: there is no gradient.")
+        raise TaskError(f"{subject} does not depend on trainable parameters: there is no gradient.")
     if not math.isfinite(loss.item()):
-        raise TaskError(f"loss() of task {task.name!r} is {loss.item()} at the start; check inputs and targets.")
+        raise TaskError(f"{subject} is {loss.item()} at the start; check inputs and targets.")
+    if overrides(task, "before_optimizer_step"):
+        with _explained(f"the backward pass of task {task.name!r} fails"), preserved_generator():
+            loss.backward()  # type: ignore[no-untyped-call]
+        params = {name: param for name, param in module.named_parameters() if param.requires_grad}
+        for name, param in params.items():
+            params[name] = nn.Parameter(param.detach().float())
+            params[name].grad = None if param.grad is None else param.grad.to_dense().float()
+        with _explained(f"before_optimizer_step() of task {task.name!r} fails"), preserved_generator(), torch.no_grad():
+            task.before_optimizer_step(params)
     return dataset
+
+
+def overrides(task: Task, method: str) -> bool:
+    """Return whether a task has its own version of a method of `Task`."""
+    return getattr(getattr(task, method), "__func__", None) is not getattr(Task, method)
+
+
+def _first_loss(task: Task, module: nn.Module, batch: Batch) -> object:
+    if not overrides(task, "loss_and_outputs"):
+        with _explained(f"the model of task {task.name!r} fails on two training samples"):
+            outputs = batch.outputs(module)
+        return task.loss(outputs, batch.targets)
+    result: object = task.loss_and_outputs(module, batch)
+    if not isinstance(result, tuple | list) or len(result) != 2:
+        raise TaskError(f"loss_and_outputs() of task {task.name!r} must return a pair: the loss and the outputs.")
+    return result[0]
 
 
 def _two_samples(task: Task, method: str) -> tuple[Dataset[Any], list[Any]]:

@@ -15,7 +15,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from grapevine.members.records import Closed, Member
+from grapevine.members.records import Closed, Member, Tally
 from grapevine.transport import handshake
 from grapevine.transport.codec import FIRST_CARRIED
 from grapevine.transport.codec import ExchangeKey as ExchangeKey
@@ -200,6 +200,9 @@ class Transport(ABC):
             return self._offer(peer, wire.ControlMessage(closed=batch[0]))
         return self._offer(peer, wire.ControlMessage(closed_batch=wire.ClosedBatch(closed=batch)))
 
+    def send_tally(self, peer: int, tally: Tally) -> bool:
+        return self._offer(peer, wire.ControlMessage(tally=wire.Tally(**tally._asdict())))
+
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
         return self._offer(peer, wire.ControlMessage(members=to_wire(members)), at_once=at_once)
 
@@ -358,14 +361,14 @@ class Transport(ABC):
 
     def _report_refusal(self, peer: int | None, refusal: Refusal) -> None:
         is_valid = peer is not None and peer < self.identity.max_peers
-        self._listener.on_refused(peer if is_valid else None, refusal.field, refusal.sentence)
+        self._listener.on_refused(peer if is_valid else None, refusal.field, refusal.message)
 
     async def _refuse(self, stream: MessageStream, peer: int | None, refusal: Refusal, *, is_client: bool) -> None:
         """Send the remote peer the reason why this peer refuses the connection. Wait until the remote peer has read it."""
         self._report_refusal(peer, refusal)
         over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._open_refusals.add(over)
-        verdict = wire.Verdict(field=refusal.field, sentence=refusal.sentence)
+        verdict = wire.Verdict(field=refusal.field, message=refusal.message)
         try:
             with contextlib.suppress(StreamClosed):
                 await stream.write(wire.ControlMessage(verdict=verdict).SerializeToString())
@@ -386,8 +389,8 @@ class Transport(ABC):
             return Refusal("data", f"peer {peer} sent invalid data to peer {self.identity.peer}")
         link = self._links.get(peer)
         if link and link.session.process != remote.process and await link.control.is_alive(self._connect_seconds / 2):
-            sentence = f"peer {self.identity.peer} already has a link to another running process of peer {peer}"
-            return Refusal("duplicate", sentence)
+            message = f"peer {self.identity.peer} already has a link to another running process of peer {peer}"
+            return Refusal("duplicate", message)
         return None
 
     async def _run_link(

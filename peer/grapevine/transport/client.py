@@ -41,8 +41,8 @@ CONNECT_SECONDS = 2.0
 class PeerUnreachable(Fatal):
     """Raised when a peer did not answer, or when its answer is invalid. The text is one sentence with the address of the peer."""
 
-    def __init__(self, sentence: str) -> None:
-        super().__init__(ExitCode.ABSENT, sentence)
+    def __init__(self, message: str) -> None:
+        super().__init__(ExitCode.ABSENT, message)
 
 
 class NotAdmitted(PeerUnreachable):
@@ -317,7 +317,7 @@ class PeerClient:
             return await certificate_to_pin(dialed, self.credentials, self._opening_seconds)
         except OSError as error:
             if (refusal := refusal_of(self._address, str(error))) is not None:
-                raise NotAdmitted(refusal.sentence) from error
+                raise NotAdmitted(refusal.message) from error
             raise PeerUnreachable(f"no peer answers at {self._address}") from error
 
     def _check_revocation(self) -> None:
@@ -334,7 +334,7 @@ class PeerClient:
         if (refusal := refusal_of(address, error.details() or "")) is not None:
             if refusal.field == "revoked":
                 self.on_revoked(refusal)
-            return NotAdmitted(refusal.sentence)
+            return NotAdmitted(refusal.message)
         if code is grpc.StatusCode.UNAVAILABLE:
             return PeerUnreachable(f"no peer answers at {address}")
         return PeerUnreachable(f"the peer at {address} refused the request: {error.details()}")

@@ -137,7 +137,7 @@ class GrpcTransport(Transport):
         self._handshakes = Handshakes()
         self._forwarder = Forwarder(
             credentials,
-            lambda sentence: self._listener.on_refused(None, "forwarding", sentence),
+            lambda message: self._listener.on_refused(None, "forwarding", message),
             identity.run,
             identity.peer,
         )
@@ -367,7 +367,7 @@ class GrpcTransport(Transport):
     def _report_once(self, peer: int, refusal: Refusal | None) -> None:
         if refusal is not None and peer not in self._tls_refused:
             self._tls_refused.add(peer)
-            self._listener.on_refused(peer, refusal.field, refusal.sentence)
+            self._listener.on_refused(peer, refusal.field, refusal.message)
 
     # accepting
 

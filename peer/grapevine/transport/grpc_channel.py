@@ -122,6 +122,8 @@ def open_channel(
         ("grpc.initial_reconnect_backoff_ms", int(FIRST_BACKOFF_SECONDS * 1000)),
         ("grpc.min_reconnect_backoff_ms", int(timeout * (TUNNEL_FACTOR if is_tunneled else 1) * 1000)),
         ("grpc.max_reconnect_backoff_ms", int(LAST_BACKOFF_SECONDS * 1000)),
+        # A restarted container may have a new IP address, and the default is 30 s.
+        ("grpc.dns_min_time_between_resolutions_ms", int(LAST_BACKOFF_SECONDS * 1000)),
         ("grpc.use_local_subchannel_pool", 1),
         # Peers connect directly. An HTTP proxy, as in the variable https_proxy, is for web pages, and can't reach them.
         ("grpc.enable_http_proxy", 0),

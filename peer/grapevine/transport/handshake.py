@@ -19,7 +19,7 @@ from grapevine.system.version import __version__
 from grapevine.transport.message_stream import Bytes
 from grapevine.wire import gossip_pb2 as wire
 
-PROTOCOL: Final = 23
+PROTOCOL: Final = 24
 """The version of the protocol between peers. Two peers can connect only if they have the same version."""
 
 MAX_CONTROL_BYTES: Final = 64 * 1024
@@ -87,13 +87,13 @@ class Refusal:
     """Why two peers can not connect.
 
     Attributes:
-        sentence: The explanation for the user.
+        message: The explanation for the user.
         field: The setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello,
             duplicate, data, revoked, evicted, or the name of an option.
     """
 
     field: str
-    sentence: str
+    message: str
 
 
 def other_release(release: str) -> str:
@@ -173,8 +173,8 @@ def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
     if answer is None or answer.WhichOneof("body") != "verdict":
         return Refusal("hello", f"peer {peer} sent no verdict")
     if answer.verdict.field:
-        sentence = _printable(answer.verdict.sentence[:500])
-        return Refusal(_quote(answer.verdict.field), f"peer {peer} refused the connection: {sentence}")
+        text = _printable(answer.verdict.message[:500])
+        return Refusal(_quote(answer.verdict.field), f"peer {peer} refused the connection: {text}")
     return None
 
 

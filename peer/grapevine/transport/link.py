@@ -33,7 +33,7 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from grapevine.members.records import Closed, Member
+from grapevine.members.records import Closed, Member, Tally
 from grapevine.transport.codec import (
     FIRST_CARRIED,
     FRAME_BYTES,
@@ -93,6 +93,8 @@ class Listener(Protocol):
 
     def on_closed(self, peer: int, closed: Closed) -> None: ...
 
+    def on_tally(self, peer: int, tally: Tally) -> None: ...
+
     def on_members(self, peer: int, members: Sequence[Member]) -> None:
         """Handle membership records, which the transport has already validated."""
 
@@ -100,7 +102,7 @@ class Listener(Protocol):
 
     def on_link_down(self, peer: int, reason: str) -> None: ...
 
-    def on_refused(self, peer: int | None, field: str, sentence: str) -> None:
+    def on_refused(self, peer: int | None, field: str, message: str) -> None:
         """Handle a connection that one of the two peers has refused (`Refusal`)."""
 
     def on_dropped(self, peer: int | None, reason: str) -> None:
@@ -404,6 +406,11 @@ class Link:
                 return self._handle_closed([message.closed])
             case "closed_batch":
                 return self._handle_closed(message.closed_batch.closed)
+            case "tally":
+                tally = Tally._make(getattr(message.tally, name) for name in Tally._fields)
+                if not tally.is_valid(self.session.num_peers):
+                    return "control"
+                self._listener.on_tally(self.peer, tally)
             case "ping":
                 self.control.on_ping(message.ping)
             case "goodbye":

@@ -10,6 +10,7 @@ from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import MAX_AGE_SECONDS, NUMBERS, Digest
 from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
+from grapevine.members.outcome import NO_LIMITS, NO_OUTCOME, Limits, Outcome
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
 from grapevine.members.script_status import ScriptStatus
 from grapevine.wire import gossip_pb2 as wire
@@ -24,7 +25,7 @@ _COMMON = (
     "round",
     "start_clock",
     "age_seconds",
-    "machine",
+    "hostname",
     "revision",
     "watch",
 )
@@ -100,6 +101,8 @@ def _encode(member: Member) -> wire.Member:
         update_sizes=member.update_sizes,
         proposal=wire.Proposal(**member.proposal._asdict()),
         loop=None if member.loop == NO_LOOP else wire.LoopProgress(**member.loop._asdict()),
+        limits=() if member.limits == NO_LIMITS else member.limits,
+        outcome=None if member.outcome == NO_OUTCOME else _encode_outcome(member.outcome),
         checksums=member.checksums,
         digest=_encode_digest(member.digest),
     )
@@ -114,6 +117,7 @@ def _encode_digest(digest: Digest) -> wire.Digest:
         closed_by=_shares(digest.closed_by),
         waits_for=digest.waits_for,
         further=digest.further,
+        problems=digest.problems,
         history=digest.history,
         script=encode_script(digest.script),
         links=[wire.Digest.Link(**link._asdict()) for link in digest.links],
@@ -134,6 +138,8 @@ def _decode(member: wire.Member) -> Member:
         update_sizes=tuple(member.update_sizes),
         proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
         loop=_decode_loop(member.loop) if member.HasField("loop") else NO_LOOP,
+        limits=Limits(*member.limits[: len(NO_LIMITS)]),
+        outcome=_decode_outcome(member.outcome) if member.HasField("outcome") else NO_OUTCOME,
         checksums=tuple(member.checksums),
         digest=_decode_digest(member.digest),
     )
@@ -153,6 +159,17 @@ def _decode_anomaly(peer: int, message: wire.Anomaly) -> Anomaly:
     return Anomaly(peer, message.reason, message.ratio, message.since, tuple(message.opponents), message.is_outvoted)
 
 
+def _encode_outcome(outcome: Outcome) -> wire.Outcome:
+    fields = outcome._asdict()
+    fields["missing"] = [wire.Absence(**each._asdict()) for each in outcome.missing]
+    return wire.Outcome(**fields)
+
+
+def _decode_outcome(message: wire.Outcome) -> Outcome:
+    missing = tuple(Absence(*(getattr(each, name) for name in Absence._fields)) for each in message.missing)
+    return Outcome(*(getattr(message, name) for name in Outcome._fields))._replace(missing=missing)
+
+
 def _decode_loop(message: wire.LoopProgress) -> LoopProgress:
     loop = LoopProgress(*(getattr(message, name) for name in LoopProgress._fields))
     return loop._replace(rates=tuple(loop.rates), base_rates=tuple(loop.base_rates))
@@ -167,6 +184,7 @@ def _decode_digest(digest: wire.Digest) -> Digest:
         closed_by={share.peer: share.share for share in digest.closed_by},
         waits_for=tuple(digest.waits_for),
         further=dict(digest.further),
+        problems=dict(digest.problems),
         history=tuple(digest.history),
         script=decode_script(digest),
         links=tuple(map(decode_link, digest.links)),

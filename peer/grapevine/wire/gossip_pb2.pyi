@@ -287,11 +287,11 @@ class Verdict(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     FIELD_FIELD_NUMBER: _builtins.int
-    SENTENCE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
     SOCKET_NAME_FIELD_NUMBER: _builtins.int
     field: _builtins.str
     """Empty if the sender accepts. Otherwise what differs, for instance run, protocol, num_peers, or the name of a setting."""
-    sentence: _builtins.str
+    message: _builtins.str
     """A human-readable error message."""
     socket_name: _builtins.str
     """From the accepting peer only: the name of the Unix socket on which it waits for a local connection (peer/grapevine/transport/local.py),
@@ -301,12 +301,12 @@ class Verdict(_message.Message):
         self,
         *,
         field: _builtins.str = ...,
-        sentence: _builtins.str = ...,
+        message: _builtins.str = ...,
         socket_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["field", b"field", "sentence", b"sentence", "socket_name", b"socket_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["field", b"field", "message", b"message", "socket_name", b"socket_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -365,6 +365,48 @@ class ClosedBatch(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ClosedBatch: _TypeAlias = ClosedBatch  # noqa: Y015
+
+@_typing.final
+class Tally(_message.Message):
+    """The samples on which one process has trained (peer/grapevine/gossip/core/sample_clock.py). Peers forward this message."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    FIRST_ROUND_FIELD_NUMBER: _builtins.int
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    RATE_FIELD_NUMBER: _builtins.int
+    FINAL_CLOCK_FIELD_NUMBER: _builtins.int
+    peer: _builtins.int
+    """The id of the process's peer."""
+    first_round: _builtins.int
+    """The round in which the process began."""
+    rounds: _builtins.int
+    """The number of its next round."""
+    samples: _builtins.int
+    """Its samples before that round."""
+    rate: _builtins.float
+    """The expected samples in each further round."""
+    final_clock: _builtins.int
+    """If not 0, the peer has reached --max-samples with this sample clock. Such a message is not forwarded."""
+    def __init__(
+        self,
+        *,
+        peer: _builtins.int = ...,
+        first_round: _builtins.int = ...,
+        rounds: _builtins.int = ...,
+        samples: _builtins.int = ...,
+        rate: _builtins.float = ...,
+        final_clock: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["final_clock", b"final_clock", "first_round", b"first_round", "peer", b"peer", "rate", b"rate", "rounds", b"rounds", "samples", b"samples"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Tally: _TypeAlias = Tally  # noqa: Y015
 
 @_typing.final
 class Begin(_message.Message):
@@ -533,7 +575,7 @@ Global___Goodbye: _TypeAlias = Goodbye  # noqa: Y015
 
 @_typing.final
 class ClosedRounds(_message.Message):
-    """The number of closed rounds by the reason for closing (see peer/grapevine/protocols/gossip/closing.py)."""
+    """The number of closed rounds by the reason for closing (see peer/grapevine/gossip/round_closing/policies.py)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -837,6 +879,26 @@ class Digest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ProblemsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SECONDS_FIELD_NUMBER: _builtins.int
     SAMPLES_FIELD_NUMBER: _builtins.int
     SAMPLES_PER_SECOND_FIELD_NUMBER: _builtins.int
@@ -857,6 +919,7 @@ class Digest(_message.Message):
     FURTHER_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     seconds: _builtins.float
     """Seconds of training."""
@@ -913,6 +976,10 @@ class Digest(_message.Message):
         """The links of the member, the worst ones first. At most 16."""
 
     @_builtins.property
+    def problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Why the member is unhealthy: descriptions by reason (peer/grapevine/members/health.py)."""
+
+    @_builtins.property
     def script(self) -> Global___ScriptStatus:
         """Only if the member runs a script."""
 
@@ -939,11 +1006,12 @@ class Digest(_message.Message):
         further: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         history: _abc.Iterable[_builtins.float] | None = ...,
         links: _abc.Iterable[Global___Digest.Link] | None = ...,
+        problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_rounds", b"closed_rounds", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "history", b"history", "links", b"links", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "history", b"history", "links", b"links", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "problems", b"problems", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -978,7 +1046,7 @@ Global___Checkpoint: _TypeAlias = Checkpoint  # noqa: Y015
 @_typing.final
 class Proposal(_message.Message):
     """The view (set of members) over which a peer proposes to all-reduce, and the training state of the peer; see
-    peer/grapevine/protocols/gossip/views.py.
+    peer/grapevine/gossip/allreduce/views.py.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1043,10 +1111,12 @@ class Member(_message.Message):
     STALLED_EDGES_FIELD_NUMBER: _builtins.int
     PROPOSAL_FIELD_NUMBER: _builtins.int
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
-    MACHINE_FIELD_NUMBER: _builtins.int
+    HOSTNAME_FIELD_NUMBER: _builtins.int
     LOOP_FIELD_NUMBER: _builtins.int
     ANOMALY_FIELD_NUMBER: _builtins.int
     UPDATE_SIZES_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1073,7 +1143,7 @@ class Member(_message.Message):
     """Whether the member has left because its training reached a limit or its target."""
     age_seconds: _builtins.float
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
-    machine: _builtins.str
+    hostname: _builtins.str
     """The host name, by which a script's peer recognises its slot after a restart. Empty for a task."""
     @_builtins.property
     def broken_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1115,7 +1185,18 @@ class Member(_message.Message):
 
     @_builtins.property
     def update_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
-        """None, or the largest sizes of the member's recent updates of its parameters and its buffers, and of its local gradients."""
+        """None, or the member's largest recent update of its parameters and of its buffers, local gradient, and learning rate."""
+
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """For a task: its --max-rounds, --max-samples, --max-seconds and --target-loss; 0: not set."""
+
+    @_builtins.property
+    def outcome(self) -> Global___Outcome:
+        """For a task: describes the final model once `loop.mean` is 1. Before that, `missing` and `batch_loss` describe the member.
+        At its end, a task also sets `round`, `num_ended` and `checksum` in `loop`. There, `is_skipping` excludes its model from the mean,
+        and `rounds` grows while it makes progress.
+        """
 
     def __init__(
         self,
@@ -1140,18 +1221,68 @@ class Member(_message.Message):
         stalled_edges: _abc.Iterable[_builtins.int] | None = ...,
         proposal: Global___Proposal | None = ...,
         age_seconds: _builtins.float = ...,
-        machine: _builtins.str = ...,
+        hostname: _builtins.str = ...,
         loop: Global___LoopProgress | None = ...,
         anomaly: Global___Anomaly | None = ...,
         update_sizes: _abc.Iterable[_builtins.float] | None = ...,
+        limits: _abc.Iterable[_builtins.float] | None = ...,
+        outcome: Global___Outcome | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "proposal", b"proposal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "loop", b"loop", "machine", b"machine", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Member: _TypeAlias = Member  # noqa: Y015
+
+@_typing.final
+class Outcome(_message.Message):
+    """The final model of a task, as described by the peer that has computed it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    NUM_PEERS_FIELD_NUMBER: _builtins.int
+    TARGET_LOSS_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    BATCH_LOSS_FIELD_NUMBER: _builtins.int
+    rounds: _builtins.int
+    """The rounds of the run."""
+    samples: _builtins.int
+    """The samples on which the cluster has trained."""
+    num_peers: _builtins.int
+    """How many peers have contributed to the model."""
+    target_loss: _builtins.float
+    """The target that the model has reached; 0: the run has ended at a limit."""
+    seconds: _builtins.float
+    """The training time until that target."""
+    batch_loss: _builtins.float
+    """The largest magnitude of a recent training loss at any peer; infinite if one is unknown."""
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Absence]:
+        """The sites whose private data the run lacks, at most 16."""
+
+    def __init__(
+        self,
+        *,
+        rounds: _builtins.int = ...,
+        samples: _builtins.int = ...,
+        num_peers: _builtins.int = ...,
+        target_loss: _builtins.float = ...,
+        seconds: _builtins.float = ...,
+        missing: _abc.Iterable[Global___Absence] | None = ...,
+        batch_loss: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_loss", b"batch_loss", "missing", b"missing", "num_peers", b"num_peers", "rounds", b"rounds", "samples", b"samples", "seconds", b"seconds", "target_loss", b"target_loss"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
 @_typing.final
 class Anomaly(_message.Message):
@@ -1379,7 +1510,7 @@ Global___Trace: _TypeAlias = Trace  # noqa: Y015
 @_typing.final
 class Part(_message.Message):
     """A fragment of a message that an engine sends to one neighbour: see shared_calls.proto, shared_batches.proto and
-    peer/grapevine/protocols/gossip/broadcast.py. The fragments of a message are consecutive.
+    peer/grapevine/gossip/core/broadcast.py. The fragments of a message are consecutive.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1414,6 +1545,7 @@ class ControlMessage(_message.Message):
     VERDICT_FIELD_NUMBER: _builtins.int
     CLOSED_FIELD_NUMBER: _builtins.int
     CLOSED_BATCH_FIELD_NUMBER: _builtins.int
+    TALLY_FIELD_NUMBER: _builtins.int
     VOTE_FIELD_NUMBER: _builtins.int
     ABORT_FIELD_NUMBER: _builtins.int
     PING_FIELD_NUMBER: _builtins.int
@@ -1435,6 +1567,8 @@ class ControlMessage(_message.Message):
     def closed(self) -> Global___Closed: ...
     @_builtins.property
     def closed_batch(self) -> Global___ClosedBatch: ...
+    @_builtins.property
+    def tally(self) -> Global___Tally: ...
     @_builtins.property
     def vote(self) -> Global___Vote: ...
     @_builtins.property
@@ -1462,6 +1596,7 @@ class ControlMessage(_message.Message):
         verdict: Global___Verdict | None = ...,
         closed: Global___Closed | None = ...,
         closed_batch: Global___ClosedBatch | None = ...,
+        tally: Global___Tally | None = ...,
         vote: Global___Vote | None = ...,
         abort: Global___Abort | None = ...,
         ping: Global___Ping | None = ...,
@@ -1472,11 +1607,11 @@ class ControlMessage(_message.Message):
         part: Global___Part | None = ...,
         begin: Global___Begin | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "tally", b"tally", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "tally", b"tally", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["hello", "verdict", "closed", "closed_batch", "vote", "abort", "ping", "release", "members", "trace", "goodbye", "part", "begin"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["hello", "verdict", "closed", "closed_batch", "tally", "vote", "abort", "ping", "release", "members", "trace", "goodbye", "part", "begin"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
@@ -1554,7 +1689,7 @@ class Invitation(_message.Message):
     OPTIONS_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
     EMPTY_SLOTS_FIELD_NUMBER: _builtins.int
-    MACHINES_FIELD_NUMBER: _builtins.int
+    HOSTNAMES_FIELD_NUMBER: _builtins.int
     LOST_SLOTS_FIELD_NUMBER: _builtins.int
     IS_JOINING_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
@@ -1577,7 +1712,7 @@ class Invitation(_message.Message):
         """Slots without a process, the best one for a new peer first."""
 
     @_builtins.property
-    def machines(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def hostnames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The host name of each slot."""
 
     @_builtins.property
@@ -1594,7 +1729,7 @@ class Invitation(_message.Message):
         options: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
         empty_slots: _abc.Iterable[_builtins.int] | None = ...,
-        machines: _abc.Iterable[_builtins.str] | None = ...,
+        hostnames: _abc.Iterable[_builtins.str] | None = ...,
         lost_slots: _abc.Iterable[_builtins.int] | None = ...,
         is_joining: _builtins.bool = ...,
         release: _builtins.str = ...,
@@ -1603,7 +1738,7 @@ class Invitation(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "growth_obstacle", b"growth_obstacle", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "machines", b"machines", "new_slots", b"new_slots", "options", b"options", "release", b"release"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "growth_obstacle", b"growth_obstacle", "hostnames", b"hostnames", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "new_slots", b"new_slots", "options", b"options", "release", b"release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1760,6 +1895,26 @@ class StatusReply(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ProblemsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PEER_FIELD_NUMBER: _builtins.int
     NUM_PEERS_FIELD_NUMBER: _builtins.int
     NUM_ADDED_FIELD_NUMBER: _builtins.int
@@ -1804,6 +1959,7 @@ class StatusReply(_message.Message):
     ROUTES_FIELD_NUMBER: _builtins.int
     FINDINGS_FIELD_NUMBER: _builtins.int
     EVICTIONS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the peer that answers."""
@@ -1908,6 +2064,10 @@ class StatusReply(_message.Message):
         """The orders that this peer has accepted."""
 
     @_builtins.property
+    def problems(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """As in Digest."""
+
+    @_builtins.property
     def script(self) -> Global___ScriptStatus:
         """Only if the peer runs a script."""
 
@@ -1958,11 +2118,12 @@ class StatusReply(_message.Message):
         routes: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
         findings: _abc.Iterable[Global___Finding] | None = ...,
         evictions: _abc.Iterable[Global___Eviction] | None = ...,
+        problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "evictions", b"evictions", "findings", b"findings", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_added", b"num_added", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "routes", b"routes", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "evictions", b"evictions", "findings", b"findings", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_added", b"num_added", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "problems", b"problems", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "routes", b"routes", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__head: _TypeAlias = _typing.Literal["head"]  # noqa: Y015
     _WhichOneofArgType__head: _TypeAlias = _typing.Literal["_head", b"_head"]  # noqa: Y015
@@ -1989,7 +2150,7 @@ class SnapshotRequest(_message.Message):
     Without: the weights of the script after its next step.
     """
     question: _builtins.bytes
-    """With `of_script`: the answer is the reply to this request (peer/grapevine/daemon/gossip/script_requests.py)."""
+    """With `of_script`: the answer is the reply to this request (peer/grapevine/scripts/gossip/daemon/script_requests.py)."""
     def __init__(
         self,
         *,

@@ -27,7 +27,7 @@ class WireDtype:
 
     @property
     def keeps_replicas(self) -> bool:
-        """Whether gossip sends deltas (protocols/gossip/replicas.py), because this format is too lossy for a whole model."""
+        """Whether gossip sends deltas (gossip/mixing/replicas.py), because this format is too lossy for a whole model."""
         return self.kind in ("int8", "top-k")
 
     @classmethod

@@ -529,6 +529,63 @@ tests:
         alertname: GrapevineSiteMissing
         exp_alerts: []
 
+  - name: each health problem has its own alert until the peer recovers
+    interval: 5s
+    input_series:
+      - series: grapevine_unhealthy{run="a",peer="0",reason="trainer_hung"}
+        values: 0x4 1x4 0x4
+      - series: grapevine_unhealthy{run="a",peer="1",reason="evaluation_hung"}
+        values: 0x4 1x4 0x4
+      - series: grapevine_unhealthy{run="a",peer="2",reason="checkpoint_failed"}
+        values: 0x4 1x4 0x4
+      - series: grapevine_unhealthy{run="a",peer="3",reason="checkpoint_old"}
+        values: 0x4 1x4 0x4
+    alert_rule_test:
+      - eval_time: 30s
+        alertname: GrapevineTrainerHung
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "0"}
+            exp_annotations:
+              summary: The trainer of peer 0 of run a hangs
+              description: A pass or a step has taken longer than --round-timeout. The peer contributes no gradients.
+              runbook: docs/guides/monitoring.md#grapevinetrainerhung
+      - eval_time: 60s
+        alertname: GrapevineTrainerHung
+        exp_alerts: []
+      - eval_time: 30s
+        alertname: GrapevineEvaluationHung
+        exp_alerts:
+          - exp_labels: {severity: warning, run: a, peer: "1"}
+            exp_annotations:
+              summary: The evaluation of peer 1 of run a hangs
+              description: A batch of the evaluation has taken longer than --round-timeout.
+              runbook: docs/guides/monitoring.md#grapevineevaluationhung
+      - eval_time: 60s
+        alertname: GrapevineEvaluationHung
+        exp_alerts: []
+      - eval_time: 30s
+        alertname: GrapevineCheckpointFailed
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "2"}
+            exp_annotations:
+              summary: Peer 2 of run a can't write checkpoints
+              description: Training continues. Repair the disk before you restart the peer.
+              runbook: docs/guides/monitoring.md#grapevinecheckpointfailed
+      - eval_time: 60s
+        alertname: GrapevineCheckpointFailed
+        exp_alerts: []
+      - eval_time: 30s
+        alertname: GrapevineCheckpointOld
+        exp_alerts:
+          - exp_labels: {severity: critical, run: a, peer: "3"}
+            exp_annotations:
+              summary: The checkpoint of peer 3 of run a is too old
+              description: A write hangs, or the peer has trained for four intervals without a checkpoint.
+              runbook: docs/guides/monitoring.md#grapevinecheckpointold
+      - eval_time: 60s
+        alertname: GrapevineCheckpointOld
+        exp_alerts: []
+
   - name: a faulty peer is named until it is cleared
     interval: 5s
     input_series:
@@ -546,7 +603,7 @@ tests:
           - exp_labels: {severity: critical, run: a, peer: "1", verdict: quarantined, reason: gradient}
             exp_annotations:
               summary: Peer 1 of run a is quarantined
-              description: 'It differs from the other peers (reason: gradient). Check its data and its options.'
+              description: 'It differs from the other peers (reason: gradient). The cause may be a fault or unusual data.'
               runbook: docs/guides/monitoring.md#grapevinefaultypeer
       - eval_time: 60s
         alertname: GrapevineFaultyPeer

@@ -159,6 +159,7 @@ def test_grafana_displays_a_gossip_run_and_its_killed_peer(monitoring: Monitorin
         ("--algorithm relay --straggler 0=20x", "{} > 50 and on (peer) grapevine_round{{peer='0'}}"),
     ],
 )
+@pytest.mark.nightly
 def test_only_a_slow_peer_is_rounds_behind(options: str, condition: str, tmp_path: Path) -> None:
     first = free_block(4)
     (query,) = (each for each in queries("cluster.json", BOARDS["cluster.json"]) if "Rounds behind" in each.where)

@@ -49,6 +49,7 @@ def test_the_configuration_is_valid(tmp_path: Path, name: str) -> None:
 
 
 @needs_promtool
+@pytest.mark.slow
 def test_the_unit_tests_of_the_rules_pass() -> None:
     promtool("test", "rules", str(UNIT_TESTS))
 

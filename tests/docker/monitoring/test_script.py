@@ -17,9 +17,9 @@ from tests.docker.monitoring.prometheus import Prometheus, running, static, wait
 from tests.docker.monitoring.test_queries import VALUES, Monitoring, query_problems
 from tests.monitoring.web.rig import running_server
 from tests.ports import free_address, free_block
-from tests.script.gossip.test_faults import STEP, finish, start_site
-from tests.script.machines import Machine, machines
-from tests.script.test_watching import SCRIPT, Watched
+from tests.scripts.gossip.test_faults import STEP, finish, start_site
+from tests.scripts.machines import Machine, machines
+from tests.scripts.test_watching import SCRIPT, Watched
 
 pytestmark = [
     pytest.mark.scripts,
@@ -78,6 +78,7 @@ def test_every_panel_has_data_and_every_alert_ends_with_its_cause(tmp_path: Path
 
 
 @pytest.mark.timeout(400)
+@pytest.mark.nightly
 def test_alert_panels_and_summary_show_a_restarted_site_and_one_that_never_joins(tmp_path: Path) -> None:
     port = free_block(3)
     words = ["--join", free_address(), "--peers", "3", "--min-peers", "2", "--partition", "own"]

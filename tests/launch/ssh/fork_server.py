@@ -21,7 +21,7 @@ from typing import Final, NoReturn
 
 from grapevine.system.quick_imports import quick_imports
 from tests import forks
-from tests.script.machines import run_as_program
+from tests.scripts.machines import run_as_program
 
 #: A process becomes a proxy if this folder is in its PYTHONPATH. TEST_FORK_SERVER must have the address of the server.
 PROXY_SITE: Final = Path(__file__).with_name("proxy_site")

@@ -17,7 +17,7 @@ from typing import Final
 import torch
 from support import slow_links
 
-from grapevine.launch.ssh.messages import SILENT_SECONDS
+from grapevine.scripts.launch.ssh.messages import SILENT_SECONDS
 from tests.launch.ssh.fork_server import PROXY_SITE
 
 PATIENCE_SECONDS: Final = 240.0
@@ -91,7 +91,7 @@ class Lab:
         self._prefixes, self._stack, self._count = dict(zip(NAMES, prefixes, strict=True)), stack, 0
         self.fork_server: Path | None = None
         self.project.mkdir(parents=True)
-        (self.project / "train.py").write_bytes((ROOT / "tests/script/scripts/cluster_train.py").read_bytes())
+        (self.project / "train.py").write_bytes((ROOT / "tests/scripts/programs/cluster_train.py").read_bytes())
         (folder / "bin").mkdir()
         for name in NAMES:
             (self.home(name) / "tmp").mkdir(parents=True)
@@ -140,9 +140,10 @@ class Lab:
         end = time.monotonic() + SILENT_SECONDS / 2
         while (
             (found := self._on_hosts())
-            and any("grapevine.launch.ssh" in str(each) for each in found)
+            and any("grapevine.scripts.launch.ssh" in str(each) for each in found)
             and all(
-                isinstance(each, Path) or re.search("grapevine.launch.ssh|\0guard\0|^rm\0", str(each)) for each in found
+                isinstance(each, Path) or re.search("grapevine.scripts.launch.ssh|\0guard\0|^rm\0", str(each))
+                for each in found
             )
             and time.monotonic() < end
         ):
@@ -222,7 +223,7 @@ class Expected:
     """What `python train.py --epochs 3` prints and writes."""
 
     def __init__(self, folder: Path) -> None:
-        words = [sys.executable, str(ROOT / "tests/script/scripts/cluster_train.py"), "--epochs", "3"]
+        words = [sys.executable, str(ROOT / "tests/scripts/programs/cluster_train.py"), "--epochs", "3"]
         self.out = subprocess.run(words, cwd=folder, capture_output=True, text=True, check=True).stdout
         self._folder = folder
 

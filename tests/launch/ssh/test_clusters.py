@@ -19,7 +19,7 @@ from grapevine.channel.variables import FIRST
 from grapevine.system.exit_codes import ExitCode
 from tests.launch.ssh import fork_server
 from tests.launch.ssh.lab import NAMES, ROOT, Expected, Lab, guide_commands, laboratory, wait_until
-from tests.script.gossip.runs import TRAIN, check_same_model, printed
+from tests.scripts.gossip.runs import TRAIN, check_same_model, printed
 
 pytestmark = [
     pytest.mark.scripts,
@@ -127,7 +127,7 @@ def test_a_host_that_is_lost_until_the_end_gives_an_error_and_the_model(lab: Lab
     for name in NAMES[1:]:  # the sites would wait a minute for its return
         (lab.home(name) / "modules").mkdir()
         (lab.home(name) / "modules/sitecustomize.py").write_text(
-            "from grapevine.protocols.gossip.scripts import ending\nending.RETURN_SECONDS = 2.0"
+            "from grapevine.scripts.gossip.protocol import ending\nending.RETURN_SECONDS = 2.0"
         )
     lab.start_sshd()
     shutil.copy(TRAIN, lab.project / "train.py")
@@ -196,6 +196,7 @@ while number == "0" and not glob.glob(".grapevine-*/0"):
 
 @pytest.mark.usefixtures("without_forks")
 @pytest.mark.parametrize("place", ["ssh", "slurm"])
+@pytest.mark.nightly
 def test_the_results_arrive_if_the_writer_of_a_shared_folder_never_joins(
     place: str, lab: Lab, expected: Expected
 ) -> None:
@@ -223,7 +224,7 @@ def test_output_and_files_survive_the_host_that_was_shown(lab: Lab, expected: Ex
     wait_for_step(lab, 9, *NAMES[1:])
     assert not any(lab.processes(name, secret) for name in NAMES)
     wait_until((lab.project / "out/early.pt").exists)  # during the training
-    lab.kill("alice", "grapevine.launch.ssh.agent")
+    lab.kill("alice", "grapevine.scripts.launch.ssh.agent")
     (lab.folder / "go").touch()
     run.wait_for("step 19")
     wait_until(lambda: (lab.project.parent / "logs/alice.log").read_text().count("step 9 ") == 2)
@@ -299,6 +300,7 @@ def test_the_command_of_the_guide_works_on_hosts_that_accept_only_ssh(lab: Lab, 
 
 
 @needs_iptables
+@pytest.mark.nightly
 def test_sites_that_accept_only_ssh_survive_dropped_connections(lab: Lab) -> None:
     lab.start_sshd()
     lab.accept_only_ssh(*NAMES)
@@ -444,7 +446,7 @@ def test_checkpoints_survive_on_the_hosts_and_end_in_the_folder_of_the_user(lab:
     lab.start_sshd()
     (lab.project / "train.py").write_text(
         "import json, pathlib, sys, time\n"
-        "from grapevine.checkpoints.script_checkpoints import Header, write\n"
+        "from grapevine.scripts.checkpoints.script_checkpoints import Header, write\n"
         "request = next(word for word in pathlib.Path('/proc/self/cmdline').read_text().split('\\0') if word[:1] == '{')\n"
         "folder = pathlib.Path(json.loads(request)['options']['checkpoint'])\n"
         "folder.mkdir(parents=True, exist_ok=True)\n"
@@ -547,6 +549,7 @@ def test_a_script_that_fails_at_once_frees_its_nodes(lab: Lab) -> None:
 
 
 @needs_slurm
+@pytest.mark.nightly
 def test_slurm_tasks_with_gossip(lab: Lab) -> None:
     lab.start_slurm()
     shutil.copy(TRAIN, lab.project / "train.py")
@@ -557,7 +560,7 @@ def test_slurm_tasks_with_gossip(lab: Lab) -> None:
 
 COUNT_CONNECTIONS = """
 import asyncio, os
-from grapevine.launch.ssh.network.tunnels import _tunnel
+from grapevine.scripts.launch.ssh.network.tunnels import _tunnel
 
 async def main():
     async with _tunnel("alice", 20000, 20001):

@@ -13,9 +13,9 @@ import pytest
 from grapevine.channel import events
 from grapevine.channel.events import decode_events, emit, read_lines, record_error
 from grapevine.channel.variables import EVENTS
-from grapevine.launch.ssh.attempt import Attempt
-from grapevine.launch.ssh.messages import Ready
-from grapevine.launch.ssh.terminal import Terminal
+from grapevine.scripts.launch.ssh.attempt import Attempt
+from grapevine.scripts.launch.ssh.messages import Ready
+from grapevine.scripts.launch.ssh.terminal import Terminal
 from grapevine.system.exit_codes import ConfigError
 
 

@@ -15,16 +15,16 @@ from typing import Any, cast
 
 import pytest
 
-from grapevine.launch.ssh import messages
-from grapevine.launch.ssh.agent import PREFIX, Agent, Workplace
-from grapevine.launch.ssh.attempt import Attempt
-from grapevine.launch.ssh.connection import Connection, Lost, Unusable
-from grapevine.launch.ssh.folder import Copy
-from grapevine.launch.ssh.launcher import Launcher
-from grapevine.launch.ssh.messages import Listing, Part, Ready
-from grapevine.launch.ssh.results import HostFiles, Results
-from grapevine.launch.ssh.transfer import Receiver, is_present
 from grapevine.options.scripts import read_options
+from grapevine.scripts.launch.ssh import messages
+from grapevine.scripts.launch.ssh.agent import PREFIX, Agent, Workplace
+from grapevine.scripts.launch.ssh.attempt import Attempt
+from grapevine.scripts.launch.ssh.connection import Connection, Lost, Unusable
+from grapevine.scripts.launch.ssh.folder import Copy
+from grapevine.scripts.launch.ssh.launcher import Launcher
+from grapevine.scripts.launch.ssh.messages import Listing, Part, Ready
+from grapevine.scripts.launch.ssh.results import HostFiles, Results
+from grapevine.scripts.launch.ssh.transfer import Receiver, is_present
 from grapevine.system.exit_codes import ConfigError
 
 
@@ -61,7 +61,7 @@ def test_the_patterns_of_git_also_count_in_a_linked_folder(tmp_path: Path) -> No
 
 
 def test_a_large_folder_is_copied_only_on_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grapevine.launch.ssh.folder.MAX_MEGABYTES", 0.001)
+    monkeypatch.setattr("grapevine.scripts.launch.ssh.folder.MAX_MEGABYTES", 0.001)
     monkeypatch.chdir(tmp_path)
     write(tmp_path, "train.py", "images/1", "images/2", text="x" * 400)
     with pytest.raises(ConfigError, match="mostly in images; add --copy images"):
@@ -265,7 +265,7 @@ async def test_a_host_that_freezes_is_lost_although_its_connection_stays(monkeyp
 
 
 async def test_a_request_without_an_answer_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("grapevine.launch.ssh.connection.ANSWER_SECONDS", 0.05)
+    monkeypatch.setattr("grapevine.scripts.launch.ssh.connection.ANSWER_SECONDS", 0.05)
     async with to_socket() as (connection, _):
         with pytest.raises(Lost, match="no answer"):
             await connection.ask(Listing({}), Listing)

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from support import slow_links
 
-from grapevine.launch.ssh.install.pip_runs import name_of, site_of
-from grapevine.launch.ssh.install.plan import make_plan
+from grapevine.scripts.launch.ssh.install.pip_runs import name_of, site_of
+from grapevine.scripts.launch.ssh.install.plan import make_plan
 from tests.launch.ssh.lab import NAMES, ROOT, Expected, Lab, guide_commands, laboratory
 
 pytestmark = [

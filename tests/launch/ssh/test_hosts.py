@@ -12,14 +12,14 @@ from unittest.mock import AsyncMock
 import pytest
 
 from grapevine.channel.variables import CLUSTER, FIRST
-from grapevine.launch.ssh.attempt import Attempt
-from grapevine.launch.ssh.hosts import Host, parse_hosts, read_hostfile
-from grapevine.launch.ssh.job import Job
-from grapevine.launch.ssh.launcher import Launcher
-from grapevine.launch.ssh.messages import Ready, Start
-from grapevine.launch.ssh.pythons import agent_search
-from grapevine.launch.ssh.supervisor import Supervisor
 from grapevine.options.scripts import read_options
+from grapevine.scripts.launch.ssh.attempt import Attempt
+from grapevine.scripts.launch.ssh.hosts import Host, parse_hosts, read_hostfile
+from grapevine.scripts.launch.ssh.job import Job
+from grapevine.scripts.launch.ssh.launcher import Launcher
+from grapevine.scripts.launch.ssh.messages import Ready, Start
+from grapevine.scripts.launch.ssh.pythons import agent_search
+from grapevine.scripts.launch.ssh.supervisor import Supervisor
 from tests.conftest import Grapevine
 
 
@@ -90,7 +90,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> list[Job]:
         found.append(job)
         return 0
 
-    monkeypatch.setattr("grapevine.launch.ssh.launcher.launch_on_hosts", launch)
+    monkeypatch.setattr("grapevine.scripts.launch.ssh.launcher.launch_on_hosts", launch)
     return found
 
 
@@ -110,7 +110,7 @@ def test_the_hosts_get_the_values_of_the_config_file_and_the_graph(
 async def test_all_starts_of_a_gossip_run_have_the_same_size_with_a_slot_for_an_absent_host(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("grapevine.launch.ssh.network.tunnels.Tunnels.open", AsyncMock(return_value=""))
+    monkeypatch.setattr("grapevine.scripts.launch.ssh.network.tunnels.Tunnels.open", AsyncMock(return_value=""))
     hosts, starts = [Host("a", 40), Host("b")], list[Start]()
     job = Job(hosts, None, [], "", 1, [], [], {}, None, None, read_options({"topology": "ring"}))
     supervisor = Supervisor(job, cast(Any, SimpleNamespace(follow=id, notify=id)))
@@ -141,7 +141,7 @@ async def test_a_late_host_with_several_gpus_repeats_no_number_of_another_one() 
 
 async def test_the_wait_for_a_host_in_a_shared_folder_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("END_SECONDS", "LEVEL_SECONDS"):
-        monkeypatch.setattr(f"grapevine.launch.ssh.launcher.{name}", 0.0)
+        monkeypatch.setattr(f"grapevine.scripts.launch.ssh.launcher.{name}", 0.0)
     job = Job([Host("a"), Host("b")], None, [], "", 1, [], [], {}, None, None, read_options({}))
     launcher = Launcher(job, cast(Any, SimpleNamespace(notify=id)))
     connection: Any = SimpleNamespace(closed=asyncio.Future())

@@ -19,10 +19,10 @@ from zipfile import ZipFile
 
 import pytest
 
-from grapevine.launch.ssh.connection import Lost, Unusable
-from grapevine.launch.ssh.install.client import Installations
-from grapevine.launch.ssh.install.plan import make_plan
-from grapevine.launch.ssh.messages import ROOT
+from grapevine.scripts.launch.ssh.connection import Lost, Unusable
+from grapevine.scripts.launch.ssh.install.client import Installations
+from grapevine.scripts.launch.ssh.install.plan import make_plan
+from grapevine.scripts.launch.ssh.messages import ROOT
 from grapevine.system.exit_codes import ConfigError
 
 pytestmark = [pytest.mark.scripts, pytest.mark.timeout(600)]
@@ -93,7 +93,9 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
     write(made.home / ".config/pip/pip.conf", f"[global]\nno-index = true\nfind-links = {made.index}\n{elsewhere}")
     write(tmp_path / "bin/ssh", f"#!/bin/sh\ncd {made.home}; exec env -i HOME={made.home} PATH=/usr/bin:/bin sh\n")
     monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
-    monkeypatch.setattr("grapevine.launch.ssh.install.plan.distributions", lambda: distributions(path=[str(made.site)]))
+    monkeypatch.setattr(
+        "grapevine.scripts.launch.ssh.install.plan.distributions", lambda: distributions(path=[str(made.site)])
+    )
     monkeypatch.chdir(tmp_path)
     return made
 

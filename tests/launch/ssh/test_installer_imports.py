@@ -6,9 +6,9 @@ import re
 import sys
 from importlib import resources
 
-from grapevine.checkpoints import script_checkpoints
-from grapevine.launch.ssh import transfer
-from grapevine.launch.ssh.install.client import MODULES
+from grapevine.scripts.checkpoints import script_checkpoints
+from grapevine.scripts.launch.ssh import transfer
+from grapevine.scripts.launch.ssh.install.client import MODULES
 
 
 def test_each_module_imports_only_the_standard_library_and_earlier_modules() -> None:

@@ -13,10 +13,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from grapevine.launch.ssh.connection import Lost
-from grapevine.launch.ssh.messages import Ready
-from grapevine.launch.ssh.network import ports, tunnels
-from grapevine.launch.ssh.network.survey import Network
+from grapevine.scripts.launch.ssh.connection import Lost
+from grapevine.scripts.launch.ssh.messages import Ready
+from grapevine.scripts.launch.ssh.network import ports, tunnels
+from grapevine.scripts.launch.ssh.network.survey import Network
 from tests.ports import free_address
 
 

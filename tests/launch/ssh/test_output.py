@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from grapevine.launch.ssh import terminal
-from grapevine.launch.ssh.output import MAX_LINE_BYTES, Lines, Notices, Stream
+from grapevine.scripts.launch.ssh import terminal
+from grapevine.scripts.launch.ssh.output import MAX_LINE_BYTES, Lines, Notices, Stream
 
 
 def shown(first: bytes, before: bytes, after: bytes, *, has_failed: bool = False) -> bytes:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from grapevine.launch.ssh.messages import Ready
-from grapevine.launch.ssh.network.routes import Endpoint, Joining, Routes
+from grapevine.scripts.launch.ssh.messages import Ready
+from grapevine.scripts.launch.ssh.network.routes import Endpoint, Joining, Routes
 
 
 def routes_of(tunnels: str, **callers: str) -> Routes:

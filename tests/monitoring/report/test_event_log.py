@@ -6,7 +6,7 @@ from typing import Any
 
 from grapevine.members.records import Member, State
 from grapevine.monitoring.report.event_log import MAX_EVENTS, REPEAT_SECONDS, STALLED_FACTOR, EventLog
-from tests.protocols.gossip.records import record
+from tests.gossip.records import record
 
 
 def texts(log: EventLog) -> list[str]:

@@ -7,10 +7,10 @@ import math
 
 import pytest
 
+from grapevine.gossip.core.round import RoundReport, Timing
 from grapevine.members.digest import MAX_SHARES
 from grapevine.monitoring.report.recent_rounds import OVERDUE_ROUNDS, LossCurve, Point, RecentRounds, loss_point
 from grapevine.monitoring.report.totals import Exchanges, Totals
-from grapevine.protocols.gossip.round import RoundReport, Timing
 
 
 def report(round: int, seconds: float = 1.0, chunks: int = 8) -> RoundReport:

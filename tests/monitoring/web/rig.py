@@ -13,16 +13,16 @@ from types import MappingProxyType
 from typing import Any
 
 from grapevine.assembly.parts import make_policy, make_schedule
+from grapevine.gossip.core.coordination import Coordination
 from grapevine.members.digest import Digest
 from grapevine.members.records import Member, State
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
 from grapevine.monitoring.web.port import listen
 from grapevine.monitoring.web.server import WebServer
-from grapevine.protocols.gossip.coordination import Coordination
 from tests.daemon.rig import config
-from tests.protocols.gossip.records import record
-from tests.protocols.gossip.test_coordination import NullSender
+from tests.gossip.records import record
+from tests.gossip.test_coordination import NullSender
 
 TIMEOUT_SECONDS = 10.0
 

@@ -322,6 +322,22 @@ def test_the_graph_shows_the_exchange_rate_and_the_staleness_of_each_edge(browse
 
 
 @pytest.mark.slow
+def test_a_live_page_names_a_hung_peer_and_keeps_its_peers_online(browser: Browser) -> None:
+    monitor = make_monitor()
+    monitor.every = 100.0
+    receive_records(monitor, member(1, version=11, problems={"trainer_hung": "its trainer hangs"}))
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#warnings")).to_have_text("Peer 1: its trainer hangs.", timeout=TIMEOUT_MS)
+        expect(page.locator("#peer-1 .bad")).to_have_text("hung")
+        facts = page.locator("#facts").text_content()
+        # A busy browser draws an update long after it has arrived.
+        assert page.evaluate("receivedAt -= 1e6; draw(); $('facts').textContent") == facts
+        page.close()
+
+
+@pytest.mark.slow
 def test_the_page_names_a_quarantined_peer(browser: Browser) -> None:
     monitor = make_monitor()
     monitor.every = 100.0

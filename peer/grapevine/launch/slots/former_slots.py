@@ -20,7 +20,7 @@ def former_slots(invitation: Invitation, port: str, free: str | None = None) -> 
     """
     name, lost = socket.gethostname(), set(invitation.lost_slots)
     addresses = {slot: address.rpartition(":") for slot, address in enumerate(invitation.addresses) if address}
-    named = {slot for slot, machine in enumerate(invitation.machines) if machine == name} & addresses.keys()
+    named = {slot for slot, hostname in enumerate(invitation.hostnames) if hostname == name} & addresses.keys()
     hosts = {host for host in {addresses[slot][0] for slot in (named | lost) & addresses.keys()} if is_here(host)}
     # Hosts behind different routers can have the same IP address, so the address alone proves nothing.
     here = {slot for slot, (host, _, _) in addresses.items() if host in hosts and slot in named | lost}

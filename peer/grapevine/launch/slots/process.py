@@ -14,14 +14,12 @@ from typing import Final, TypeVar
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT
+from grapevine.assembly.splitting import warn_about_split
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import warm_up
-from grapevine.daemon.shared_batches.loop_link import LoopLink
-from grapevine.daemon.sharing_peer import SharingPeer
 from grapevine.launch.slots.start import Slot
 from grapevine.members.deadlines import PRESETS
-from grapevine.monitoring.tracing import open_tracing
 from grapevine.monitoring.web.port import listen, serving
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.scenario import Scenario
@@ -29,7 +27,7 @@ from grapevine.security.keyring import Keyring, is_local
 from grapevine.system.allocator import release_free_memory
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import configure_logs
-from grapevine.training.gradient_process import lower_priority
+from grapevine.training.chunks.gradient_process import lower_priority
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.transport.grpc_channel import listen_error
 from grapevine.transport.message_stream import SlowNetwork
@@ -78,79 +76,60 @@ def check_open_files(links: int, children: int = 0) -> None:
 
 
 @asynccontextmanager
-async def open_peer(slot: Slot, make_peer: Callable[..., P]) -> AsyncIterator[P]:
+async def open_peer(slot: Slot, make_peer: Callable[..., P], *, warns: bool = True) -> AsyncIterator[P]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
     All errors are raised as Fatal.
 
     Args:
         make_peer: A factory that takes the arguments of `Peer`.
+        warns: Whether this peer warns about the task. Peers that share a terminal leave that to one of them.
     """
     config, peer = slot.config, slot.number
 
-    def make_transport(host: Peer) -> GrpcTransport:
-        return _make_transport(slot, host, _slow_network(host.parts.scenario, config.seed + peer))
+    def make_transport(local_peer: Peer) -> GrpcTransport:
+        return grpc_transport(slot, local_peer, _slow_network(local_peer.parts.scenario, config.seed + peer))
 
-    _prepare_process(config)
+    prepare_process(config)
     async with AsyncExitStack() as opened:
         try:
-            host = make_peer(config, peer, make_transport, begins=slot.begins)
-            opened.push_async_callback(host.close)
-            check_open_files(len(host.parts.schedule.links(0, peer)))
-            warm_up(config, host.parts)
+            local_peer = make_peer(config, peer, make_transport, begins=slot.begins)
+            opened.push_async_callback(local_peer.close)
+            check_open_files(len(local_peer.parts.schedule.links(0, peer)))
+            warm_up(config, local_peer.parts)
+            if warns and local_peer.parts.gradient_worker is not None:
+                warn_about_split(config, local_peer.parts.gradient_worker)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
-        if host.parts.task is not None:
+        if local_peer.parts.task is not None:
             release_free_memory()  # building and warming up the model has left about two copies of it
-        if host.parts.trainer_kind == "process" and config.algorithm != "shared-batch" and host.parts.task is not None:
+        if (
+            local_peer.parts.trainer_kind == "process"
+            and config.algorithm != "shared-batch"
+            and local_peer.parts.task is not None
+        ):
             lower_priority()  # with shared-batch or a script, the trainers wait for this process
         kill = getattr(signal, "SIGKILL", signal.SIGTERM)  # on Windows, SIGTERM has the same effect
-        for crash in host.parts.scenario.crash:
+        for crash in local_peer.parts.scenario.crash:
             if crash.peer == peer:
                 events = asyncio.get_running_loop()
-                host.on_start.append(partial(events.call_later, crash.at, os.kill, os.getpid(), kill))
-        async with _serving_web(config, host, slot.keyring):
-            yield host
+                local_peer.on_start.append(partial(events.call_later, crash.at, os.kill, os.getpid(), kill))
+        async with serving_web(config, local_peer, slot.keyring):
+            yield local_peer
 
 
-@asynccontextmanager
-async def open_sharing_peer(slot: Slot, script: LoopLink, num_local: int = 0) -> AsyncIterator[SharingPeer]:
-    """Open the peer of a script that uses the default engine or loader sharding, and serve its web page and metrics inside a `with` block.
-
-    Raise Fatal or ConfigError.
-    """
-    _prepare_process(slot.config)
-    spans = open_tracing(slot.config, slot.number)
-    try:
-        host = SharingPeer(
-            slot.config,
-            slot.number,
-            partial(_make_transport, slot),
-            script,
-            begins=slot.begins,
-            num_local=num_local,
-            spans=spans,
-        )
-        check_open_files(len(host.schedule.links(0, slot.number)))
-        async with _serving_web(slot.config, host, slot.keyring):
-            yield host
-    finally:
-        if spans is not None:
-            await spans.close()
-
-
-def _prepare_process(config: Config) -> None:
+def prepare_process(config: Config) -> None:
     configure_logs(config.log_format, config.log_level, config.peer)
     raise_file_limit()
     torch.set_num_threads(1)
 
 
-def _make_transport(slot: Slot, host: BasePeer, network: SlowNetwork | None = None) -> GrpcTransport:
+def grpc_transport(slot: Slot, peer: BasePeer, network: SlowNetwork | None = None) -> GrpcTransport:
     credentials, timeout = slot.keyring.credentials(slot.number), PRESETS[slot.config.preset].least
     return GrpcTransport(
-        host.identity,
+        peer.identity,
         slot.config.listen,
-        service=host,
+        service=peer,
         credentials=credentials,
         timeout=timeout,
         network=network,
@@ -164,7 +143,7 @@ def _slow_network(scenario: Scenario, seed: int) -> SlowNetwork | None:
 
 
 @asynccontextmanager
-async def _serving_web(config: Config, host: BasePeer, keyring: Keyring) -> AsyncIterator[None]:
+async def serving_web(config: Config, peer: BasePeer, keyring: Keyring) -> AsyncIterator[None]:
     """Serve the web page and the metrics of a peer inside a `with` block, if it has a port for them. Raises Fatal if that is in use."""
     if config.metrics_port < 0:
         yield
@@ -176,8 +155,8 @@ async def _serving_web(config: Config, host: BasePeer, keyring: Keyring) -> Asyn
     except OSError:
         why = listen_error(f"{address}:{config.metrics_port}")
         advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
-        raise Fatal(ExitCode.PORT, f"peer {host.peer} can't serve metrics: {why.strerror}{advice}") from None
-    host.bound = BoundPorts(host.peer, "", listener.getsockname()[1])
+        raise Fatal(ExitCode.PORT, f"peer {peer.peer} can't serve metrics: {why.strerror}{advice}") from None
+    peer.bound = BoundPorts(peer.peer, "", listener.getsockname()[1])
     is_lazy = config.task == SCRIPT and not config.metrics_port  # health checks and scrapes use a fixed port
-    async with serving(listener, host.monitor, host.metrics, tokens, is_lazy=is_lazy):
+    async with serving(listener, peer.monitor, peer.metrics, tokens, is_lazy=is_lazy):
         yield

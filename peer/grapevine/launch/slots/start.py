@@ -29,6 +29,7 @@ from grapevine.launch.addresses import (
 )
 from grapevine.launch.slots.former_slots import former_slots
 from grapevine.launch.slots.known_peers import recall
+from grapevine.launch.slots.tickets import Ticket
 from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.options.config import MAX_PEERS, SCRIPT, Config, flag, is_alike, options_of_run, validated
 from grapevine.options.plug_ins import OPTION_TABLES, check_named_locally
@@ -100,7 +101,8 @@ def configured_slot(config: Config) -> Slot:
     peer = config.peer
     if peer is None:
         raise ConfigError("--peer: set the id of this peer, from 0 to peers-1, with --peer, GRAPEVINE_PEER or RANK")
-    if len(config.addresses) != config.peers:
+    is_added = config.peers <= peer == len(config.addresses) - 1  # the run grows, as with `grapevine join`
+    if len(config.addresses) != config.peers and not is_added:
         raise ConfigError(
             f"--address: {len(config.addresses)} addresses for {config.peers} peers; set HOST:PORT of every peer, in the order of ids"
         )
@@ -108,7 +110,7 @@ def configured_slot(config: Config) -> Slot:
         check_address(address)
         if config.addresses.count(address) > 1:
             raise ConfigError(f"--address: two peers have the address {address}; each needs its own")
-    if peer >= config.peers:
+    if peer >= config.peers and not is_added:
         raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}; ids go from 0 to {config.peers - 1}")
     if "listen" not in config.model_fields_set:
         config = config.model_copy(update={"listen": address_to_listen_at(config.addresses[peer])})
@@ -147,16 +149,18 @@ class SlotSearch:
         announce: This host's public address. If only `listen` is set, it defaults to the first address.
         listen: The bind address for connections to the public address.
         name: The required name of the run.
+        ticket: The place that this command had before a restart (tasks only).
     """
 
     addresses: Sequence[str]
     chosen: Keyring | None
-    notify: Callable[[str], None] = lambda sentence: None
+    notify: Callable[[str], None] = lambda message: None
     on_taken: Callable[[int], None] = lambda slot: None
     new_run: Mapping[str, object] | None = None
     listen: str | None = None
     name: str | None = None
     announce: str | None = None
+    ticket: Ticket | None = None
     _has_forwarder: bool = False  # whether a standalone one has answered
     _public_slot: int | None = None  # the peer of this process that has the public address
     _tried: set[int] = field(default_factory=set)
@@ -247,7 +251,7 @@ class SlotSearch:
         """
         first = self.addresses[0]
         if self.new_run is None:
-            return take_slot(first, await request_invitation(first, keyrings_for(first, self.chosen)), self._tried, own)
+            return take_slot(*await self._ask_for_task(), self._tried, own, ticket=self.ticket)
         known = recall(first)
         self._hints = dict.fromkeys(known.addresses, known.run) | self._hints
         began, has_advised = time.monotonic(), False
@@ -273,12 +277,30 @@ class SlotSearch:
             if seconds > SILENT_SECONDS and not has_advised:
                 has_advised = True
                 self.notify(
-                    found.sentence if found.patience or found.forwarder else f"{found.sentence}. {_advice(first)}"
+                    found.message if found.patience or found.forwarder else f"{found.message}. {_advice(first)}"
                 )
             if seconds > WAIT_SECONDS:
                 waited = f"no peer of the cluster answered within {WAIT_SECONDS:g} s"
-                raise Fatal(ExitCode.ABSENT, f"{waited}: {found.sentence}")
+                raise Fatal(ExitCode.ABSENT, f"{waited}: {found.message}")
             await asyncio.sleep(RETRY_SECONDS)
+
+    async def _ask_for_task(self) -> _Found:
+        """Request an invitation at the given address, or else from the peers on the ticket. Raise PeerUnreachable."""
+        first, ticket = self.addresses[0], self.ticket
+        keyrings = keyrings_for(first, self.chosen)
+        try:
+            return _Found(first, await request_invitation(first, keyrings))
+        except PeerUnreachable as error:
+            if ticket is None or isinstance(error, NotAdmitted):
+                raise
+            known = [each for i, each in ticket.addresses.items() if i != ticket.slot and each != first][:MAX_HINTS]
+            answers = await asyncio.gather(
+                *(request_invitation(each, keyrings) for each in known), return_exceptions=True
+            )
+            for address, answer in zip(known, answers, strict=True):
+                if isinstance(answer, InvitationAnswer) and ticket.is_of(answer.status.run):
+                    return _Found(address, answer)
+            raise
 
     def _begin(self, own: Mapping[str, object], keyring: Keyring, listen: str, address: str) -> Slot:
         """Return the slot of the peer that begins a new run."""
@@ -298,7 +320,7 @@ class SlotSearch:
                 await forwarder.wait_for_peers(time.monotonic() + RETURN_SECONDS)
                 if forwarder.peers:
                     answer = await self._ask(address_here(here, forwarder.port), 0.0, is_hint=False)
-                    return answer if isinstance(answer, _Found) else _NotFound(answer.sentence, WAIT_SECONDS)
+                    return answer if isinstance(answer, _Found) else _NotFound(answer.message, WAIT_SECONDS)
         return found
 
     async def _is_free(self, here: str) -> bool:
@@ -346,7 +368,7 @@ class SlotSearch:
             answer = await request_invitation(address, keyrings)
         except EmptyForwarder as error:
             self._has_forwarder = True
-            return _NotFound(error.sentence, forwarder=error.keyring if address == self.addresses[0] else None)
+            return _NotFound(error.message, forwarder=error.keyring if address == self.addresses[0] else None)
         except PeerUnreachable as error:
             if isinstance(error, NotAdmitted) and not is_hint:
                 raise
@@ -354,7 +376,7 @@ class SlotSearch:
             is_slow = time.monotonic() - began > CONNECT_SECONDS / 2
             if is_slow and await asyncio.to_thread(is_used, host, port):
                 return _NotFound(f"the process at {address} does not answer; it may be paused", PAUSED_SECONDS)
-            return _NotFound(error.sentence)
+            return _NotFound(error.message)
         status, invitation = answer.status, answer.invitation
         self._has_forwarder |= status.only_forwards
         is_same_cluster = not set(self.addresses).isdisjoint(invitation.addresses[:1])
@@ -384,7 +406,7 @@ class _NotFound(NamedTuple):
         forwarder: If a standalone forwarder without peers has the first address, the keyring that it has accepted.
     """
 
-    sentence: str
+    message: str
     patience: float = 0.0
     forwarder: Keyring | None = None
 
@@ -457,7 +479,12 @@ async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> Invit
 
 
 def take_slot(
-    address: str, answer: InvitationAnswer, tried: set[int], own: Mapping[str, object], place: Place | None = None
+    address: str,
+    answer: InvitationAnswer,
+    tried: set[int],
+    own: Mapping[str, object],
+    place: Place | None = None,
+    ticket: Ticket | None = None,
 ) -> Slot:
     """Return a slot in the run of the peer at this address, and add it to `tried`.
 
@@ -468,6 +495,7 @@ def take_slot(
         place: The rendezvous address (scripts only). A script reclaims the slot and port of an earlier process on this host, so only one of
             two simultaneous restarts gets them. Otherwise it prefers the run's port, so that one firewall rule suffices. After all hosts
             restart, it takes a slot for which it has checkpoints.
+        ticket: The place that this command had before a restart (tasks only).
 
     Raises:
         Fatal: No slot is available, or the run is incompatible.
@@ -486,6 +514,10 @@ def take_slot(
         former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
         # Hosts behind different routers can have the same name and address, but these peers are alive.
         former = [slot for slot in former if slot not in answer.status.forwarded_peers]
+    elif ticket is not None and ticket.is_of(answer.status.run):
+        former = [ticket.slot] * ticket.is_valid(answer.invitation, has_checkpoints=bool(own.get("checkpoint")))
+    elif own.get("listen") in addresses:  # a host that has lost its files
+        former = [slot for slot in answer.invitation.lost_slots if addresses[slot : slot + 1] == [own["listen"]]]
     folder = own.get("checkpoint") if is_script else None
     saved = [
         slot for slot in answer.invitation.empty_slots if folder and any(Path(str(folder), f"peer-{slot}").glob("*"))
@@ -510,7 +542,9 @@ def take_slot(
             port = wanted if not is_used(host, wanted) and can_listen(f"{host}:{wanted}") else port
         listen = addresses[number] = f"{host}:{port}"
     # Take only the options of the run from the other peer, and not those of its host. It must not decide which files this process writes.
-    of_run = options_of_run(json.loads(answer.invitation.options))
+    of_run = options_of_run(given := json.loads(answer.invitation.options))
+    if not is_script and given.get("resume") == "never":
+        of_run["resume"] = "never"
     check_named_locally(of_run, own)
     if is_script:
         _check_alike(address, validated(of_run), own)

@@ -17,6 +17,9 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+import torch
+from torch import Tensor
+
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
@@ -24,6 +27,7 @@ from grapevine.system.event_loop import STOPPING, add_signal_handler, run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.own_process import exit_at_once
+from grapevine.system.stopping import exit_after_sigterm
 from grapevine_topology import Solutions, reuse_solutions
 
 log = logging.getLogger("grapevine.cluster")
@@ -31,6 +35,8 @@ log = logging.getLogger("grapevine.cluster")
 #: Maximum size, in elements, of an integer buffer that a peer sends to the launcher on exit. Small buffers are counters. Larger ones are
 #: constant tables such as masks, which the launcher already has.
 MAX_INTEGERS: Final = 4096
+#: The request with which the launcher fetches the model on which the peers have agreed.
+FINAL_MODEL: Final = b"final model"
 #: The length of the longest message, in bytes. A summary with the losses of 100,000 rounds has 3 MB.
 MAX_MESSAGE_BYTES: Final = 1 << 30
 
@@ -70,9 +76,9 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
     """Run the peer until it stops, and send its summary to the launcher. Return the exit code."""
     channel, code = await Channel.open(end), ExitCode.OK
     try:
-        async with open_peer(slot, Peer) as host:
+        async with open_peer(slot, Peer, warns=slot.number == 0) as peer:
             addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
-            reading = asyncio.create_task(_obey(host, channel, addresses), name="launcher")
+            reading = asyncio.create_task(_obey(peer, channel, addresses), name="launcher")
 
             async def address_book(bound: BoundPorts) -> Mapping[int, str]:
                 channel.send("metrics_port", bound.metrics_port)
@@ -80,26 +86,36 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
                 return dict(enumerate(await addresses))
 
             def training() -> None:
-                channel.send("resumed", host.resumed)
+                channel.send("resumed", peer.resumed)
                 channel.send("ready_at", time.monotonic())
 
-            host.on_start.append(training)
-            host.fault_watch.is_repeating = lambda: any(j < host.peer for j in host.control.coordination.connected())
-            summary = await host.run(address_book, linger=True)
+            def finished() -> None:
+                channel.send("split", peer.split)
+                channel.send("has_final_model", peer.outcome is not None)
+
+            async def final_model(question: bytes) -> Tensor | None:
+                return peer.final_model()[0].view(torch.uint8) if question == FINAL_MODEL else None
+
+            peer.on_start.append(training)
+            peer.answer = final_model
+            peer.on_finished = finished
+            peer.fault_watch.is_repeating = lambda: any(j < peer.peer for j in peer.control.coordination.connected())
+            summary = await peer.run(address_book, linger=True)
             reading.cancel()
-        _, integers = host.final_model()
+        _, integers = peer.final_model()
         counters = {name: value.tolist() for name, value in integers.items() if value.numel() <= MAX_INTEGERS}
         channel.send("integers", counters)
-        channel.send("split", host.split)
+        channel.send("missing_sites", peer.missing_sites)
+        channel.send("split", peer.split)
         channel.send("summary", summary.as_dict())
     except Fatal as fatal:
-        channel.send("fatal", (int(fatal.code), fatal.sentence))
+        channel.send("fatal", (int(fatal.code), fatal.message))
         code = fatal.code
     await channel.close()
     return code
 
 
-async def _obey(host: Peer, channel: Channel, addresses: asyncio.Future[Sequence[str]]) -> None:
+async def _obey(peer: Peer, channel: Channel, addresses: asyncio.Future[Sequence[str]]) -> None:
     """Handle the messages of the launcher.
 
     Args:
@@ -107,11 +123,12 @@ async def _obey(host: Peer, channel: Channel, addresses: asyncio.Future[Sequence
     """
 
     def stop(reason: str, *, is_complete: bool = False) -> None:
-        host.request_stop(reason, is_complete=is_complete)
+        peer.request_stop(reason, is_complete=is_complete)
         if not addresses.done():
             addresses.set_result([])
 
     add_signal_handler(signal.SIGTERM, stop, "SIGTERM")
+    exit_after_sigterm(peer.stop_seconds)
     async for kind, content in channel.messages():
         if kind == "stop":
             stop(**content)

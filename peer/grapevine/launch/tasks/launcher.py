@@ -16,12 +16,12 @@ from typing import Any
 
 from grapevine.assembly.parts import make_schedule, parameter_server_of
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
+from grapevine.gossip.core.algorithm import remedy
+from grapevine.gossip.partitions import Split
 from grapevine.launch.slots.start import local_slot
 from grapevine.launch.tasks.child import Channel, child_main
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithm import remedy
-from grapevine.protocols.gossip.partitions import Split
 from grapevine.security.keyring import Keyring, new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
@@ -55,6 +55,8 @@ class Child:
         resumed: A text about the earlier run that the peer continues.
         integers: The integer buffers of its model by name.
         split: The fields of its `Split`, if it has no common model with the other peers.
+        has_final_model: Whether it has the model on which the peers have agreed. None until its part in the run is over.
+        missing_sites: The error message if the run lacks the private data of a site.
         ended: The process has ended, and all its messages were read.
         overdue: The launcher killed the process, because it did not stop in time.
     """
@@ -71,6 +73,8 @@ class Child:
     summary: Mapping[str, Any] | None = None
     integers: Mapping[str, Any] = field(default_factory=dict)
     split: tuple[Sequence[int], str] | None = None
+    has_final_model: bool | None = None
+    missing_sites: str = ""
     fatal: Fatal | None = None
     ended: bool = False
     overdue: bool = False
@@ -83,7 +87,7 @@ class Child:
     @property
     def cause_of_death(self) -> str:
         if self.fatal is not None:
-            return self.fatal.sentence
+            return self.fatal.message
         if self.overdue:
             return "did not stop in time, and was killed"
         code = self.process.exitcode
@@ -130,14 +134,14 @@ class Launcher:
     async def send_addresses(self) -> None:
         """Wait until every peer accepts connections, then send all addresses to each peer. Raise Fatal if a peer fails. There is no time
         limit, because a peer first loads its data."""
-        await self._until(lambda: self._have("address"))
+        await self.until(lambda: self._have("address"))
         self._send("addresses", [child.address for child in self.children])
 
     async def wait_until_ready(self) -> float:
         """Wait until every peer trains. Return the (monotonic) time at which the last peer began. Raise Fatal if a peer fails, or after
         --start-timeout."""
         seconds = self.config.start_timeout + 10.0
-        if not await self._until(lambda: self._have("ready_at"), seconds):
+        if not await self.until(lambda: self._have("ready_at"), seconds):
             raise Fatal(ExitCode.ABSENT, f"not every peer is ready after {seconds:g} s; raise --start-timeout")
         return max(child.ready_at or 0.0 for child in self.children)
 
@@ -150,6 +154,10 @@ class Launcher:
     def splits(self) -> list[Split]:
         """The reports of the peers that ended without a common model."""
         return [Split((*child.split[0],), child.split[1]) for child in self.children if child.split]
+
+    def holders(self) -> list[int]:
+        """Return the peers that have the final model. A partitioned run has none."""
+        return [] if self.splits else [child.peer for child in self.children if child.has_final_model]
 
     def lost(self) -> dict[int, str]:
         """Return the cause of death of each peer that died, by its id."""
@@ -182,9 +190,9 @@ class Launcher:
         if any(child.ready_at is None and not child.ended for child in self.children):
             seconds = min(seconds, STOP_SECONDS_BEFORE_TRAINING)
         self._send("stop", {"reason": reason, "is_complete": is_complete})
-        if not await self._until(self._all_ended, seconds):
+        if not await self.until(self._all_ended, seconds):
             self.kill()
-            await self._until(self._all_ended, KILL_SECONDS)
+            await self.until(self._all_ended, KILL_SECONDS)
         watching = [child.watching for child in self.children if child.watching is not None]
         for task in watching:
             task.cancel()
@@ -192,7 +200,7 @@ class Launcher:
 
     async def wait_for_error(self) -> None:
         """Call this when no peer answers any more. If an error message arrives that explains why, raise it as Fatal."""
-        await self._until(lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS)
+        await self.until(lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS)
         self.check()
 
     def _all_ended(self) -> bool:
@@ -204,7 +212,7 @@ class Launcher:
                 child.overdue = True
                 child.process.kill()
 
-    async def _until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
+    async def until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
         """Return whether the condition becomes true in time."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
 
+from grapevine.gossip.core.algorithm import is_finite
+from grapevine.launch.tasks.child import FINAL_MODEL
 from grapevine.launch.tasks.results import loss_of
 from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of
 from grapevine.monitoring.terminal.table import findings_in
@@ -34,6 +37,7 @@ class Observer:
         answered: The healthy peers that sent their model in the last `fetch`. Only these are averaged.
         statuses: The newest status of each peer.
         shares_batches: Whether training is synchronous. Then only the peer with the most steps is in `answered`, because others may lag.
+        final: The model [d] on which the peers have agreed at their limit.
     """
 
     clients: Sequence[PeerClient]
@@ -41,6 +45,7 @@ class Observer:
     ready_at: float
     parameter_server: int | None = None
     shares_batches: bool = False
+    final: Tensor | None = None
     answered: list[int] = field(default_factory=list)
     _reached: list[int] = field(default_factory=list)
     curve: list[Observation] = field(default_factory=list)
@@ -77,7 +82,8 @@ class Observer:
         if unexpected or not rounds:
             raise (unexpected or failures)[0]
         faulty = {each.peer for each in findings_in(self.statuses) if each.verdict in ("quarantined", "evicted")}
-        rounds = {i: round for i, round in rounds.items() if i not in faulty or i == self.parameter_server} or rounds
+        for excluded in ({i for i in rounds if not is_finite(self.models[i])}, faulty):  # as in daemon/task_end.py
+            rounds = {i: rounds[i] for i in rounds if i not in excluded or i == self.parameter_server} or rounds
         self._reached = list(rounds)
         if self.shares_batches:
             newest = max(rounds, key=lambda i: (rounds[i], -i))
@@ -86,6 +92,14 @@ class Observer:
         server = self.parameter_server
         mean_round = sum(rounds.values()) / len(rounds) if server not in rounds else rounds[server]
         return max(fetched_at) - self.ready_at, mean_round
+
+    async def fetch_final(self, peers: Iterable[int]) -> None:
+        """Fetch the final model from the first of these peers that answers."""
+        for peer in peers:
+            with suppress(PeerUnreachable):
+                data = await self.clients[peer].ask_script(FINAL_MODEL, self.models[0].nbytes, FETCH_SECONDS)
+                self.final = torch.frombuffer(data, dtype=torch.float32)
+                return
 
     async def observe(self, evaluator: Evaluator, background: Background) -> Observation:
         """Fetch all models, evaluate their mean on the background thread, and add the result to the curve.
@@ -97,7 +111,9 @@ class Observer:
         def evaluate(cancelled: IsCancelled) -> tuple[float, float]:
             rows = models[answered]
             mean = model_of(rows, answered, self.parameter_server)
-            return loss_of(evaluator, mean, cancelled), consensus_distance(rows, mean)
+            return loss_of(evaluator, mean if self.final is None else self.final, cancelled), consensus_distance(
+                rows, mean
+            )
 
         loss, distance = await background.run(evaluate)
         samples = sum(status.samples for status in self.statuses if status is not None)
@@ -113,9 +129,9 @@ class Observer:
 
     def mean(self) -> Tensor | None:
         """Return the model of the run, a vector [d], as of the last fetch: the model of the parameter server if there is one, otherwise
-        the mean of the peers' models. Return None before the first fetch."""
-        if not self.answered:
-            return None
+        the mean of the peers' models. Return None before the first fetch, and `final` once it is known."""
+        if self.final is not None or not self.answered:
+            return self.final
         return model_of(self.models[self.answered], self.answered, self.parameter_server)
 
     async def refresh_statuses(self) -> None:

@@ -12,7 +12,8 @@ from typing import Any
 
 from torch import Tensor
 
-from grapevine.monitoring.report.model_file import OPTION, ModelFile, NotSaved, open_model_file
+from grapevine.monitoring.report.divergence import diverged, divergence
+from grapevine.monitoring.report.model_file import OPTION, ModelFile, NotSaved, open_model_file, saves_state_dict
 from grapevine.monitoring.report.report import open_report, write_report
 from grapevine.monitoring.report.trackers import CLOSE_SECONDS, Tracker, open_tracker
 from grapevine.monitoring.terminal.console import Reporter
@@ -22,7 +23,7 @@ from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
 from grapevine.training.devices import device_of_peer
 from grapevine.training.evaluate import Cancelled, Evaluator
-from grapevine.training.task import Task, build_model
+from grapevine.training.task import Task
 
 
 class Results:
@@ -35,13 +36,16 @@ class Results:
         fatal: The error that ended the run.
         seconds_to_target: After how many seconds of training the target loss was reached.
         model_path: Path of the saved model.
+        has_write_failed: Whether an error has prevented saving the model.
     """
 
     def __init__(self, config: Config, reporter: Reporter) -> None:
         self.config = config
         self.fatal: Fatal | None = None
         self.seconds_to_target: float | None = None
+        self._is_state_dict = True
         self.model_path: Path | None = None
+        self.has_write_failed = False
         self._reporter = reporter
         self._report_path: Path | None = None
         self._why_no_model = ""
@@ -78,7 +82,7 @@ class Results:
     def prepare(self, task: Task) -> None:
         """Reserve the space for the model on the disk. Raise ConfigError."""
         if self._model_file is not None:
-            self._model_file.prepare(build_model(task, self.config.seed))
+            self._model_file.prepare(task)
 
     def connect(self, peer: int | None = None) -> None:
         """Connect to the tracker.
@@ -104,19 +108,26 @@ class Results:
         self.seconds_to_target = seconds
         return f"target loss {target:g} reached"
 
+    def check_loss(self, loss: float, evaluator: Evaluator, cancelled: IsCancelled) -> None:
+        """Fail the run if the loss of its final model shows that it has diverged. Raise Fatal if the code of the task fails."""
+        with suppress(Cancelled), code_of_task():
+            self.fatal = self.fatal or divergence(loss, lambda: evaluator.untrained_loss(cancelled))
+
     def save_model(self, task: Task, vector: Tensor, integers: Mapping[str, Any], facts: Mapping[str, object]) -> None:
         """Write the final model, unless the user does not want it, or an earlier call has written it. The arguments are those of
         `ModelFile.save`. Any thread may call this method."""
+        if not vector.isfinite().all():
+            self.fatal = self.fatal or diverged("the model has NaN or infinite values")
         with self._lock:
             if self._model_file is None or self.model_path is not None:
                 return
             try:
                 self._model_file.save(task, vector, integers, facts)
-                self.model_path = self._model_file.path
+                self.model_path, self._is_state_dict = self._model_file.path, saves_state_dict(task)
             except NotSaved as reason:
                 self._why_no_model = str(reason)
             except Fatal as error:
-                self.fatal = self.fatal or error
+                self.fatal, self.has_write_failed = self.fatal or error, True
 
     def save_part(self, peer: int, task: Task, vector: Tensor, integers: Mapping[str, Any]) -> None:
         """Write the model of one part of a partitioned run beside the final model. `peer` is the lowest id in that part."""
@@ -151,7 +162,7 @@ class Results:
         if (path := self._report_path) is not None:
             self._reporter.emit(f"report: {path}", "report", style="dim", path=str(path))
         if self.model_path is not None:
-            self._reporter.model(self.model_path)
+            self._reporter.model(self.model_path, is_state_dict=self._is_state_dict)
         else:
             self.explain_missing_model()
         if self.fatal is not None:
@@ -173,7 +184,7 @@ def make_evaluator(config: Config, task: Task) -> Evaluator:
     """Return the object that evaluates the models of a run. Raise Fatal if the code of the task fails."""
     device = device_of_peer(config.device, config.peer or 0)
     with code_of_task():
-        evaluator = Evaluator(task, config.seed, config.eval_samples, device)
+        evaluator = Evaluator(task, config.seed, config.eval_samples, device, config.batch_size)
         evaluator.warm_up()
     return evaluator
 

@@ -18,7 +18,7 @@ from grapevine.launch.tasks.results import code_of_task, loss_of
 from grapevine.monitoring.report.observation import Observation
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
-from grapevine.training.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream, partition_dataset
 from grapevine.training.evaluate import CPU, Cancelled, Evaluator
 from grapevine.training.flat import FlatModel
@@ -106,7 +106,7 @@ class SingleMachine:
             self._gradient_worker.load(self.params)
             batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
         if batch.finite:
-            self._optimizer.step(batch.gradient, self._batches * self._batch_size, 1 / batch.num_samples)
+            self._optimizer.step(batch.gradient.cpu(), self._batches * self._batch_size, 1 / batch.num_samples)
         self.nonfinite_in_a_row = 0 if batch.finite else self.nonfinite_in_a_row + 1
         self._batches += 1
 

@@ -15,7 +15,6 @@ from functools import cache, partial
 from typing import Any, Final, NoReturn, TypeVar
 
 import torch
-from torch import nn
 
 from grapevine.assembly.parts import (
     BAD_INPUT,
@@ -29,6 +28,7 @@ from grapevine.assembly.parts import (
 )
 from grapevine.daemon.base_peer import STOP_REQUESTED
 from grapevine.daemon.checkpointing import check_checkpoints
+from grapevine.daemon.task_end import COMPLETE
 from grapevine.launch.addresses import address_here, check_page_ports, page_address
 from grapevine.launch.slots.process import check_open_files
 from grapevine.launch.tasks.launcher import Launcher
@@ -45,19 +45,15 @@ from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
-from grapevine.system.torch_internals import BatchNorm
 from grapevine.training.devices import device_of_peer
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import Task, build_model, check_task, load_task
 from grapevine.transport.client import PeerClient, PeerUnreachable
-from grapevine.wire.gossip_pb2 import State
 
 log = logging.getLogger("grapevine.run")
 
 T = TypeVar("T")
-#: With smaller batches, BatchNorm statistics are so noisy that the model gets much worse.
-MIN_NORMED_SAMPLES: Final = 8
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 #: How many seconds pass between two requests for the status of a peer.
@@ -67,7 +63,7 @@ STATUSES_A_SECOND: Final = 24
 #: If a peer does not answer this many status requests in a row, the launcher ends the run without waiting for it.
 MAX_UNANSWERED = 5
 #: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
-LIMIT: Final = "the limit of rounds or seconds was reached"
+LIMIT: Final = "the limit was reached"
 #: Seconds until the launcher prints why it is waiting. The interval doubles after each message.
 LONG_WAIT: Final = 5.0
 #: After the user has stopped the run, the evaluation of the final models ends after this many seconds.
@@ -98,24 +94,12 @@ def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> 
         for name in ("train_data", "test_data"):
             setattr(task, name, cache(getattr(task, name)))
         make_shares(config, task, check_task(task))
-        module = build_model(task, config.seed)
-        _check_batch_norm(config, module)
-        model = FlatModel(module)
+        model = FlatModel(build_model(task, config.seed))
         make_optimizer(config, task, model, model.vector)
         check_checkpoints(config, model.layout.fingerprint())
         return task, model.vector.numel()
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
-
-
-def _check_batch_norm(config: Config, module: nn.Module) -> None:
-    samples = config.batch_size // config.chunks
-    is_divided = config.chunks > 1 and not config.method.shares_batches
-    if is_divided and samples < MIN_NORMED_SAMPLES and any(isinstance(layer, BatchNorm) for layer in module.modules()):
-        log.warning(
-            "BatchNorm gets only %d samples at a time, which makes the model worse; add --chunks 1 to compute whole batches",
-            samples,
-        )
 
 
 class LocalRun:
@@ -213,7 +197,7 @@ class LocalRun:
         results.fatal = fatal = results.fatal or _final_error(launcher)
         run = Run(
             config=config,
-            error=fatal.sentence if fatal is not None else None,
+            error=fatal.message if fatal is not None else None,
             seconds_to_target=results.seconds_to_target,
             wall_seconds=wall_seconds,
             start_seconds=ready_at - started_at,
@@ -223,9 +207,12 @@ class LocalRun:
             models=observer.final_models(),
             lost=launcher.lost(),
             alone=self._curve_alone(),
+            final=observer.final,
         )
         await asyncio.to_thread(self._save)
         report = await self._evaluated(run, evaluator)
+        if results.fatal is not None and results.fatal.code is ExitCode.NONFINITE:
+            report["error"] = results.fatal.message
         results.track({"test accuracy": report["test_accuracy"], **report["metrics"]}, report["rounds"] or 0)
         results.write_report(report)
         return report
@@ -294,7 +281,7 @@ class LocalRun:
             return "interrupted"
         except Fatal as fatal:
             self.results.fatal = fatal
-            return fatal.sentence
+            return fatal.message
         finally:
             await asyncio.gather(*(client.close() for client in observer.clients))
 
@@ -304,6 +291,9 @@ class LocalRun:
         while True:
             self.launcher.check()
             finished = self._all_finished(observer)
+            if finished:
+                await observer.refresh_statuses()
+                await observer.fetch_final(self.launcher.holders())
             began, busy = time.monotonic(), time.process_time()
             try:
                 seen = await observer.observe(ready, self._background)
@@ -321,7 +311,8 @@ class LocalRun:
                 return LIMIT
             if self._alone is not None:
                 await self._compare(partial(self._alone.train_until, ready, seen.seconds))
-            await asyncio.sleep(pause_after(time.monotonic() - began, time.process_time() - busy, config.eval_every))
+            pause = pause_after(time.monotonic() - began, time.process_time() - busy, config.eval_every)
+            await self.launcher.until(lambda: self._all_finished(observer), pause)
 
     async def _compare(self, train: Callable[[IsCancelled], None]) -> None:
         """Train the single-machine baseline. If this fails, the run continues without the comparison. Raise Interrupted."""
@@ -329,11 +320,12 @@ class LocalRun:
             await unless_stopped(self.stop, self._background.run(train))
         except Fatal as failed:
             self._alone = None
-            self.view.note(f"{failed.sentence}; the run continues without the comparison")
+            self.view.note(f"{failed.message}; the run continues without the comparison")
 
     async def _keep_statuses(self, observer: Observer) -> NoReturn:
         while True:
             await observer.refresh_statuses()
+            self.launcher.changed.set()  # `_all_finished` also depends on the statuses
             self.launcher.check()  # `_observe` checks this too, but not while it evaluates a model, which may take long
             self._show(observer)
             await asyncio.sleep(max(STATUS_SECONDS, self.config.peers / STATUSES_A_SECOND))
@@ -346,11 +338,9 @@ class LocalRun:
 
     def _all_finished(self, observer: Observer) -> bool:
         """Return whether all running peers have finished their training. Peers that have not answered for a long time are ignored."""
-        if all(status is None for status in observer.statuses):
-            return False
-        running = [child.peer for child in self.launcher.children if not child.ended]
-        statuses = [observer.statuses[peer] for peer in running if observer.unanswered[peer] < MAX_UNANSWERED]
-        return all(status is not None and status.state == State.STATE_FINISHED for status in statuses)
+        running = [child for child in self.launcher.children if not child.ended]
+        awaited = [child for child in running if observer.unanswered[child.peer] < MAX_UNANSWERED] or running
+        return all(child.has_final_model is not None for child in awaited)
 
     # finish
 
@@ -364,8 +354,8 @@ class LocalRun:
         facts = {name: found[name] for name in ("rounds", "samples") if found[name] is not None}
         # The integer buffers are those of one peer, because a mean of integers is no integer.
         integers = {child.peer: child.integers for child in self.launcher.children if child.integers}
-        owner = observer.answered[0] if observer.shares_batches else observer.parameter_server
-        chosen = owner if owner in integers else min(integers, default=0)
+        owners = (*self.launcher.holders(), observer.parameter_server, *observer.answered, *integers)
+        chosen = next((j for j in owners if j is not None and j in integers), 0)
         self.results.save_model(task, vector, integers.get(chosen, {}), facts)
         for part in sorted({each.part for each in self.launcher.splits}):
             if peers := [j for j in part if j in observer.answered]:
@@ -391,7 +381,7 @@ class LocalRun:
                 with suppress(Interrupted):
                     await self._compare(partial(self._alone.catch_up, ready, loss))
                 run = replace(run, alone=self._curve_alone())
-            making = self._background.run(lambda _: make_report(run, ready, enough))
+            making = self._background.run(lambda _: self._checked_report(run, ready, enough))
             evaluating = asyncio.ensure_future(self._show_wait(making, lambda: "evaluating the final models"))
             with suppress(Interrupted):
                 await unless_stopped(self.stop, asyncio.shield(evaluating))
@@ -401,9 +391,15 @@ class LocalRun:
             evaluating.cancel()
         return make_report(run, None)
 
+    def _checked_report(self, run: Run, evaluator: Evaluator, cancelled: IsCancelled) -> dict[str, Any]:
+        report = make_report(run, evaluator, cancelled)
+        if report["train_loss"] is not None:
+            self.results.check_loss(report["train_loss"], evaluator, cancelled)
+        return report
+
 
 def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:
-    """Return the reason for the report. If the launcher's reason is LIMIT, signals to single peers may have ended the run instead."""
+    """Return the reason for the report. LIMIT is replaced by the peers' own reason, which is a limit or a signal."""
     if reason != LIMIT:
         return reason
     server = parameter_server_of(config)
@@ -417,7 +413,8 @@ def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:
             return f"peer {peer} was stopped ({sign}), and {config.algorithm} needs its parameter server"
     if len(signalled) == len(launcher.children):
         return f"all peers were stopped ({next(iter(signalled.values()))})"
-    return reason
+    reasons = (each["stop_reason"] for each in launcher.summaries if each["peer"] not in signalled)
+    return next((each for each in reasons if each != COMPLETE), reason)
 
 
 def open_in_browser(url: str, failed: Callable[[], object]) -> threading.Thread:
@@ -450,4 +447,5 @@ def _final_error(launcher: Launcher) -> Fatal | None:
         return fatal
     if not launcher.summaries:
         return Fatal(ExitCode.LOST, "no peer reported how it ended")
-    return next((Fatal(ExitCode.INCOMPLETE, each.sentence) for each in launcher.splits), None)
+    errors = (*(each.message for each in launcher.splits), *(child.missing_sites for child in launcher.children))
+    return next((Fatal(ExitCode.INCOMPLETE, error) for error in errors if error), None)

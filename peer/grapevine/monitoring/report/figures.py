@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 if TYPE_CHECKING:
     from grapevine.members.findings import Finding
     from grapevine.monitoring.report.totals import Totals
-    from grapevine.training.accumulator import Samples
+    from grapevine.training.chunks.accumulator import Samples
 
 T = TypeVar("T")
 
@@ -154,7 +154,8 @@ class PeerSummary:
         status="samples_nonfinite",
     )
     samples_dropped: int = figure(
-        "Samples that the parameter server did not use, because they came too late", lambda of: of.samples.dropped
+        "Samples that the parameter server did not use, because they came too late, and those of dropped outliers",
+        lambda of: of.samples.dropped,
     )
     samples_abandoned: int = figure(
         "Samples that were not used yet when the peer stopped",

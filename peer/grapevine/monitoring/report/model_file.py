@@ -1,6 +1,6 @@
 """Save the final model of a run as a safetensors file (docs/guides/own-task.md).
 
-The tensors have the names and shapes of the model's `state_dict()`. So `model.load_state_dict(load_file(path))` loads the file.
+It contains the tensors of `Task.saved_state`, by default the model's `state_dict()`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from grapevine.system.logs import event
 from grapevine.system.output import FileInUse, NoSpace, OutputFile
 from grapevine.system.version import __version__
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import Task, build_model
+from grapevine.training.task import Task, build_model, overrides
 
 log = logging.getLogger("grapevine.run")
 
@@ -43,11 +43,12 @@ class ModelFile:
         self._config = config
         self._is_chosen = is_chosen
 
-    def prepare(self, module: nn.Module) -> None:
+    def prepare(self, task: Task) -> None:
         """Reserve the space on the disk. Raise ConfigError if the file format does not support a value of the model, or if the disk is
         full. If the user did not choose the path, a full disk is only a warning, and `save` tries again."""
+        tensors = _state(task, build_model(task, self._config.seed))
         try:
-            self._file.reserve(sum(tensor.nbytes + HEADER_BYTES for tensor in _state(module).values()) + HEADER_BYTES)
+            self._file.reserve(sum(tensor.nbytes + HEADER_BYTES for tensor in tensors.values()) + HEADER_BYTES)
         except NoSpace as full:
             if self._is_chosen:
                 raise ConfigError(f"{full}; free some space, choose another file, or use {OPTION} none") from None
@@ -72,10 +73,11 @@ class ModelFile:
                 f"the model is not saved, because it contains NaN or infinite values; {self.path} is unchanged"
             )
         model = FlatModel(build_model(task, self._config.seed))
-        model.vector.copy_(vector)
-        tensors = _state(model.module)
+        model.load(vector)
+        state = model.module.state_dict()
         for name, value in integers.items():
-            tensors[name].copy_(torch.as_tensor(value))
+            state[name].copy_(torch.as_tensor(value))
+        tensors = _state(task, model.module)
         config = self._config
         metadata = {"format": "pt", "grapevine": __version__, "task": config.task, "algorithm": config.algorithm}
         metadata |= {"run": config.run, "peers": str(config.peers), "seed": str(config.seed)}
@@ -87,16 +89,27 @@ class ModelFile:
         self._file.close()
 
 
-def _state(module: nn.Module) -> Mapping[str, Tensor]:
-    """Return the `state_dict()` of a model. Raise ConfigError if the file format does not support a value in it."""
-    state: dict[str, object] = module.state_dict()
+def saves_state_dict(task: Task) -> bool:
+    """Return whether the task saves the model's whole `state_dict()`."""
+    return not overrides(task, "saved_state")
+
+
+def _state(task: Task, module: nn.Module) -> Mapping[str, Tensor]:
+    """Return the tensors to save. Raise ConfigError if the task fails, or if the file format does not support a value."""
+    source = "state_dict() of the model" if saves_state_dict(task) else "saved_state() of the task"
+    try:
+        state: dict[str, object] = dict(task.saved_state(module))
+    except Exception as error:
+        raise ConfigError(f"{OPTION}: {source} failed: {type(error).__name__}: {error}") from error
+    if not state:
+        raise ConfigError(f"{OPTION}: {source} is empty; return the tensors to save, or use {OPTION} none")
     tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
     wrong = dict.fromkeys(state.keys() - tensors.keys(), "not a tensor")
     wrong |= {name: str(value.dtype) for name, value in tensors.items() if value.dtype not in DTYPES}
     if wrong:
         name = min(wrong)
         raise ConfigError(
-            f"{OPTION}: the file format does not support {name!r} in state_dict() of the model ({wrong[name]}); use {OPTION} none"
+            f"{OPTION}: the file format does not support {name!r} in {source} ({wrong[name]}); use {OPTION} none"
         )
     return tensors
 

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from grapevine.assembly.parts import parameter_server_of
+from grapevine.gossip.algorithms import traits_of
 from grapevine.monitoring.report.observation import Observation, compare, consensus_distance, model_of
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.system.logs import plain
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
@@ -41,6 +41,7 @@ class Run:
         models: The final model [d] of each peer that responded, by id.
         lost: The reason for each peer that failed or was killed, by id.
         alone: Loss curve of the single-machine baseline, or empty if it was not measured.
+        final: The model [d] on which the peers have agreed. If None, the result is computed from `models`.
     """
 
     config: Config
@@ -54,6 +55,7 @@ class Run:
     models: Mapping[int, Tensor]
     lost: Mapping[int, str] = field(default_factory=dict)
     alone: Sequence[Observation] = ()
+    final: Tensor | None = None
 
 
 def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
@@ -90,7 +92,8 @@ def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], b
             "consensus_distance": apart,  # exactly 0.0 if all models are equal
         }
 
-    train_loss, test_accuracy = evaluated("loss", mean), evaluated("accuracy", mean)
+    result = mean if run.final is None else run.final
+    train_loss, test_accuracy = evaluated("loss", result), evaluated("accuracy", result)
     peers = [entry(row) for row in with_data_shares(run.summaries, run.config)]
     compared = compare(run.curve, run.alone, run.config.target_loss or 0.0) or (None, None, None)
     accuracies = [row["test_accuracy"] for row in peers if row["test_accuracy"] is not None]
@@ -107,7 +110,7 @@ def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], b
         **totals(peers, run.config),
         "train_loss": train_loss,
         "test_accuracy": test_accuracy,
-        "metrics": evaluated("metrics", mean) or {},
+        "metrics": evaluated("metrics", result) or {},
         "worst_peer_test_accuracy": min(accuracies, default=None),
         "consensus_distance": consensus_distance(models, mean) if models is not None and mean is not None else None,
         **(evaluator.sizes if evaluator is not None else dict.fromkeys(SIZES)),

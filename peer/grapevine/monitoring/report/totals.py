@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
-from grapevine.protocols.gossip.round import RoundReport
+from grapevine.gossip.core.round import RoundReport
 
 #: For this many rounds, a peer stores when each activity began. `grapevine compare` draws these times.
 TIMELINE_ROUNDS = 300

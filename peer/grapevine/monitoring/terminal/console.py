@@ -93,12 +93,12 @@ class Reporter:
         self.console = console
         self.as_json = as_json()
 
-    def emit(self, sentence: str, name: str, *, style: str | None = None, **facts: object) -> None:
+    def emit(self, message: str, name: str, *, style: str | None = None, **facts: object) -> None:
         """Print a message in a rich `style`. With `--log-format json`, log it as the event `name` with the fields `facts`."""
         if self.as_json:
-            log.info("%s", sentence, extra=event(name, **facts))
+            log.info("%s", message, extra=event(name, **facts))
         else:
-            self.console.print(sentence, style=style, markup=False, soft_wrap=True)
+            self.console.print(message, style=style, markup=False, soft_wrap=True)
 
     @contextmanager
     def until_interrupted(self) -> Iterator[None]:
@@ -108,8 +108,11 @@ class Reporter:
         except (Interrupted, KeyboardInterrupt):
             self.emit("interrupted before training began", "interrupted")
 
-    def model(self, path: Path, *, is_complete: bool = True) -> None:
-        """Print the path of the final model and the Python code that loads it."""
+    def model(self, path: Path, *, is_complete: bool = True, is_state_dict: bool = True) -> None:
+        """Print the path of the final model and, for a `state_dict()`, the Python code that loads it."""
+        if not is_state_dict:
+            self.emit(f"model: {path}; it contains the task's saved_state()", "model", path=str(path))
+            return
         self.emit(f"model: {path}; to load it into an instance of your model:", "model", path=str(path))
         if not self.as_json:
             load = f"model.load_state_dict(load_file({str(path)!r}){'' if is_complete else ', strict=False'})"

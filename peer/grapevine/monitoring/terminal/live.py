@@ -16,19 +16,19 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
+from grapevine.gossip.algorithms import traits_of
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.table import (
     Row,
     Screen,
     by_reason,
-    findings_in,
     format_bytes,
     on_topology,
     update_rows,
+    warnings_in,
 )
 from grapevine.options.config import Config
-from grapevine.protocols.gossip.algorithms import traits_of
 from grapevine.wire.gossip_pb2 import StatusReply
 
 #: The loss of a model over time.
@@ -61,13 +61,13 @@ class ProgressView(Reporter):
     def __exit__(self, *exc: object) -> None:
         return None
 
-    def note(self, sentence: str) -> None:
+    def note(self, message: str) -> None:
         """Print a message that stays visible."""
-        self.emit(sentence, "said", style="dim")
+        self.emit(message, "said", style="dim")
 
-    def show_status(self, sentence: str) -> None:
+    def show_status(self, message: str) -> None:
         """Show what the launcher is doing. The next call may replace the message."""
-        self.note(sentence)
+        self.note(message)
 
     def ready(self, address: str) -> None:
         """Announce that all peers are training, with the address of one of them for local clients."""
@@ -158,8 +158,8 @@ class LiveView(ProgressView):
     def __exit__(self, *exc: object) -> None:
         self._live.__exit__(None, None, None)
 
-    def show_status(self, sentence: str) -> None:
-        self._live.update(Spinner("dots", Text(sentence, style="dim")))
+    def show_status(self, message: str) -> None:
+        self._live.update(Spinner("dots", Text(message, style="dim")))
 
     def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
         update_rows(self._rows, dict(enumerate(statuses)))
@@ -168,8 +168,8 @@ class LiveView(ProgressView):
             header.append(f"\n{len(statuses)} peers: speedup {gain:.1f} over the fastest single machine")
         if reason := reason_of(statuses):
             header.append(f"\n{reason}", style="dim")
-        for finding in findings_in(statuses):
-            header.append(f"\n{finding.text}", style="red")
+        for warning in warnings_in(statuses):
+            header.append(f"\n{warning}", style="red")
         self._live.update(Screen(header, self._rows.values()))
 
 

@@ -18,6 +18,7 @@ from rich.text import Text
 
 from grapevine.members.digest import ALONE_ROUNDS
 from grapevine.members.findings import MAX_FINDING, Finding
+from grapevine.members.health import MAX_PROBLEM
 from grapevine.members.script_status import (
     MAX_TEXT,
     PROBLEMS,
@@ -274,6 +275,8 @@ def _time(row: Row, width: int, *, plain: bool) -> Text:
         return Text(row.problem, style="red not dim")
     if any(each.peer == row.peer and each.verdict == "quarantined" for each in row.status.findings):
         return Text("quarantined", style="red")
+    if "trainer_hung" in row.status.problems:
+        return Text("hung", style="red")
     if (script := row.script) is not None and script.state != "training":
         return Text(script_state(script), style="red" if script.state in PROBLEMS else "yellow")
     if not row.trains:
@@ -326,6 +329,16 @@ def shares_batches(status: StatusReply) -> bool:
 def script_of_run(statuses: Iterable[StatusReply]) -> ScriptStatus | None:
     """Return the script status that represents the run's speedup and progress, or None for a task."""
     return representative((each.seconds, script) for each in statuses if (script := decode_script(each)) is not None)
+
+
+def warnings_in(statuses: Iterable[StatusReply | None]) -> list[str]:
+    """Return the sentences about faulty, evicted and unhealthy peers."""
+    known = [status for status in statuses if status is not None]
+    problems = sorted((status.peer, text) for status in known for text in status.problems.values())
+    return [
+        *(finding.text for finding in findings_in(known)),
+        *(f"peer {peer}: {printable(text, MAX_PROBLEM)}" for peer, text in problems),
+    ]
 
 
 def findings_in(statuses: Iterable[StatusReply | None]) -> list[Finding]:

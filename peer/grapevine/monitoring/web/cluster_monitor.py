@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from grapevine.assembly.parts import in_effect
+from grapevine.gossip.core.coordination import Coordination, Status
+from grapevine.gossip.core.round import RoundReport
 from grapevine.members.digest import NUMBERS, Digest, publish_every
 from grapevine.members.findings import finding_of
 from grapevine.members.links import LinkStatus, Pair, by_pair
@@ -26,8 +28,6 @@ from grapevine.monitoring.report.loss_history import completed, own_history
 from grapevine.monitoring.report.recent_rounds import LossCurve, Point, RecentRounds, loss_point, mean_loss
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.run_names import name_of
-from grapevine.protocols.gossip.coordination import Coordination, Status
-from grapevine.protocols.gossip.round import RoundReport
 from grapevine.wire.gossip_pb2 import Neighbor
 from grapevine_topology import Schedule
 
@@ -78,6 +78,8 @@ class ClusterMonitor:
         evaluation: Returns the latest test set results of this peer's model, by name.
         parts: Returns each peer's fraction of the batch, if batches are sharded. Peers without a shard are idle.
         reason: Returns a description of the bottleneck, or "" if the run scales well.
+        scrape_by: A stopping peer waits for the last scrape of Prometheus at most until this time.
+        problems: Returns why this peer is unhealthy: descriptions by reason.
         end: Returns how this peer's training ended, or None while it runs.
     """
 
@@ -107,6 +109,8 @@ class ClusterMonitor:
         self.parts: Callable[[], Mapping[int, float]] = dict
         self.reason: Callable[[], str] = str
         self.end: Callable[[], PeerEnd | None] = lambda: None
+        self.problems: Callable[[], Mapping[str, str]] = dict
+        self.scrape_by = math.inf
         self._digest = digest
         self._schedule = schedule
         self._event_log = EventLog(shares_batches=self._shares_batches)
@@ -205,8 +209,8 @@ class ClusterMonitor:
     def restarted(self, other: int) -> None:
         self.note("back", other, f"peer {other} rejoined after a restart")
 
-    def refused(self, sentence: str) -> None:
-        self.note("refused", None, f"refused: {sentence}")
+    def refused(self, message: str) -> None:
+        self.note("refused", None, f"refused: {message}")
 
     def changed(self, changes: Sequence[NewRecord]) -> None:
         """Add the changes in other peers' records to the event log, and answer new requests for statistics."""
@@ -380,7 +384,7 @@ def _of_scripts(monitor: ClusterMonitor, now: float) -> dict[str, Any]:
 def _script(script: ScriptStatus) -> dict[str, Any]:
     numbers = {name: _number(value) for name, value in script._asdict().items() if isinstance(value, float)}
     tables = {"recomputed": dict(script.recomputed), "time_parts": dict(script.time_parts)}
-    missing = [{**each._asdict(), "text": each.sentence(has_ended=script.state == "ended")} for each in script.missing]
+    missing = [{**each._asdict(), "text": each.message(has_ended=script.state == "ended")} for each in script.missing]
     return {**script._asdict(), **numbers, **tables, "missing": missing}
 
 
@@ -423,6 +427,7 @@ def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None) ->
         "waited_for": _pairs(digest.waited_for),
         "closed_by": _pairs(digest.closed_by),
         "waits_for": list(digest.waits_for),
+        "problems": dict(digest.problems),
         **({} if digest.script is None else {"script": _script(digest.script)}),
     }
 

@@ -101,7 +101,7 @@ class Access:
     def refusal(self, request: web.Request) -> web.Response | None:
         """Return the response that refuses or redirects a request. Return None if the client may read."""
         if not self._tokens:
-            if not _is_this_machine(request.headers.get("Host", "")):
+            if not _is_this_host(request.headers.get("Host", "")):
                 return text_response(
                     403, "open this page as localhost or with its IP address; other host names are refused"
                 )
@@ -140,7 +140,7 @@ def _unauthorized(reason: str) -> web.Response:
     return response
 
 
-def _is_this_machine(host: str) -> bool:
+def _is_this_host(host: str) -> bool:
     """Return whether a Host header names the local host rather than an internet site.
 
     IP addresses, `localhost` and `*.localhost` qualify, because no site can register them.

@@ -47,7 +47,9 @@ function duration(seconds) {
 
 /* `row` is the entry of a peer in the state. row.age: how many seconds ago the peer published its data; null if there are no data */
 
-const ageOf = (row) => row.age === null ? null : row.age + (performance.now() - receivedAt) / 1000;
+/* While the page is live, it shows the view of the last update, however late the browser draws it. */
+const isLive = () => $("live").classList.contains("on");
+const ageOf = (row) => row.age === null ? null : row.age + (isLive() ? 0 : performance.now() - receivedAt) / 1000;
 const isOld = (row) => row.age === null || !current.end && ageOf(row) > about.old_after;
 /* A peer is lost if the peer that serves this page has lost it. It is also lost if its data are old and a neighbour with newer data has lost it. */
 const isLost = (row) => row.membership === "suspect" || isOld(row) && current.peers.some((other) => !isOld(other) && other.broken_links.includes(row.peer));
@@ -56,12 +58,14 @@ const rowsWithData = () => current.peers.filter((row) => row.age !== null);
 const verdictOf = (row) => current.findings.find(({ peer }) => peer === row.peer)?.verdict;
 const faults = () => current.findings.filter(({ verdict }) => verdict !== "evicted");
 const isFaulty = (row) => faults().some(({ peer }) => peer === row.peer);
+const problemsOf = (row) => current.end || isLost(row) || hasLeft(row) ? {} : row.problems || {};
 function stateOf(row) {
   if (verdictOf(row) && (hasLeft(row) || !isLost(row))) return verdictOf(row);
   if (current.end && !isLost(row)) return "";
   if (hasLeft(row)) return "left";
   if (row.membership === "absent") return "not joined yet";
   if (isLost(row)) return "lost";
+  if (problemsOf(row).trainer_hung) return "hung";
   if (row.script) return row.script.state === "training" ? "" : STATES[row.script.state] || row.script.state;
   if (isIdle(row)) return "idle";
   return row.state === "training" ? "" : row.state || "";
@@ -182,7 +186,8 @@ function linkWarnings() {
 function drawWarnings() {
   const script = current.peers.find((row) => row.peer === about.peer)?.script || current.script;
   const problems = [...current.findings, ...script?.missing || []].map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`);
-  const texts = [...problems, ...linkWarnings(), ...current.peers.filter(isAlone).map(warningOf)];
+  const unhealthy = current.peers.flatMap((row) => Object.values(problemsOf(row)).map((text) => `Peer ${row.peer}: ${text}.`));
+  const texts = [...problems, ...unhealthy, ...linkWarnings(), ...current.peers.filter(isAlone).map(warningOf)];
   const box = $("warnings");
   box.hidden = !texts.length;
   document.body.classList.toggle("has-faults", faults().length > 0);
@@ -400,7 +405,7 @@ function drawPeers() {
     set(line, { class: isOld(row) || isLost(row) || hasLeft(row) && !current.end ? "old" : null });
     const tag = cells[0].lastChild;
     setText(tag, [stateOf(row), isAlone(row) && !row.script && "trains alone", row.peer === about.peer && "serves this page"].filter(Boolean).join(", "));
-    set(tag, { class: isFaulty(row) || isAlone(row) || isLost(row) && !hasLeft(row) ? "bad" : null });
+    set(tag, { class: isFaulty(row) || isAlone(row) || problemsOf(row).trainer_hung || isLost(row) && !hasLeft(row) ? "bad" : null });
     const bar = cells[1].firstChild, wait = waitOf(row), shares = sharesOf(row, wait);
     PARTS.forEach((part, p) => { bar.children[p].style.width = `${100 * shares[p]}%`; });
     set(bar, { "aria-label": known ? PARTS.map((part, p) => `${part} ${percent(shares[p])}`).slice(0, row.script ? 1 : undefined).join(", ") : "unknown" });
@@ -515,7 +520,6 @@ function showOffline(text) {
 function connect() {
   const source = new EventSource("events");
   const onState = (event) => { showConnection("on", "live"); receive(JSON.parse(event.data)); };
-  source.addEventListener("open", () => showConnection("on", "live"));
   source.addEventListener("whole", onState);
   source.addEventListener("update", onState);
   source.addEventListener("end", (event) => {
@@ -533,7 +537,7 @@ function connect() {
 /* A host that hangs or loses its power does not close the connection. Without updates, the data get older. */
 setInterval(() => {
   const isSilent = about && performance.now() - receivedAt > Math.max(SILENT_MS, 1000 * about.old_after);
-  if (isSilent && $("live").classList.contains("on")) showOffline("this peer does not answer");
+  if (isSilent && isLive()) showOffline("this peer does not answer");
   if ($("live").classList.contains("off")) draw();
 }, 1000);
 addEventListener("resize", draw);

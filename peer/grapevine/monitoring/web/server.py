@@ -103,7 +103,7 @@ class WebServer:
         if (end := self._monitor.end()) is not None and end.how != "failed":
             self._scraped.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(self._next_scrape):
+                async with asyncio.timeout_at(min(self._next_scrape, self._monitor.scrape_by)):
                     await self._scraped.wait()
         if self._timer is not None:
             self._timer.cancel()
@@ -205,7 +205,9 @@ class WebServer:
         return text_response(200, "ok")
 
     async def _readiness(self, request: web.Request) -> web.Response:
-        """Return "ok" while the peer trains. This path needs no token either."""
+        """Return "ok" while the peer trains and is healthy. This path needs no token either, so it names only the reasons."""
+        if problems := self._monitor.problems():
+            return text_response(503, ", ".join(problems))
         return text_response(200, "ok") if self._monitor.is_training else text_response(503, "not training")
 
     async def _page(self, request: web.Request) -> web.Response:

@@ -37,6 +37,7 @@ def _digits() -> tuple[TensorDataset, TensorDataset]:
 
 
 class _Digits(Task):
+    eval_batch_size = 128
     repeatable: ClassVar[bool] = True
 
     def train_data(self) -> TensorDataset:

@@ -46,6 +46,8 @@ class CropAndFlip(nn.Module):
 
 
 class _Images(Task):
+    eval_batch_size = 128
+
     def __init__(self) -> None:
         self._datasets: dict[bool, TensorDataset] = {}
 

@@ -77,7 +77,7 @@ async def serve_forwarder(
     credentials: Credentials,
     *,
     wait_seconds: float = RETURN_SECONDS,
-    on_refused: Callable[[str], object] = lambda sentence: None,
+    on_refused: Callable[[str], object] = lambda message: None,
 ) -> AsyncIterator[StandaloneForwarder]:
     """Run a forwarder inside a `with` block.
 

@@ -63,6 +63,7 @@ def history() -> Iterator[Iterator[str]]:
     yield states("grapevine_neighbor_route", "route", ("direct", "forwarded", "connecting", "missing"), neighbor=3)
     yield states("grapevine_neighbor_state", "state", ("absent", "alive", "suspect", "left"), neighbor=3)
     yield gauge("grapevine_faulty", 0, 1)
+    yield gauge("grapevine_unhealthy", 0, 1)
     yield gauge("ALERTS", 1, None, alertname="Down", alertstate="pending")
     yield gauge("ALERTS", None, 1, alertname="Down", alertstate="firing")
     yield gauge("grapevine_script_info", 1, host="alice", device="cpu")
@@ -103,6 +104,7 @@ EXPECTED = {
     "script state-timeline: Routes": ROUTES,
     "cluster state-timeline: Alerts": {"Down": "pending yellow, firing red"},
     "cluster state-timeline: Faulty peers": {"peer 0": "healthy green, faulty red"},
+    "cluster state-timeline: Unhealthy peers": {"peer 0": "healthy green, unhealthy red"},
     "peer state-timeline: State": {"peer 3": "absent purple, alive green, suspect yellow, left blue"},
     "script state-timeline: States": {
         "alice (peer 0)": "starting blue, training green, idle blue, fast-forwarding yellow, disconnected red, mismatched red, "
@@ -144,6 +146,7 @@ EXPECTED = {
 
 @needs_grafana
 @pytest.mark.parametrize("panel", EXPECTED)
+@pytest.mark.slow
 def test_a_panel_displays_its_texts_and_colours(screens: Screens, panel: str) -> None:
     assert summary(screens.running, panel) == EXPECTED[panel]
 

@@ -1,0 +1,191 @@
+"""Refusal of outliers: a peer does not average its vector with that of a neighbour if the two differ much more than usual.
+
+Without this, one vector with elements of 1e4 from a broken or hostile peer would ruin the models of all peers. So an exchange of x_i and
+x_j counts only if
+
+    ||x_i - x_j||  <=  MULTIPLE * (median of the last RECENT distances on this link)
+
+or if the distance is at most SMALL times the smaller norm. Healthy models can be PLAUSIBLE norms apart after a host was suspended. Such a
+distance is refused once, and counts if the next exchange confirms it.
+This check catches corrupt vectors. Large updates are scaled down before they enter a model (gossip/robustness/screening.py).
+
+On a new link there is no median yet. The smaller one of ||x_i|| and ||x_j|| is used instead. Some algorithms exchange a second vector, for
+instance a change of the model. This vector has its own median. On a new link, its norm is added to that of the model. If two vectors are
+equal except for rounding, their distance is not used for the median, because it is not typical.
+
+**Both ends make the same decision**, without a message. Both have the same two vectors and the same earlier distances. Each end deletes the
+earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every host. So after a
+refusal, both ends add the weight of the edge to their own weight, and the mean of all models does not change.
+
+**Further refusals never raise the limit.** A peer returns by copying the model of a neighbour that it keeps refusing. It does so only if
+it is the odd one out: it is quarantined, or at least two healthy neighbours refuse it and none accepts it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from statistics import median_low
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.gossip.core.effects import Inbox
+from grapevine.wire.compression import pieces
+
+MULTIPLE: Final = 16.0
+RECENT: Final = 5
+SMALL: Final = 0.25
+PLAUSIBLE: Final = 4.0
+#: A peer copies a model only after this many refusals.
+PATIENCE: Final = 3
+#: A distance of up to this fraction of the vectors' norm counts as a rounding error.
+ROUNDING: Final = 1e-5
+
+#: A sum of many numbers is computed pairwise, until only this number of partial sums is left. These are added exactly.
+FEW: Final = 64
+
+#: The kinds of vectors. Each kind has its own median.
+MODELS, CHANGES = 0, 1
+
+CORRUPT: Final = "corrupt"
+OUTLIER: Final = "outlier"
+
+
+@dataclass(slots=True)
+class _History:
+    """The recent accepted distances to one neighbour for one kind of vectors.
+
+    Attributes:
+        sizes: The norms of (the own vector, that of the neighbour), measured when there was no earlier distance, and after a refusal.
+    """
+
+    recent: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
+    was_refused: bool = False
+    sizes: tuple[float, float] = (0.0, 0.0)
+
+
+class Outliers:
+    """Decides whether a received vector may be averaged with the vector of this peer (`mine`)."""
+
+    def __init__(self) -> None:
+        self._histories: dict[int, dict[int, _History]] = {}  # by neighbour and kind
+        self._accepted: list[float] = []
+        self._refusals: Counter[int] = Counter()  # by neighbour, since any model was accepted
+        self._sources: list[int] = []  # the neighbours whose next model this peer copies
+        self._copy: list[Tensor] = []
+
+    def forget(self, peer: int) -> None:
+        """Delete the earlier distances to a neighbour. Both ends call this before the first exchange over a new link."""
+        self._histories.pop(peer, None)
+
+    def distance(self) -> float | None:
+        """Return the root mean square distance of the models that were accepted since the last call, or None if there are none."""
+        accepted, self._accepted = self._accepted, []
+        return math.sqrt(sum(d * d for d in accepted) / len(accepted)) if accepted else None
+
+    def filter_inbox(self, mine: Tensor, inbox: Inbox, kind: int = MODELS) -> tuple[dict[int, Tensor], dict[int, str]]:
+        """Return (the accepted vectors, in the order of the peer numbers; the other peers, with the reasons)."""
+        accepted, lost = {}, dict(inbox.lost)
+        for peer in sorted(inbox.vectors):
+            why = self.refusal(peer, mine, inbox.vectors[peer], kind)
+            if why is None:
+                accepted[peer] = inbox.vectors[peer]
+            else:
+                lost[peer] = why
+        return accepted, lost
+
+    def refusal(self, peer: int, mine: Tensor, theirs: Tensor, kind: int = MODELS) -> str | None:
+        """Return why two vectors [d] may not be averaged, or None if they may."""
+        if not mine.numel():  # a simulation without a model
+            if kind == MODELS:
+                self._accepted.append(0.0)
+            return None
+        cut = ((mine[start:stop], theirs[start:stop]) for start, stop in pieces(mine.numel()))
+        return self.refusal_of_pieces(peer, cut, kind)
+
+    def refusal_of_pieces(self, peer: int, vectors: Iterable[tuple[Tensor, Tensor]], kind: int = MODELS) -> str | None:
+        """Return why two vectors may not be averaged, or None if they may. They are given as pairs of slices (local, neighbour's)."""
+        histories = self._histories.setdefault(peer, {})
+        history = histories.setdefault(kind, _History())
+        between, sizes = _SumOfSquares(), (_SumOfSquares(), _SumOfSquares())
+        measures_sizes, copy = history.was_refused or not history.recent, []
+        for mine, theirs in vectors:
+            between.add(theirs - mine)
+            if measures_sizes:
+                sizes[0].add(mine.clone())
+                sizes[1].add(theirs.clone())
+            if kind == MODELS and peer in self._sources and not self._copy:
+                copy.append(theirs.clone())
+        distance = between.root()
+        if not math.isfinite(distance):
+            return CORRUPT
+        if measures_sizes:
+            history.sizes = sizes[0].root(), sizes[1].root()
+        is_rounding = distance <= ROUNDING * min(history.sizes)
+        history.was_refused = not is_rounding and _is_far(distance, _size(histories.values()), history)
+        if kind == MODELS and history.was_refused:
+            self._refusals[peer] += 1
+            self._copy += copy
+        elif kind == MODELS:
+            self._accepted.append(distance)
+            self._refusals.clear()
+        return OUTLIER if history.was_refused else None
+
+    def take_healthy_model(self, own: int, is_quarantined: Callable[[int], bool]) -> Tensor | None:
+        """Return the refused model [d] with which the peer `own` must continue, if any. Call this after each round."""
+        copy, self._copy = self._copy, []
+        healthy = [j for j, count in self._refusals.items() if count >= PATIENCE and not is_quarantined(j)]
+        self._sources = healthy if len(healthy) > 1 or (healthy and is_quarantined(own)) else []
+        if not (copy and self._sources):
+            return None
+        self._refusals.clear()
+        self._sources = []
+        return torch.cat(copy)
+
+
+def _is_far(distance: float, size: float, history: _History) -> bool:
+    """Return whether a distance is much greater than usual for vectors of this norm, and store it for later decisions."""
+    usual = median_low(history.recent) if history.recent else size
+    is_far = distance > max(MULTIPLE * usual, (PLAUSIBLE if history.was_refused else SMALL) * size)
+    if not (is_far and usual):  # if the usual distance is 0, the first other one replaces it
+        history.recent.append(distance)
+    return is_far
+
+
+def _size(all_kinds: Iterable[_History]) -> float:
+    """Add the norms of all kinds of vectors, for this peer and for the neighbour. Return the smaller sum."""
+    sizes = [kind.sizes for kind in all_kinds]
+    return min(sum(mine for mine, _ in sizes), sum(theirs for _, theirs in sizes))
+
+
+class _SumOfSquares:
+    """Sums squares with bitwise identical results on every host.
+
+    `torch.dot` and `torch.sum` add in an order that depends on the processor.
+    """
+
+    def __init__(self) -> None:
+        self._sums: Tensor | None = None  # [p] of the first piece, the longest
+
+    def add(self, piece: Tensor) -> None:
+        """Add the squares of the elements of one piece [p] of the vector. The piece is overwritten."""
+        piece.mul_(piece)
+        if self._sums is None:
+            self._sums = piece
+        else:
+            self._sums[: piece.numel()].add_(piece)
+
+    def root(self) -> float:
+        """Return the square root of the sum, which is the norm of the vector. Call this only once, because it overwrites the sum."""
+        if self._sums is None:
+            return 0.0
+        sums, n = self._sums, self._sums.numel()
+        while n > FEW:
+            half = (n + 1) // 2
+            sums[: n - half].add_(sums[half:n])
+            n = half
+        return math.sqrt(math.fsum(sums[:n].tolist()))

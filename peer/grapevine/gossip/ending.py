@@ -1,0 +1,179 @@
+"""Decides when a training has ended, and which peer supplies the final model. daemon/final_model.py is the driver."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.records import Member, State
+
+#: With identical data: once half of the peers have finished, the rest get at least this many seconds for their last steps.
+GRACE_SECONDS: Final = 3.0
+#: If a peer with its own data is lost, the others wait this many seconds for its return before they end without it.
+RETURN_SECONDS: Final = 60.0
+#: The peer of a task ignores a neighbour that has failed this often to send the final model over a working link.
+MAX_FETCHES: Final = 3
+#: It gives up after this many leaders in a row have made no progress.
+MAX_LEADERS: Final = 4
+
+
+class Ending:
+    """Decides for one peer when the training loop has ended.
+
+    Args:
+        waits_for_all: Whether each script must make all its steps, for instance because it has its own data.
+        timeout: Even then, the training ends if no script has made a step for this many seconds.
+        return_seconds: How long to wait for a lost peer that has its own data.
+
+    Attributes:
+        num_lost: How many peers have participated in the current training loop, and are missing now.
+        num_evicted: How many peers the operator has removed. They are not missing.
+        failed_fetches: How often each neighbour has failed to send the final model.
+    """
+
+    def __init__(self, timeout: float, *, waits_for_all: bool, return_seconds: float = 0.0) -> None:
+        self.num_lost = self.num_evicted = 0
+        self.failed_fetches = Counter[int]()
+        self._timeout, self._waits_for_all, self._return_seconds = timeout, waits_for_all, return_seconds
+        self._number, self._most, self._lost_at = 0, 0, -math.inf
+        self._half_at = math.inf
+        self._steps, self._steps_at = -1, math.inf
+
+    def is_due(self, number: int, loops: Collection[LoopProgress], round_seconds: float, now: float) -> bool:
+        """Return whether to average the peers' models now.
+
+        Args:
+            number: The number of the training loop that this average concludes.
+            loops: The progress of all training peers, including this one.
+            round_seconds: The duration of a round. The grace period lasts at least two rounds.
+        """
+        num_ended = sum(each.num_ended >= number for each in loops)
+        if (steps := sum(each.steps for each in loops)) != self._steps or not num_ended:
+            self._steps, self._steps_at = steps, now
+        # The model of a loop that skips steps does not improve, so early stopping can end it. That must not end the others.
+        num_complete = sum(each.num_ended >= number and not each.is_skipping for each in loops)
+        self._half_at = min(self._half_at, now) if 2 * num_complete >= len(loops) else math.inf
+        self._count(number, len(loops) + self.num_evicted, now)
+        if self.num_lost and now < self._lost_at + self._return_seconds:
+            return False
+        if num_ended == len(loops) or now >= self._steps_at + self._timeout:
+            return num_ended > 0
+        return not self._waits_for_all and now >= self._half_at + max(GRACE_SECONDS, 2 * round_seconds)
+
+    def _count(self, number: int, num_present: int, now: float) -> None:
+        self._number, self._most = number, max(self._most if number == self._number else 0, num_present)
+        if self._most - num_present > self.num_lost:
+            self._lost_at = now
+        self.num_lost = self._most - num_present
+
+    def source(self, holders: Collection[int], linked: Collection[int]) -> int | None:
+        """Return the neighbour from which to take the final model, given the peers that have it."""
+        return min((j for j in holders if j in linked), key=lambda j: (self.failed_fetches[j], j), default=None)
+
+
+class TaskEnding(Ending):
+    """Adds the rules for a task, whose peers train up to a limit, and exit with the final model.
+
+    A peer that trains or transfers a model during the end increments `loop.rounds` regularly. All deadlines count from the last change
+    of any peer's progress, so they do not depend on the size of the model.
+
+    Args:
+        patience: After this many seconds without progress, the mean is computed without waiting any longer. After each further period,
+            the next peer replaces the leader.
+        server: The parameter server, which alone can supply the final model.
+        has_one_model: Whether the final model is a copy of the newest replica.
+    """
+
+    def __init__(self, patience: float, server: int | None, *, has_one_model: bool) -> None:
+        super().__init__(patience, waits_for_all=True)
+        self.patience, self._server, self._has_one_model = patience, server, has_one_model
+        self._progress: dict[int, LoopProgress] = {}
+        self._progress_at = math.inf
+
+    def is_own_limit(self, option: str, own: Member, peers: Iterable[Member]) -> bool:
+        """Return whether other peers train on, because they have a higher value of this limit."""
+        others = (getattr(each.limits, option) or math.inf for each in peers if each.state is State.TRAINING)
+        return own.slot != self._server and max(others, default=0) > getattr(own.limits, option)
+
+    def takes_part(self, other: Member, own: Member) -> bool:
+        """Return whether a reachable peer gets the final model. A joining peer with other limits extends the run instead."""
+        if other.state < State.TRAINING:
+            return other.limits == own.limits
+        return self.failed_fetches[other.slot] < MAX_FETCHES and (other.is_complete or not other.has_left)
+
+    def loops(self, peers: Mapping[int, Member], own: int) -> dict[int, LoopProgress]:
+        """Return the progress of the other peers for `is_due`. Nobody waits for a hung trainer."""
+        return {
+            j: each.loop._replace(steps=each.loop.rounds, num_ended=each.loop.num_ended or int(is_hung(each)))
+            for j, each in peers.items()
+            if j != own
+        }
+
+    def evaluator(self, peers: Iterable[Member], own: int) -> int | None:
+        """Return the peer that compares the run's model with the target loss."""
+        able = (each for each in peers if each.state is State.TRAINING and each.limits.target_loss)
+        able = (each for each in able if each.slot == own or not is_hung(each))  # distant peers may not see a hang
+        able = (each for each in able if "evaluation_hung" not in each.digest.problems)
+        first = min(able, key=lambda each: (each.slot != self._server, each.is_quarantined, each.slot), default=None)
+        return None if first is None else first.slot
+
+    def leader(self, peers: Iterable[Member], now: float) -> int | None:
+        """Return the peer that supplies the final model."""
+        able = [each for each in peers if each.loop.num_ended and self._can_lead(each)]
+        able.sort(key=lambda each: (each.is_quarantined, -each.loop.round * self._has_one_model, each.slot))
+        turn = max(self._idle_periods(now) - 1, 0)
+        return able[min(turn, len(able) - 1)].slot if able else None
+
+    def is_over(self, peers: Mapping[int, Member], own: int, now: float) -> bool:
+        """Return whether this peer can exit, because all peers have the same final model or waiting is useless."""
+        if changed := {j: each.loop for j, each in peers.items() if self._progress.get(j) != each.loop}:
+            self._progress, self._progress_at = self._progress | changed, now
+        found = holders(peers.values())
+        if own in found:
+            return len(found) == len(peers) or self._idle_periods(now) >= 1
+        if not found and not any(map(self._can_lead, peers.values())):
+            return now >= self._progress_at + GRACE_SECONDS
+        return self._idle_periods(now) > MAX_LEADERS
+
+    def _can_lead(self, member: Member) -> bool:
+        return not member.loop.is_skipping and self._server in (None, member.slot)
+
+    def _idle_periods(self, now: float) -> int:
+        return int(max(now - self._progress_at, 0.0) / self.patience)
+
+
+def is_hung(member: Member) -> bool:
+    return "trainer_hung" in member.digest.problems
+
+
+def holders(peers: Iterable[Member]) -> set[int]:
+    """Return the peers of a task that have its final model. If several leaders have published one, all peers choose the same."""
+    ranks = {
+        each.slot: (each.outcome.target_loss > 0, each.outcome.num_peers, each.outcome.rounds, each.loop.checksum)
+        for each in peers
+        if each.loop.mean
+    }
+    best = max(ranks.values(), default=None)
+    return {j for j, rank in ranks.items() if rank == best}
+
+
+def absence_of(site: Member | None, *, is_reached: bool, is_early: bool) -> str:
+    """Return why a task ends without the data of a site, as a key of `absence.CAUSES`, or "" if it has them.
+
+    Args:
+        is_early: Whether the run ends before its limit, so that healthy sites are still training.
+    """
+    if site is None:
+        return "absent"
+    if reported := [each.cause for each in site.outcome.missing if each.site == site.slot]:
+        return reported[0]
+    if site.is_complete:
+        return ""
+    if not is_reached:
+        return "lost"
+    if site.state < State.TRAINING:
+        return "skipping"
+    return "" if is_early and not is_hung(site) else "stalled"

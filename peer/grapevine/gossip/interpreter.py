@@ -1,0 +1,521 @@
+"""The interpreter that runs the rounds of all algorithms, for real and for simulated peers. It has no clock, socket or thread.
+
+An algorithm yields effects (core/effects.py). `RoundInterpreter` contains the rules for them: when a round closes, how long a peer waits
+for a neighbour, what happens after a failure, and how the time of a round is counted. It turns each effect into simple actions, which a
+driver executes. The drivers are grapevine/daemon/round_runner.py and grapevine/sim/driver.py. A driver runs a round like this:
+
+    interpreter.begin()
+    result = None
+    while not isinstance(action := interpreter.resume(now, result), RoundReport):
+        result = ...  # execute the action
+
+If `resume` or an action raises an exception, the driver calls `cancel_round`. Meanwhile, the driver passes control messages and changes of
+links to `Coordination`, and changes of exchanges to `Exchanger`.
+
+A round of Non-blocking D-PSGD yields the effect `Both(Accumulate, Mix)`, and passes through these methods:
+
+1. `_round` takes the neighbours and their weights from the schedule, and runs the algorithm up to its effect (`Advance`).
+2. `_begin_mix` starts to swap models with the neighbours, in the background.
+3. `_accumulate` starts the trainer (`OpenBatch`), and calls `Coordination.decide` after each event. That sends a CLOSED message if this
+   peer has finished its batch, and applies the closing policy (round_closing/policies.py).
+4. `_close_batch` takes the gradient sum of the finished chunks (`CloseBatch`), and limits it if it is an outlier.
+5. `_finish_mix` waits briefly for the models, and carries unfinished exchanges into the next round (exchange/carrying.py).
+6. `_round` passes the gradient and the models to the algorithm, which mixes and steps. It then returns a `RoundReport`.
+
+With a barrier, `Exchange` replaces `Mix`, and `_finish_exchanges` waits for each neighbour until its deadline. Only other algorithms need
+the agreement on a ring (allreduce/agreement.py) and the requests to a parameter server (exchange/requests.py).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Protocol
+
+from grapevine.gossip.actions import (
+    Action,
+    Actions,
+    Advance,
+    CloseBatch,
+    Compute,
+    Delegated,
+    FinishChunk,
+    OpenBatch,
+    Superseded,
+    WaitForChange,
+    WaitForExchanges,
+)
+from grapevine.gossip.allreduce.agreement import RingAgreement
+from grapevine.gossip.allreduce.ring import RingAlgorithm
+from grapevine.gossip.allreduce.views import Views
+from grapevine.gossip.core.algorithm import Algorithm, Update, zeros
+from grapevine.gossip.core.coordination import Coordination
+from grapevine.gossip.core.effects import (
+    Accumulate,
+    Accumulated,
+    AllReduceGradient,
+    Answer,
+    Both,
+    ComputeShard,
+    Effect,
+    Either,
+    EitherAnswer,
+    Exchange,
+    FinishStep,
+    Gather,
+    GetView,
+    Inbox,
+    Mix,
+    MixResult,
+    Reply,
+)
+from grapevine.gossip.core.round import RoundReport, Timing
+from grapevine.gossip.core.sample_clock import SampleClock
+from grapevine.gossip.exchange.carrying import GRACE_FRACTION, GRACE_SECONDS, CarriedExchanges
+from grapevine.gossip.exchange.exchanges import Carrier, Exchanger, PeerExchange
+from grapevine.gossip.exchange.requests import Requests
+from grapevine.gossip.exchange.waits import Waits
+from grapevine.gossip.robustness.screening import Screening, Witnesses
+from grapevine.gossip.round_closing.grace import Grace
+from grapevine.gossip.round_closing.policies import CloseReason
+from grapevine.members.deadlines import DeadlineBounds
+from grapevine_topology import RoundPlan, Schedule
+
+
+class Driver(Protocol):
+    """What a `RoundInterpreter` needs from the daemon or the simulator besides actions. These methods return at once."""
+
+    def round_begins(self, round: int) -> None: ...
+
+    def is_batch_done(self) -> bool:
+        """Return whether the trainer has finished all chunks of the open round."""
+
+    def computes_whole_batch(self) -> bool:
+        """Return whether the trainer's current pass is a whole batch of a task."""
+
+    def revoke(self, num_samples: int, fate: str) -> None:
+        """Count samples that the trainer has returned as `dropped` or `abandoned`, because they are in no update of the model."""
+
+    def reset_optimizer(self) -> None:
+        """Discard the state of the optimizer that takes local steps, if there is one."""
+
+    def typical_round_seconds(self) -> float: ...
+
+    def update_view(self) -> None:
+        """Call `RoundInterpreter.update_view` now, and again at the time that it returns."""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundSettings:
+    """The options of a `RoundInterpreter`.
+
+    Attributes:
+        drains: Whether a round waits for the chunk that is being computed when it closes (`--in-flight drain`).
+        round_timeout: The value of `--round-timeout`, in seconds.
+        start_timeout: The value of `--start-timeout`, in seconds.
+        bounds: The shortest and the longest time to wait until a neighbour begins an exchange.
+        max_staleness: For how many rounds an exchange of models may continue. With 0, it ends with its round.
+        max_rounds: The value of `--max-rounds`. The last round waits for all exchanges.
+        max_samples: The value of `--max-samples`, likewise.
+    """
+
+    drains: bool
+    round_timeout: float
+    start_timeout: float
+    bounds: DeadlineBounds
+    max_staleness: int = 0
+    max_rounds: float = math.inf
+    max_samples: float = math.inf
+
+    @property
+    def agreement_timeout(self) -> float:
+        """How many seconds a peer waits until all agree on the members of a ring."""
+        return max(self.start_timeout, self.round_timeout)
+
+
+class RoundInterpreter:
+    """Runs the rounds of one peer. The number of the round is `Coordination.round`.
+
+    Attributes:
+        origin: The time at which the training started. The times in reports are relative to it.
+        waits: The current time, the deadlines, and the request to stop.
+        views: The agreement on the members of the ring; None for algorithms without a ring.
+        clock: Counts the samples of a task. None for scripts, and for algorithms whose own messages have the count.
+        gradients: What the trainer has computed in this round, or None.
+        began: When this round began.
+        computing: Seconds of this round spent computing gradients.
+        accumulating: Seconds from the start of the first gradient until the round closed.
+        mixing: Seconds of this round spent in the algorithm's own calculations.
+    """
+
+    def __init__(
+        self,
+        algorithm: Algorithm,
+        schedule: Schedule,
+        coordination: Coordination,
+        driver: Driver,
+        carrier: Carrier,
+        settings: RoundSettings,
+    ) -> None:
+        self.settings = settings
+        self.exchanger = Exchanger(algorithm, coordination, carrier)
+        self.waits = Waits(
+            algorithm, self.exchanger, settings.bounds, settings.round_timeout, driver.typical_round_seconds
+        )
+        self.carried = CarriedExchanges(self.exchanger, settings.max_staleness)
+        if settings.max_staleness:
+            algorithm.enable_carrying()
+        self.screening = Screening(algorithm, Witnesses(coordination))
+        self.origin = 0.0
+        self.views = Views(coordination, algorithm.state_id) if isinstance(algorithm, RingAlgorithm) else None
+        self.clock: SampleClock | None = None
+        state = algorithm.state
+        if algorithm.has_rounds and not (self.views or algorithm.has_parameter_server or state.has_script):
+            self.clock = SampleClock(coordination, state.num_peers, state.batch_size * state.local_steps)
+        self.gradients: Accumulated | None = None
+        self.began = self.computing = self.accumulating = self.mixing = 0.0
+        self._algorithm = algorithm
+        self._schedule = schedule
+        self._coordination = coordination
+        self._driver = driver
+        self._requests = Requests(self.exchanger, coordination, self.waits)
+        self._ring: RingAgreement | None = None
+        if self.views is not None:
+            self._ring = RingAgreement(
+                self.views, coordination, self.waits, driver.update_view, settings.agreement_timeout
+            )
+        self._grace = Grace(algorithm.state.local_steps)
+        self._actions: Actions[RoundReport]
+        self._plan: RoundPlan
+        self._opened_at: float | None = None  # when the trainer began its batch, minus `mixing` at that time
+        self._close_reason = ""  # of a round whose batch is still open
+
+    # events
+
+    def begin(self) -> None:
+        """Begin the next round. The next call of `resume` must have the result None."""
+        self._actions = self._round()
+
+    def resume(self, now: float, result: object) -> Action | RoundReport:
+        """Continue the round with the result of the last action. Return the next action, or the report at the end of the round.
+
+        Raises Stopped or Superseded. Raises Fatal if the members of a ring can't continue."""
+        self.waits.now = now
+        try:
+            return self._actions.send(result)
+        except StopIteration as end:
+            report: RoundReport = end.value
+            return report
+
+    def cancel_round(self, error: BaseException) -> None:
+        """End the round without an update, because of this exception. Cancel its exchanges, and count its samples as lost."""
+        if self.gradients is not None:
+            self._driver.revoke(self.gradients.num_samples, "dropped" if isinstance(error, Superseded) else "abandoned")
+        self.gradients = self.waits.current = None
+        self.cancel_exchanges()
+
+    def cancel_exchanges(self) -> None:
+        """Cancel all exchanges, also those that would continue in the next round."""
+        self.exchanger.cancel_all()
+        self.carried.cancel_all()
+
+    def update_view(self, now: float) -> float | None:
+        """Continue the agreement on the members of the ring. Return when to call this again, or None to wait for the next change."""
+        assert self.views is not None
+        again_at = self.views.update(now)
+        self.waits.is_sum_broken = self.views.is_sum_broken
+        return again_at
+
+    # a round
+
+    def _round(self) -> Actions[RoundReport]:
+        algorithm, coordination = self._algorithm, self._coordination
+        if self._ring is not None:
+            yield from self._ring.begin_round()
+        plan = self._plan = self._schedule.plan(coordination.round, coordination.peer)
+        if coordination.healer is not None:
+            algorithm.retain_neighbors({*coordination.healer.schedule.partners, *self.carried.neighbors})
+        self._driver.round_begins(plan.round)
+        clock_before = algorithm.state.samples_clock
+        algorithm.state.begin_round(plan.round)
+        if self.clock is not None:
+            self.clock.begin_round(plan.round, clock_before)
+            algorithm.state.expect_clock(plan.round, self.clock.after(plan.round))
+        self.began = self.waits.now
+        self.exchanger.completed.clear()
+        self.computing = self.accumulating = self.waits.seconds = self.mixing = 0.0
+        generator, answer = algorithm.round(plan), None
+        while True:
+            started = self.waits.now
+            step = yield Advance(generator, answer)
+            self.mixing += self.waits.now - started
+            if isinstance(step, Update):
+                break
+            answer = yield from self._execute(step)
+        self.gradients = None
+        yield from self._apply_verdict()
+        self.carried.rounds_trained += step.accumulated.num_samples > 0
+        if step.dropped:
+            self._driver.revoke(step.dropped, "dropped")
+        if algorithm.broadcast is not None and not algorithm.broadcast.links:
+            neighbors, has_left = self._schedule.links(plan.round, plan.peer), coordination.members.has_left
+            step = step._replace(lost={j: "left" if has_left(j) else "link_down" for j in neighbors})
+        total = self.waits.now - self.began
+        began = self.began - self.origin
+        timing = Timing(began, total, self.computing, self.accumulating, self.waits.seconds, self.mixing)
+        coordination.allowance.observe_wait(plan.round, self.waits.seconds)
+        if "stale" in step.lost.values():
+            coordination.allowance.forfeit()
+        if self.clock is not None:
+            if algorithm.state.samples_clock == clock_before:  # a plug-in may not advance it
+                algorithm.state.end_round(plan.round)
+            self.clock.end_round(step.accumulated.num_samples)
+            if algorithm.state.samples_clock >= self.settings.max_samples:
+                self.clock.finish(algorithm.state.samples_clock)
+        coordination.round += 1
+        if self._ring is not None:
+            self._ring.end_round()
+        report = RoundReport.of(plan, step, coordination, timing, algorithm.state, self.exchanger.completed)
+        return report._replace(is_carrying=True) if self.carried.neighbors else report
+
+    def _execute(self, effect: Effect) -> Actions[Answer | None]:
+        """Return the actions for an effect. Their result is the answer for the algorithm."""
+        if isinstance(effect, Exchange):
+            return self._finish_exchanges(self.exchanger.open(effect, self._plan))
+        if isinstance(effect, Mix):
+            return self._begin_mix(effect)
+        if isinstance(effect, Accumulate):
+            return self._accumulate(effect)
+        if isinstance(effect, Both):
+            return self._accumulate_and_exchange(effect)
+        if isinstance(effect, Gather):
+            return self._requests.gather(effect)
+        if isinstance(effect, Reply):
+            return self._requests.reply(effect, is_computing=self._opened_at is not None)
+        if isinstance(effect, Either):
+            return self._accumulate_or_gather(effect.gather)
+        if isinstance(effect, GetView):
+            assert self._ring is not None
+            return self._ring.get_view(effect)
+        if isinstance(effect, FinishStep):
+            return self._finish_step(effect)
+        return self._delegate(effect)
+
+    def _delegate(self, effect: Delegated) -> Actions[Answer]:
+        """Let the driver execute an effect of the broadcast or of loader sharding, and count its time."""
+        started = self.waits.now
+        result = yield effect
+        seconds = self.waits.now - started
+        if isinstance(effect, AllReduceGradient):
+            self.waits.seconds += seconds
+        elif isinstance(effect, ComputeShard):
+            self.computing += seconds
+            self.accumulating += seconds
+            num_before = 0 if self.gradients is None else self.gradients.num_samples  # before `ExtraSamples`
+            result = result or (yield from self._accumulate(Accumulate()))
+            self.gradients = result._replace(num_samples=num_before + result.num_samples)
+        answer: Answer = result
+        return answer
+
+    # gradients
+
+    def _accumulate(self, effect: Accumulate, *, has_sent: bool = False) -> Actions[Accumulated]:
+        """Let the trainer compute gradients until the closing policy ends the round, and return their sum.
+
+        Args:
+            has_sent: Whether the neighbours get this round's vector during the computation.
+        """
+        coordination, opened_at = self._coordination, self.waits.now
+        is_in_time = coordination.ahead < 0  # no peer is known to have closed this round yet
+        coordination.open(opened_at)
+        if effect.computes:
+            yield OpenBatch()
+        while True:
+            self.waits.check_stop()
+            if self._ring is not None and self._ring.is_left_out:  # close at once, so that the others need not wait
+                reason: CloseReason | None = CloseReason.PEER_CLOSED
+                break
+            own_done = self._driver.is_batch_done() if effect.computes else None
+            if own_done is not False and self.waits.current is None:
+                self.waits.current = self.waits.now, coordination.silent
+            reason, until = coordination.decide(own_done, self.waits.now)
+            if reason is not None:
+                break
+            yield WaitForChange(until)
+        computed_until = self.waits.now if self.waits.current is None else self.waits.current[0]
+        self.waits.current = None
+        if self.clock is not None:
+            self.clock.close_round(coordination.round)
+            self._algorithm.state.expect_clock(coordination.round, self.clock.after(coordination.round))
+        if effect.keeps_open:
+            self.computing += computed_until - opened_at
+            self._close_reason = str(reason)
+        if effect.keeps_open or not effect.computes:
+            self.accumulating += self.waits.now - opened_at
+            return Accumulated(zeros(0), 0, 0, 0.0, (), str(reason))
+        self._grace.observe_fastest(
+            coordination.allowance.batch_seconds(coordination.round) or self.waits.now - opened_at
+        )
+        is_cut = reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and not self.settings.drains
+        if is_cut and is_in_time and self._driver.computes_whole_batch():
+            seconds = min(self._grace.seconds(delays_others=not has_sent), self.settings.round_timeout / 2)
+            if seconds and (yield FinishChunk(self.waits.now + seconds)):
+                computed_until = self.waits.now
+        done = yield from self._close_batch(str(reason), opened_at, computed_until)
+        self._grace.observe_own(computed_until - opened_at, done.num_samples / self._algorithm.state.batch_size)
+        return done
+
+    def _finish_step(self, effect: FinishStep) -> Actions[Accumulated]:
+        started = self.waits.now
+        while not self._driver.is_batch_done() and self.waits.now < started + effect.seconds:
+            self.waits.check_stop()
+            yield WaitForChange(started + effect.seconds)
+        return (yield from self._close_batch(self._close_reason, started, self.waits.now))
+
+    def _close_batch(self, reason: str, opened_at: float, computed_until: float) -> Actions[Accumulated]:
+        """Return the gradients of a round that has closed.
+
+        Args:
+            opened_at: When the trainer started computing.
+            computed_until: When it stopped.
+        """
+        if self.settings.drains and (yield FinishChunk()):
+            computed_until = self.waits.now
+        self.computing += computed_until - opened_at
+        self.accumulating += self.waits.now - opened_at
+        done: Accumulated = yield CloseBatch(reason)
+        self.gradients = done
+        done = done._replace(closed_at=self.waits.now)
+        if done.num_samples and self.screening.is_enabled:
+            done = self.gradients = yield from self._screen(done)
+        return done
+
+    def _apply_verdict(self) -> Actions[None]:
+        """Publish the verdict on this peer, and replace the state that a fault has damaged."""
+        algorithm, members = self._algorithm, self._coordination.members
+        was_quarantined = members.own.is_quarantined
+        self._coordination.publish_anomaly(self.screening.verdict or algorithm.dissent, self.waits.now)
+        if was_quarantined and not members.own.is_quarantined and self.screening.is_enabled:
+            yield Compute(self._driver.reset_optimizer)
+        if (healthy := algorithm.outliers.take_healthy_model(self._plan.peer, members.is_quarantined)) is not None:
+            yield Compute(partial(algorithm.continue_with, healthy))
+
+    def _screen(self, done: Accumulated) -> Actions[Accumulated]:
+        """Return this peer's update, scaled down if it is an outlier, or with the remainder of earlier outliers."""
+        screening, state, started = self.screening, self._algorithm.state, self.waits.now
+        yield Compute(partial(screening.measure, done))
+        self.mixing += self.waits.now - started
+        screening.publish(started := self.waits.now)
+        until = started + self.settings.bounds.shortest / 2  # before the deadline of any neighbour
+        while screening.is_in_doubt() and self.waits.now < until:
+            self.waits.check_stop()
+            yield WaitForChange(until)
+        self.waits.count(-1, started)
+        treatment = screening.judge(self._plan.round)
+        state.is_withholding = treatment == "drop"
+        if state.is_withholding:
+            self._driver.revoke(done.num_samples, "dropped")
+        if treatment != "keep" or not screening.deferral.is_idle:
+            done = yield Compute(partial(screening.apply, done, treatment))
+        return done
+
+    def _accumulate_and_exchange(self, effect: Both) -> Actions[tuple[Accumulated, Inbox | MixResult]]:
+        finish: Actions[Inbox | MixResult]
+        if isinstance(effect.exchange, Mix):
+            finish = self._begin_mix(effect.exchange)
+        elif isinstance(effect.exchange, Gather):
+            finish = self._requests.gather(effect.exchange)
+        else:
+            finish = self._finish_exchanges(self.exchanger.open(effect.exchange, self._plan))
+        opened_at = self.waits.now
+        has_sent = not (effect.sends_again or isinstance(effect.exchange, Gather))
+        done = yield from self._accumulate(effect.accumulate, has_sent=has_sent)
+        closed_at, received = self.waits.now, (yield from finish)
+        if isinstance(effect.exchange, Exchange):
+            self._coordination.allowance.observe_overlap(closed_at - opened_at, self.waits.now - closed_at)
+        return done, received
+
+    def _accumulate_or_gather(self, effect: Gather) -> Actions[EitherAnswer]:
+        """Let the trainer compute gradients until the batch is finished or enough requests have arrived, whichever is first."""
+        if self._opened_at is None:
+            self._coordination.open(self.waits.now)
+            self._opened_at = self.waits.now - self.mixing
+            yield OpenBatch()
+        first = yield from self._requests.gather_until_closed(effect, self._driver.is_batch_done)
+        if isinstance(first, Inbox):
+            return EitherAnswer(None, first)
+        opened_at, self._opened_at = self._opened_at + self.mixing, None
+        done = yield from self._close_batch(str(first), opened_at, self.waits.now)
+        return EitherAnswer(done, Inbox({}, self.exchanger.take_losses()))
+
+    # vectors
+
+    def _finish_exchanges(self, exchanges: Sequence[PeerExchange]) -> Actions[Inbox]:
+        """Wait until these exchanges have ended. Return the received vectors, and the reasons of the failed exchanges."""
+        started = self.waits.now
+        yield from self.waits.for_pending()
+        last, ended_at = -1, -math.inf
+        for exchange in exchanges:
+            if exchange.ended_at > ended_at:
+                last, ended_at = exchange.peer, exchange.ended_at
+            if not (exchange.lost or self._algorithm.waits_whole_round_for(exchange.peer)):
+                self.waits.deadlines.observe(exchange.peer, max(exchange.ended_at - started, 0.0))
+        self.waits.count(last, started)
+        return self.exchanger.results(exchanges, same_weights=True)
+
+    def _begin_mix(self, effect: Mix) -> Actions[MixResult]:
+        """Open the exchanges of a `Mix` now. Return the actions that follow the computation."""
+        round, peer = self._plan.round, self._plan.peer
+        self.carried.open(effect, round, max(len(self._schedule.links(round, peer)), len(effect.weights)))
+        return self._finish_mix(effect)
+
+    def _finish_mix(self, effect: Mix) -> Actions[MixResult]:
+        """Return the exchanges that have ended after a short wait, and carry the others into the next round."""
+        carried = self.carried
+        if not effect.only_collects:
+            has_waited = effect.keeps_in_step and (yield from self._wait_for_answers())
+            # A transfer that begins only now gets the time that it would have had during the computation.
+            yield from self._wait_for_models(self.accumulating / (GRACE_FRACTION if has_waited else 1.0))
+            while (copy := carried.next_copy()) is not None:
+                yield Compute(partial(copy[1].copy_, copy[0]))
+                carried.use_copy(*copy)
+            carried.carry()
+        return carried.collect(self._plan.round, self.waits.deadlines.observe)
+
+    def _wait_for_answers(self) -> Actions[bool]:
+        """Wait until the neighbours have begun this round's exchanges, for at most the shortest deadline. Return whether any had not."""
+        started = self.waits.now
+        until = started + max(self.settings.bounds.shortest, 2 * self._driver.typical_round_seconds())
+        while self.carried.has_unanswered() and self.waits.now < until and self._coordination.neighbors_ahead() < 1:
+            self.waits.check_stop()
+            yield WaitForChange(self.waits.now + GRACE_SECONDS / 2)
+        self.waits.count(-1, started)
+        return self.waits.now > started
+
+    def _wait_for_models(self, seconds: float) -> Actions[None]:
+        """Wait briefly for the edges that are usually on time, and then for the exchanges that can't be carried.
+
+        Args:
+            seconds: The duration of the computation. The brief wait is a fraction of it.
+        """
+        carried, pending, started = self.carried, self.exchanger.pending, self.waits.now
+        awaited, due_at = carried.close_round(started, seconds)
+        if self._coordination.neighbors_ahead() < 1:  # otherwise this peer has to catch up
+            pending.update({exchange.peer: exchange for exchange in awaited})
+        while not (self.waits.is_stopping or (yield WaitForExchanges(due_at)) or self.waits.now >= due_at):
+            pass
+        pending.clear()
+        carried.save_grace(due_at - self.waits.now)
+        self.waits.check_stop()
+        carried.cancel_stalled(self.waits.now, self.waits.deadline)
+        if overdue := carried.overdue(is_last_round=self._is_last_round()):
+            pending.update({exchange.peer: exchange for exchange in overdue})
+            yield from self.waits.for_pending()
+        last = max(overdue or awaited, key=lambda exchange: exchange.ended_at, default=None)
+        self.waits.count(-1 if last is None else last.peer, started)
+
+    def _is_last_round(self) -> bool:
+        round, settings = self._plan.round, self.settings
+        return round + 1 >= settings.max_rounds or self._algorithm.state.clock_after(round) >= settings.max_samples

@@ -1,0 +1,178 @@
+"""Decides whether a gossip run ends without a common model, because its peers are partitioned or could not mix.
+
+docs/reference/exit-codes.md lists the cases. The daemon (daemon/partition_watch.py) and the simulator collect the evidence.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.interpreter import RoundInterpreter
+from grapevine_topology import Schedule
+from grapevine_topology.directed import DirectedSchedule, missing_path
+
+#: An edge is stalled if no exchange completed on it for this many seconds, this many attempted rounds, and half of the training so far.
+STALLED_SECONDS: Final = 20.0
+STALLED_ROUNDS: Final = 3
+#: A message names at most this many peers of a part.
+MAX_NAMED: Final = 8
+
+_SLOW: Final = "the transfers did not finish; train for longer, or send less with --wire-dtype int8"
+_CAUSES: Final = {
+    "open": _SLOW,
+    "outlier": "their models differ too much; check the data and the learning rate",
+    "corrupt": "a model was damaged or not finite",
+}
+
+
+class Split(NamedTuple):
+    """Why the peers have no common model.
+
+    Attributes:
+        part: The peers that have mixed with this one, including itself.
+    """
+
+    part: tuple[int, ...]
+    cause: str
+
+    @property
+    def message(self) -> str:
+        return f"the run ended without a common model: {self.cause}"
+
+
+def _names(peers: Collection[int]) -> str:
+    more = f" and {len(peers) - MAX_NAMED} more" if len(peers) > MAX_NAMED else ""
+    return f"peer{'s' * (len(peers) > 1)} {', '.join(map(str, sorted(peers)[:MAX_NAMED]))}{more}"
+
+
+def component(peer: int, peers: Collection[int], neighbors: Callable[[int], Iterable[int]]) -> set[int]:
+    """Return the connected component of `peer` in the subgraph of `peers`."""
+    reached, found = {peer}, [peer]
+    while found and len(reached) < len(peers):
+        new = {j for j in neighbors(found.pop()) if j in peers} - reached
+        reached |= new
+        found += new
+    return reached
+
+
+def partitioned(part: Collection[int], running: Collection[int], silent: Collection[int] = ()) -> Split | None:
+    """Return the partition that the lost peers indicate, if any.
+
+    Args:
+        running: Lost peers that are known to have continued their training.
+        silent: Lost peers whose hosts do not answer. They may be off, so a majority ignores them.
+    """
+    if running:
+        cause = f"it is partitioned, and no links lead from {_names(part)} to {_names(running)}"
+        return Split((*sorted(part),), f"{cause}; check the network, or use a topology with more edges")
+    if len(silent) >= len(part):
+        cause = f"it may be partitioned, because {_names(part)} got no answer from the hosts of {_names(silent)}"
+        return Split((*sorted(part),), f"{cause}; check the network")
+    return None
+
+
+def unmixed(
+    peer: int,
+    peers: Collection[int],
+    links: Callable[[int], Iterable[int]],
+    stalled: Callable[[int], Collection[int]],
+    reasons: Iterable[str],
+) -> Split | None:
+    """Return the split if stalled edges disconnect the graph of `peers`.
+
+    Args:
+        stalled: Returns `StalledEdges.ends` of a peer.
+        reasons: Why the exchanges failed, as far as that is known.
+    """
+
+    def working(i: int) -> Iterable[int]:
+        return (j for j in links(i) if j in peers and j not in stalled(i) and i not in stalled(j))
+
+    whole, part = component(peer, peers, links), component(peer, peers, working)
+    if part == whole:  # isolated peers come second, because they may only be waiting for a stalled edge
+        mixing = {j for j in peers if j not in stalled(j)}
+        part = component(peer, mixing, working) if peer in mixing else {peer}
+    if not (others := whole - part):
+        return None
+    why = next((_CAUSES.get(each, f"the exchanges were dropped ({each}); check their links") for each in reasons), "")
+    cause = f"{_names(part)} could not mix with {_names(others)} in the second half of the training"
+    return Split((*sorted(part),), f"{cause}: {why or 'no exchange between them completed; check their links'}")
+
+
+def one_way(schedule: Schedule, peers: Iterable[int], stalled: Callable[[int], Collection[int]]) -> Split | None:
+    """Return the split if a directed graph is not strongly connected among `peers`, without its stalled edges."""
+    if not isinstance(schedule, DirectedSchedule):
+        return None
+    ids = sorted(peers)
+    index = {peer: k for k, peer in enumerate(ids)}
+    edges = {(i, j) for each in schedule.rounds for i, j, _ in each if i in index and j in index}
+    working = [(index[i], index[j]) for i, j in edges if j not in stalled(i) and i not in stalled(j)]
+    if (pair := missing_path(len(ids), working)) is None:
+        return None
+    cause = f"no directed path is left from peer {ids[pair[0]]} to peer {ids[pair[1]]}"
+    return Split((*ids,), f"{cause}; restore the lost peers and links, or use a topology with more edges")
+
+
+@dataclass(slots=True)
+class _Failures:
+    since: float
+    rounds: int = 0
+
+
+class StalledEdges:
+    """Finds the edges of one peer on which exchanges are attempted, but none completes.
+
+    Attributes:
+        reasons: For the neighbour at each stalled edge, why the last exchange failed; "open" if it is still in progress.
+        seconds_before: For how long the run had trained when this peer joined it.
+    """
+
+    def __init__(self, peer: int, interpreter: RoundInterpreter) -> None:
+        self._peer, self._interpreter = peer, interpreter
+        self.seconds_before = 0.0
+        self._mixed_at = self._seen_at = 0.0
+        self.reasons: dict[int, str] = {}
+        self._failures: dict[int, _Failures] = {}
+        self._awaited: set[int] = set()  # these exchanges may only send, so that `RoundReport.mixed` omits them
+
+    @property
+    def ends(self) -> list[int]:
+        """The neighbours at the stalled edges, after this peer's own id if it is isolated: it has mixed with nobody meanwhile.
+
+        On a changing graph, such a peer never attempts most of its edges. The members of a ring are exempt, as they keep one model.
+        """
+        is_isolated = self.reasons and self._interpreter.views is None and self._is_long(self._mixed_at, self._seen_at)
+        return ([self._peer] if is_isolated else []) + sorted(self.reasons)
+
+    def _is_long(self, since: float, now: float) -> bool:
+        return now - since >= max(STALLED_SECONDS, (self.seconds_before + now) / 2)
+
+    def add(self, report: RoundReport, is_live: Callable[[int], bool]) -> None:
+        """Count a round that has ended."""
+        now = self._seen_at = report.timing.began + report.timing.total
+        for j, reason in {**dict.fromkeys(self._interpreter.carried.neighbors, "open"), **report.lost}.items():
+            failures = self._failures.setdefault(j, _Failures(now))
+            failures.rounds += 1
+            if failures.rounds >= STALLED_ROUNDS and self._is_long(failures.since, now):
+                self.reasons[j] = reason
+        done = {*report.mixed, *self._awaited.difference(report.lost, self._interpreter.carried.neighbors)}
+        self._awaited.clear()
+        if done:
+            self._mixed_at = now
+        for j in [j for j in self._failures if j in done or report.lost.get(j) == "absent" or not is_live(j)]:
+            del self._failures[j]
+            self.reasons.pop(j, None)
+
+    def see_wait(self, now: float) -> None:
+        """Count the transfers for which the current round waits, because it may not end before the run does."""
+        (peers, seconds), trained = self._interpreter.waits.awaited(now), now - self._interpreter.origin
+        for j, exchange in self._interpreter.exchanger.pending.items():
+            if j in peers and exchange.progress_at > -math.inf:
+                self._awaited.add(j)
+                self._seen_at = trained
+                if self._is_long(self._failures.setdefault(j, _Failures(trained - seconds)).since, trained):
+                    self.reasons[j] = "open"

@@ -1,0 +1,1 @@
+"""Limits the influence of a faulty peer. Start reading at screening.py."""

@@ -1,0 +1,1 @@
+"""Decides when a round stops waiting for gradients. The policies of `--closing` are in policies.py."""

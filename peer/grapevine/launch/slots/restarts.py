@@ -1,0 +1,55 @@
+"""Tells a supervisor's restart of a standalone peer from a new command, so that `--resume` takes effect once and a run ends once."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+
+from grapevine.assembly.parts import parameter_server_of
+from grapevine.checkpoints import notes
+from grapevine.checkpoints.checkpoints import files_of
+from grapevine.options.config import Config, options_of_run
+from grapevine.system.exit_codes import Fatal
+from grapevine.system.logs import event
+
+log = logging.getLogger("grapevine.checkpoint")
+
+
+class Restarts:
+    """Reads and writes the notes of one peer. Without `--checkpoint`, every start is the first one."""
+
+    def __init__(self, config: Config, peer: int) -> None:
+        self._config, self._peer, self._folder = config, peer, config.checkpoint
+        of_run = options_of_run(config.model_dump(mode="json", exclude_defaults=True))
+        self._command = {**of_run, "resume": config.resume}
+        self._is_repeated = self._folder is not None and notes.has_started(self._folder, peer, self._command)
+
+    def has_ended(self) -> bool:
+        """Return whether the run of this command has reached its limits. Raise Fatal if it has ended with an error."""
+        if self._folder is None or not (self._config.resume == "auto" or self._is_repeated):
+            return False
+        return notes.has_ended(self._folder, notes.limits_of(self._config), parameter_server_of(self._config))
+
+    def config(self) -> Config:
+        """Return the options for this start. `--resume` becomes auto once the same command has written a checkpoint."""
+        config, folder = self._config, self._folder
+        if config.resume == "auto" or folder is None or not (self._is_repeated and files_of(folder, self._peer)):
+            return config
+        log.warning(
+            "peer %d: --resume %s took effect at an earlier start, so the run continues; to start again, add --run with a new name",
+            *(self._peer, config.resume),
+            extra=event("resume-repeated", resume=config.resume),
+        )
+        return config.model_copy(update={"resume": "auto"})
+
+    def note_start(self) -> None:
+        """Record the command. Call this when the training starts, after the checkpoints of other trainings were moved."""
+        if self._folder is not None:
+            with suppress(OSError):  # the first checkpoint reports the disk
+                notes.record_start(self._folder, self._peer, self._command)
+
+    def note_end(self, error: Fatal | None = None) -> None:
+        """Record that the run has reached its limits, so that a restarted peer exits at once."""
+        if self._folder is not None:
+            with suppress(OSError):  # without this note, a restarted peer waits for the others until its timeout
+                notes.record_end(self._folder, self._peer, notes.limits_of(self._config), error)

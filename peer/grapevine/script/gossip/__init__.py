@@ -1,1 +1,0 @@
-"""The gossip engine in the script's process: the script takes local steps, reports its model, and continues with the mixed model."""

@@ -1,2 +1,0 @@
-"""`--split loader`: data parallelism with the contract of DDP. The script gets this peer's shard of each batch (script/loader), and
-the gradients are all-reduced before their first use (script/step_gradients). shared_loop.py connects both with the daemon."""

@@ -1,0 +1,1 @@
+"""The messages and files through which a script, its daemon and its launcher communicate."""

@@ -1,0 +1,311 @@
+"""The messages between a daemon and a training loop that trains with a gossip algorithm.
+
+The two processes share the model as a flat vector. A site is a peer with private data, as in federated learning.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple, TypeAlias
+
+from grapevine.allreduce.contribution import AllReduceResult, Shapes
+from grapevine.balancing.shards import ShardAssignment
+from grapevine.members.absence import Absence
+from grapevine.members.site_lengths import Lengths, SitePlan
+
+#: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
+LATER_PHASE: Final = 1 << 40
+
+
+class FrozenWeight(NamedTuple):
+    """Identifies a frozen weight, which is not in the model vector. `name` includes its shape and dtype."""
+
+    name: str
+    checksum: int
+    num_bytes: int
+
+
+class FrozenWeightsFile(NamedTuple):
+    """Transfers frozen weights between the daemon and the loop.
+
+    Attributes:
+        numbers: Their indices in `PhaseModel.frozen`.
+        path: The file with the weights; empty if the daemon requests them.
+        peer: The peer that they come from.
+    """
+
+    numbers: tuple[int, ...]
+    path: str = ""
+    peer: int = 0
+
+
+class LoopEnded(NamedTuple):
+    """From the loop, before `Finish`: it ended its training phase with the average of all models.
+
+    Attributes:
+        goes_on: Whether the script begins another phase.
+        trained: A checksum of the mixed weights at the end of the script.
+        untrained: A checksum of all other weights and buffers at the end of its last training loop.
+    """
+
+    goes_on: bool
+    trained: int = 0
+    untrained: int = 0
+
+
+class PhaseModel(NamedTuple):
+    """From the loop: it begins a training phase with this model, and waits for `Joined`.
+
+    Attributes:
+        path: The file with the model vector, which both processes map from now on.
+        num_elements: The length of that vector.
+        num_params: How many of its elements are parameters. The float buffers follow them.
+        fingerprint: A hash of the tensors' names, shapes and dtypes, which must match on all peers.
+        names: JSON with the (offset, shape, dtype) of each weight; null for a weight that is not in the vector.
+        frozen: The weights outside the vector.
+        private: A 16-bit checksum of the buffers that must stay at the site.
+        gradient_path: The file of `GradientSlots`, if the loop exchanges gradients.
+        shapes: The shapes of those slots.
+        freeze_batch_norm: The value of `--freeze-batch-norm`, if given.
+        sources: The name and the hash of each file of the script, for the checkpoint folder. None if another process reports them.
+    """
+
+    path: str
+    num_elements: int
+    num_params: int
+    fingerprint: str
+    names: str
+    frozen: tuple[FrozenWeight, ...] = ()
+    private: int = 0
+    gradient_path: str = ""
+    shapes: Shapes = ()
+    freeze_batch_norm: int | None = None
+    sources: tuple[tuple[str, str], ...] | None = None
+
+
+#: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
+OLD_RUN: Final = SitePlan(former_steps=-1)
+#: Identifies an all-reduce: (the step, counted from 1; the all-reduce's index within that step).
+SumKey: TypeAlias = tuple[int, int]
+NUM_MARKS: Final = 16
+
+
+class MixGradient(NamedTuple):
+    """From the loop: mix the gradient in shared memory with those of the neighbours. The daemon replies with the same message.
+
+    Attributes:
+        round_id: The round id from the last `MixedModel`.
+        samples: The number of samples behind the gradient; 0 only reports that the loop dropped a non-finite one.
+        is_first: Whether it is the first gradient of a step.
+    """
+
+    round_id: int
+    samples: float
+    is_first: bool
+
+
+class BaseSettings(NamedTuple):
+    """How a script configured an optimizer.
+
+    Attributes:
+        number: How many other optimizers have stepped before its first step; -1 if there is no optimizer yet.
+        rate: The highest learning rate that it had, or that its scheduler announces.
+        checksum: Identifies the other settings of its first step.
+    """
+
+    number: int = -1
+    rate: float = 0.0
+    checksum: int = 0
+
+
+class GradientReady(NamedTuple):
+    """From the loop: a gradient is in shared memory, and the loop waits for its all-reduce.
+
+    Attributes:
+        key: Identifies the all-reduce.
+        applied: The last all-reduce whose result the loop applied to its weights.
+        weight: The gradient's weight in the average.
+        is_finite: Whether the gradient is finite.
+        overflows: Whether the loop's GradScaler must skip the step.
+        settings: The optimizer's hyperparameters, as JSON.
+        rate: The learning rate.
+        marks: `NUM_MARKS` values for detecting drift. Half are weights, and half are tensor norms.
+        stride: This site contributes a batch to one in this many steps.
+        should_freeze: Whether the site requests freezing BatchNorm, because its features differ too much from those of all sites.
+        base: The configuration of the optimizer.
+    """
+
+    key: SumKey
+    applied: SumKey
+    weight: float
+    is_finite: bool = True
+    overflows: bool = False
+    settings: str = ""
+    rate: float = 0.0
+    marks: tuple[float, ...] = ()
+    stride: float = 1.0
+    should_freeze: bool = False
+    base: BaseSettings = BaseSettings()
+
+
+class SpeedupReport(NamedTuple):
+    """The speedup that the loop measured.
+
+    Attributes:
+        gain: The speedup over a single machine.
+        limit: The main bottleneck; empty if the speedup is good.
+        reason: The explanation of that bottleneck and its fix, for the user.
+    """
+
+    gain: float = 1.0
+    limit: str = ""
+    reason: str = ""
+
+
+class StepsReport(NamedTuple):
+    """From the loop: its progress since the last report. It then waits for `MixedModel`.
+
+    Attributes:
+        steps: The total number of steps that it took or skipped.
+        round_id: The round id from the last `MixedModel`.
+        has_update: Whether it wrote its updated model to the vector.
+        is_full: Whether it takes no more steps with this model.
+        leaves: Whether it left its training loop, and needs the average of all models.
+        num_steps: The number of steps that this report covers.
+        samples: The number of samples in these steps.
+        fraction: Its samples as a fraction of the full batches.
+        seconds: The duration of these steps.
+        loss: The training loss, or NaN.
+        batch_size: The size of a full batch; 0 if unknown.
+        min_samples: The minimum size of a non-empty shard.
+        gain: The measured speedup.
+        num_stepped: How many optimizers have stepped in the last step.
+        rates: The learning rates that the script set for the first optimizers of a step.
+        base_rates: Their `BaseSettings.rate`.
+        offer: A gradient to all-reduce, if any.
+        keeps_training: Whether its steps still count after another site finishes (`--keep-training`).
+        step_seconds: The typical duration of these steps. The longest is excluded, because it can include a validation.
+        num_ahead: How many batches its loaders have requested in advance.
+    """
+
+    steps: int = 0
+    round_id: int = 0
+    has_update: bool = False
+    is_full: bool = False
+    leaves: bool = False
+    num_steps: int = 0
+    samples: int = 0
+    fraction: float = 1.0
+    seconds: float = 0.0
+    loss: float = math.nan
+    batch_size: int = 0
+    min_samples: int = 1
+    gain: SpeedupReport = SpeedupReport()
+    num_stepped: int = 0
+    rates: tuple[float, ...] = ()
+    base_rates: tuple[float, ...] = ()
+    offer: GradientReady | None = None
+    keeps_training: bool = False
+    step_seconds: float = 0.0
+    num_ahead: int = 0
+
+
+class MeanReport(NamedTuple):
+    """Describes the last average of all models.
+
+    Attributes:
+        num_lost: How many loops are missing from it.
+        most_steps: The largest step count of any loop.
+        is_premature: Whether all loops ended while they were skipping steps.
+        began: The step count from which all scripts continue after this average.
+        missing: The sites whose data are missing from some steps.
+        split: The error message if the peers were partitioned or could not mix.
+    """
+
+    num_lost: int = 0
+    most_steps: int = 0
+    is_premature: bool = False
+    began: int = 0
+    missing: tuple[Absence, ...] = ()
+    split: str = ""
+
+
+class MixedModel(NamedTuple):
+    """The daemon's reply to `StepsReport`: the model and the shard with which the loop continues.
+
+    Attributes:
+        round_id: Identifies the round that the loop's model belongs to.
+        has_model: Whether the vector holds a new model.
+        share: The loop's shard of each batch.
+        position: The loop skips the steps before this one.
+        is_over: Whether it skips all remaining steps of this training loop.
+        state: The path of an optimizer state to load, or "".
+        state_steps: The number of steps that this state includes.
+        averaged: Describes the last average of all models.
+        num_stepped: How many optimizers have stepped at `position`.
+        began_at: When the run began.
+        last: For sites: the step count at which another site ended its loop.
+        rates: For sites: each optimizer's highest learning rate among the largest other sites; empty while this site's own schedule
+            applies.
+        is_outvoted: For sites: whether `rates` also replace higher ones of this site.
+        work: For sites: this site's fraction of the total work.
+        sum: With gradient all-reduce: the reply to a `GradientReady`.
+        applied: With gradient all-reduce: the last all-reduce that the new model includes.
+        moments: With gradient all-reduce: the path of the common optimizer state after `applied`.
+        has_drifted: Whether this peer ever had to copy a state because its weights diverged.
+        frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
+        num_resets: How often this peer has returned from quarantine. Each time, the script resets the optimizers of its local steps.
+    """
+
+    round_id: int = 0
+    has_model: bool = False
+    share: ShardAssignment = ShardAssignment()
+    position: int = 0
+    is_over: bool = False
+    state: str = ""
+    state_steps: int = 0
+    averaged: MeanReport = MeanReport()
+    num_stepped: int = 0
+    began_at: float = 0.0
+    last: int | None = None
+    rates: tuple[float, ...] = ()
+    is_outvoted: bool = False
+    work: float = 1.0
+    sum: AllReduceResult | None = None
+    applied: SumKey | None = None
+    moments: str = ""
+    has_drifted: bool = False
+    frozen_at: int = 0
+    num_resets: int = 0
+
+
+class MeanRequest(NamedTuple):
+    """From the loop: it pauses its training, and waits at most `seconds` for the mean of all models. `report` has its unreported steps."""
+
+    report: StepsReport
+    seconds: float
+
+
+class MeanReply(NamedTuple):
+    """The daemon's reply to `MeanRequest`: whether the vector holds the mean."""
+
+    has_mean: bool
+
+
+class ReportRequest(NamedTuple):
+    """From the daemon: send a report after the current step, for instance because a round began."""
+
+
+GossipMessage: TypeAlias = (
+    FrozenWeightsFile
+    | LoopEnded
+    | PhaseModel
+    | Lengths
+    | SitePlan
+    | MixGradient
+    | StepsReport
+    | MixedModel
+    | ReportRequest
+    | MeanRequest
+    | MeanReply
+)

@@ -1,0 +1,1 @@
+"""What all engines need in the daemon of a script."""

@@ -1,0 +1,264 @@
+"""A peer whose trainer is a script. It runs the same rounds as a peer with a task, until the script has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.assembly.elasticity import schedule_of_peer
+from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
+from grapevine.daemon.base_peer import AddressBook
+from grapevine.daemon.mean_model import checksum
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.peer_parts import Parts, identity
+from grapevine.gossip.allreduce.ring import RingAlgorithm
+from grapevine.gossip.mixing.gossip_round import enable_gradient_mixing
+from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
+from grapevine.members.script_status import MAX_TEXT, ScriptStatus
+from grapevine.monitoring.report.figures import Measured, PeerSummary
+from grapevine.options.config import Config
+from grapevine.options.request import MIXING_GRADIENTS
+from grapevine.scripts.channel.gossip import PhaseModel
+from grapevine.scripts.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
+from grapevine.scripts.daemon.time_left import TimeLeft
+from grapevine.scripts.gossip.daemon.frozen_copy import FrozenCopy
+from grapevine.scripts.gossip.daemon.gradient_link import GradientLink
+from grapevine.scripts.gossip.daemon.gradient_ring import GradientRing
+from grapevine.scripts.gossip.daemon.gradient_trainer import GradientTrainer
+from grapevine.scripts.gossip.daemon.neighbor_link import NeighborLink
+from grapevine.scripts.gossip.daemon.neighbor_trainer import NeighborTrainer, ScriptGradientMixing
+from grapevine.scripts.gossip.daemon.phase_end import PhaseEnd
+from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
+from grapevine.scripts.gossip.daemon.script_link import ScriptLink
+from grapevine.scripts.gossip.daemon.script_trainer import ScriptTrainer
+from grapevine.scripts.gossip.daemon.site_watch import SiteWatch
+from grapevine.training.chunks.trainer import ChunkEvent
+from grapevine.transport.base import Transport
+
+#: How often the peer checks whether the number of peers has changed, in seconds.
+COUNT_SECONDS: Final = 0.25
+#: How often a stop checks whether its checkpoints are written, in seconds.
+SAVED_SECONDS: Final = 0.02
+
+
+class GossipPeer(Peer):
+    """Runs gossip rounds with a script as the trainer.
+
+    Args:
+        model: Describes `vector` [d], which holds the script's initial weights.
+        is_stopped: Returns whether the user has stopped the script.
+
+    Attributes:
+        before_leaving: Awaited when the script has ended.
+        is_complete: Whether the script ended normally.
+        left: The reply that the script gets when it finishes.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        peer: int,
+        make_transport: Callable[[Peer], Transport],
+        *,
+        begins: bool,
+        script: ScriptConnection,
+        model: PhaseModel,
+        vector: Tensor,
+        is_stopped: Callable[[], bool],
+    ) -> None:
+        self.is_elastic = (config.min_peers or config.peers) < config.peers
+        super().__init__(config, peer, make_transport, partial(self._make_parts, model, vector), begins=begins)
+        self.is_complete = False
+        self.before_leaving: Callable[[], Awaitable[object]] = partial(asyncio.sleep, 0)
+        self._script, self._is_stopped = script, is_stopped
+        self._link_to_script = link = (
+            GradientLink(script, self, self._trainer, is_stopped)
+            if isinstance(self._trainer, GradientTrainer)
+            else (NeighborLink if isinstance(self._trainer, NeighborTrainer) else ScriptLink)(
+                script, self, self._trainer, is_stopped
+            )
+        )
+        self._advanced, self._time_left = ProgressReport(), TimeLeft()
+        self._has_started = asyncio.Event()
+        self._num_to_save: int | None = None  # how many rounds still get a checkpoint, after `save_soon`
+        self._joining.first_model = checksum(vector)
+        self.snapshots.optimizer_state = link.optimizer_state
+        self.script_status, script.on_advanced = self._script_status, self._advance
+        self._watch_script(script.current_work)
+        self._sites = SiteWatch(config, self.control, link, self._trainer)
+        link.end.final_absences = self._sites.end_loop
+        self.on_start += [self._sites.start, self._has_started.set]
+        self.frozen = FrozenCopy(script, self.control, model, config.round_timeout)
+        self.phase_end, self.left = PhaseEnd(self.control), LeftCluster()
+        self._joining.copy_frozen, script.on_ended = self.frozen.copy, self.phase_end.see
+        self.control.on_membership = self._see_records
+
+    @property
+    def final_steps(self) -> int:
+        """The cluster's step count at the end of the last training loop."""
+        return self._link_to_script.end.averaged.began
+
+    def _see_records(self) -> None:
+        self.runner.update_view()
+        self._link_to_script.see_records()
+        self._link_to_script.interim.changed.set()
+
+    def _make_parts(
+        self, model: PhaseModel, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
+    ) -> Parts:
+        self._trainer: ScriptTrainer
+        if not model.gradient_path:
+            self._trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)
+        elif config.algorithm in MIXING_GRADIENTS:
+            self._trainer = NeighborTrainer(vector, model, config, notify)
+        else:
+            self._trainer = GradientTrainer(vector, model, notify)
+        trainer, closing = self._trainer, make_policy(config, peer)
+        schedule = schedule_of_peer(config, make_schedule(config), peer)
+        algorithm = make_algorithm(config, peer, vector.clone(), trainer.local_optimizer, num_params=model.num_params)
+        if isinstance(trainer, GradientTrainer):
+            algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
+        if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
+            closing = Patient(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        if isinstance(trainer, NeighborTrainer):
+            enable_gradient_mixing(algorithm, ScriptGradientMixing(algorithm, config, trainer))
+            if config.partition == "own":
+                closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}
+        if model.freeze_batch_norm is not None:
+            mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
+        return Parts(
+            task=None,
+            schedule=schedule,
+            scenario=make_real_scenario(config),
+            algorithm=algorithm,
+            closing=closing,
+            trainer=trainer,
+            trainer_kind="process",
+            fingerprint=model.fingerprint,
+            identity=identity(config, peer, schedule, model.fingerprint, **mixing),
+            integers={},
+            data=None,
+        )
+
+    async def run(self, address_book: AddressBook, *, linger: bool = False) -> PeerSummary:
+        following = asyncio.create_task(self._follow_script())
+        try:
+            return await super().run(address_book)
+        finally:
+            following.cancel()
+            self._link_to_script.end.means.close()
+            if following.done() and not following.cancelled():
+                following.result()
+
+    async def save_soon(self) -> None:
+        """Write a checkpoint after the next round, and wait until it is on the disk, or the training loop has ended."""
+        self._num_to_save = 1 + self._needs_common_round
+        while self._num_to_save and not (self._link_to_script.has_ended or self.stop_reason):  # noqa: ASYNC110
+            await asyncio.sleep(SAVED_SECONDS)
+        await self._checkpoints.finish()
+
+    async def _between_rounds(self, *, is_last: bool) -> None:
+        # After a stop, a later checkpoint would lack the state of the script, which has ended.
+        is_forced = is_last if self._num_to_save is None else self._num_to_save > 0
+        self._link_to_script.is_state_needed = is_requested = bool(self._num_to_save)
+        if self._num_to_save is None or not self._script.is_closed:
+            await self.snapshots.between_rounds(self._checkpoints, is_last=is_forced)
+        if is_requested and self._num_to_save:
+            self._num_to_save -= 1
+
+    async def _follow_script(self) -> None:
+        """Serve the script, and stop this peer when it has ended."""
+        script, link = self._script, self._link_to_script
+        works = [self._serve(), script.closed.wait(), link.end.run(), link.keep_publishing(), self._report_others()]
+        tasks = [*map(asyncio.ensure_future, [*works, link.interim.run()])]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+            await self.before_leaving()
+        finally:
+            for task in tasks:
+                task.cancel()
+            if self.is_complete:
+                self.request_stop("the training loop has ended", is_complete=True)
+            elif script.was_interrupted or self._is_stopped():
+                self.request_stop("the training loop was interrupted")
+            else:
+                self.request_stop("the training loop failed or was killed", has_failed=True)
+            if link.has_ended:  # its round would never end
+                self._interrupt()
+
+    async def _serve(self) -> None:
+        link = self._link_to_script
+        await self._has_started.wait()
+        if not await link.serve():
+            return
+        if link.has_ended:
+            if self._trainer.is_open:  # the model does not change then
+                await self.snapshots.between_rounds(self._checkpoints, is_last=True)
+            await link.end.wait_until_needless()
+            self.left = await self.phase_end.finish()
+        self.is_complete = not self._is_stopped()
+        if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
+            self._script.send(self.left)
+
+    async def _report_others(self) -> None:
+        """Notify the script whenever the number of peers changes, and track missing sites. Never returns."""
+        await self._has_started.wait()
+        coordination = self.control.coordination
+        before = coordination.ready()
+        while True:
+            await asyncio.sleep(COUNT_SECONDS)
+            self._sites.update()
+            if len(now := coordination.ready()) != len(before) and not self._link_to_script.has_ended:
+                self._script.send(PeerCountChanged(len(now) - 1, coordination.departure(before)))
+            before = now
+
+    # the statistics
+
+    def _advance(self, advanced: ProgressReport) -> None:
+        self._advanced = advanced
+        if not advanced.counter or self._link_to_script.is_skipping:
+            self._time_left.forget()
+        else:
+            self._time_left.add(advanced.fraction, time.monotonic())
+
+    def _script_status(self) -> ScriptStatus:
+        link, advanced = self._link_to_script, self._advanced
+        state, gain = "training", link.last.gain
+        if link.has_ended or self.stop_reason:
+            state = "ended"
+        elif self.state != "training":
+            state = "starting"
+        elif self.control.is_cut_off():
+            state = "cut_off"
+        elif link.is_skipping:
+            state = "fast_forwarding"
+        is_complete = link.has_ended and bool(advanced.counter)
+        return ScriptStatus(
+            host=socket.gethostname().partition(".")[0],
+            device=advanced.device[:MAX_TEXT],
+            state=state,
+            part=link.last.fraction if state in ("training", "cut_off") else 0.0,
+            gain=gain.gain,
+            limit=gain.limit,
+            reason=gain.reason[:MAX_TEXT],
+            counter=advanced.counter,
+            progress=1.0 if is_complete else advanced.fraction,
+            seconds_left=0.0 if is_complete else self._time_left.seconds(time.monotonic()),
+            missing=self._sites.absences(),
+        )
+
+    def _reason(self) -> str:
+        return self._link_to_script.last.gain.reason
+
+    def _measure(self) -> Measured:
+        return replace(super()._measure(), gain=self._link_to_script.last.gain.gain)

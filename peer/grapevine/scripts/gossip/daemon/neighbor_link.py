@@ -1,0 +1,29 @@
+"""Connects a script that mixes gradients (neighbor_trainer.py) with the rounds of its peer. It sends `MixGradient` before each step."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from grapevine.scripts.channel.connection import Message
+from grapevine.scripts.channel.gossip import MixGradient
+from grapevine.scripts.gossip.daemon.neighbor_trainer import NeighborTrainer
+from grapevine.scripts.gossip.daemon.script_link import ScriptLink
+
+
+class NeighborLink(ScriptLink):
+    _trainer: NeighborTrainer
+
+    def _site_weight(self) -> float:
+        """Return 1, because the mixed gradients are weighted already."""
+        return 1.0
+
+    async def _request(self) -> Message | None:
+        trainer, off_loop = self._trainer, self._peer.runner.off_loop
+        while isinstance(request := await self._script.request(), MixGradient):
+            self._is_between_loops = self._is_notified = False
+            await off_loop(partial(trainer.hand_over, request))
+            self._peer.control.state_changed.set()
+            while trainer.waiting:
+                await (off_loop(trainer.release) if self._is_over or self._is_stopped() else self._changed.next())
+            self._script.send(request)
+        return request

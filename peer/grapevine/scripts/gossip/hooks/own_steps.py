@@ -1,0 +1,143 @@
+"""A script that takes local steps while its daemon mixes the models (grapevine/scripts/gossip/daemon/script_link.py).
+
+It reports its model after a round's steps, when a new round opens, and in between as often as the overhead allows. A round that closes
+early therefore includes most of its steps.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
+from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixGradient
+from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
+from grapevine.scripts.gossip.hooks.model_vector import are_equal
+from grapevine.scripts.gossip.hooks.participant import Participant
+from grapevine.scripts.gossip.hooks.saved_state import own_state, packed
+from grapevine.scripts.runtime import stop_signals
+from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
+from grapevine.training.optimizer_reset import reset_state
+
+#: Reports within a round take at most this fraction of the time.
+REPORTING: Final = 0.04
+#: This many initial steps use full batches. Each is reported separately, so that the daemon can time an unsharded step.
+WHOLE_STEPS: Final = 2
+
+
+class OwnSteps(Participant):
+    """A participant that takes local steps between rounds of model averaging.
+
+    Args:
+        slots: Shared gradient memory if gradients are also averaged with the neighbours, otherwise None.
+        parts: Passed on to `Participant`.
+    """
+
+    def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
+        super().__init__(*parts)
+        self.slots, self._report_seconds = slots, 0.0
+        self._num_resets = WeakKeyDictionary[Optimizer, int]()
+        self._has_update = False  # since the last report
+        self._is_stale = False  # whether the model is stale because the loop skipped steps
+        self._sample: list[Tensor] = []  # of the weights after the last step, if the vector lacks them
+
+    @property
+    def has_others(self) -> bool:
+        return self._daemon.num_others > 0
+
+    @property
+    def can_get_mean(self) -> bool:
+        return self._daemon.is_open and not (self._awaits_reply or stop_signals.received)
+
+    @property
+    def has_other_weights(self) -> bool:
+        """Whether the script has changed its weights since its last step, for instance to evaluate an EMA or its best model."""
+        if not self.model.fits:
+            return True
+        return (
+            not all(map(are_equal, self._sample, self.model.sample())) if self._has_update else self.model.has_changed
+        )
+
+    def get_mean(self, seconds: float) -> Tensor | None:
+        """Return the mean [d] of all replicas, or None if it takes longer than `seconds`."""
+        has_update, self._has_update = self._has_update, False
+        if has_update:
+            self.model.read()
+        with torch.inference_mode(False):
+            vector, own = self.model.vector, self.model.vector.clone()
+            reply = self.ask(MeanRequest(self._take_report(has_update=has_update), seconds))
+            mean = vector.clone() if isinstance(reply, MeanReply) and reply.has_mean else None
+            vector.copy_(own)
+        return mean
+
+    @property
+    def _keeps_gradient(self) -> bool:
+        needs_vector = self.reply.rates or self._gradients.has_scaler or self._repeats_gradient
+        return self.slots is None and not needs_vector
+
+    @property
+    def _repeats_gradient(self) -> bool:
+        """Whether the site reuses its last gradient in steps without a local batch.
+
+        This is also needed with gradient mixing, because the edge to a neighbour may be inactive in the round that has the batch.
+        """
+        return super()._repeats_gradient or (self.slots is not None and self.count.plan.stride > 1)
+
+    def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
+        if not own.is_finite:
+            if self.slots is not None and not self._gradients.has_scaler:
+                self.ask(MixGradient(self.reply.round_id, 0.0, is_first=False))
+            return SKIPPED._replace(is_finite=False)
+        weight = own.weight * self.count.plan.size
+        present = own.present if weight else 0
+        if self.slots is not None and weight:
+            self._finish_request()
+            self.slots.write(gradient, present)
+            if self.ask(MixGradient(self.reply.round_id, weight, is_first=not self.count.key[1])) is not None:
+                present = self.slots.read_gradient(gradient)
+        return AllReduceResult(weight, present, True, self._settings(optimizer, own)[0])
+
+    def before_step(self, optimizer: Optimizer, samples: float) -> bool:
+        if self._num_resets.setdefault(optimizer, self.reply.num_resets) < self.reply.num_resets:
+            self._num_resets[optimizer] = self.reply.num_resets
+            reset_state(optimizer)
+        return super().before_step(optimizer, samples)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        self._is_stale |= self.skips
+        self._has_update |= self.samples > 0
+        super().after_step(optimizer)
+        if self._has_update:
+            self._sample = self.model.sample()
+
+    def _between_steps(self) -> None:
+        self._restore(is_in_step=False)
+        is_asked = self._poll() or self.count.steps <= WHOLE_STEPS
+        if self._is_stale and not self.skips:
+            self._times.take()
+            self._has_update = self._is_stale = False
+            self._report(is_full=True)
+        elif self._in_round >= self._request.local_steps and not self.skips:
+            self._report(is_full=True)
+        elif (is_asked and not self.skips) or time.monotonic() >= self._report_at:
+            self._report()
+
+    def _report(self, since: float | None = None, **fields: Any) -> None:
+        self._finish_request()
+        has_update, self._has_update, since = self._has_update, False, since or time.monotonic()
+        if has_update:
+            self.model.read()
+        super()._report(since, has_update=has_update, **fields)
+        if has_update:
+            self._report_seconds = min(self._report_seconds or math.inf, time.monotonic() - since)
+        if not self.skips:
+            self._report_at = time.monotonic() + self._report_seconds / REPORTING
+
+    def _pack(self, *, ends_phase: bool) -> Tensor | None:
+        return packed(lambda: self._replayed(ends_phase) | ({} if ends_phase else own_state(self._gradients)))

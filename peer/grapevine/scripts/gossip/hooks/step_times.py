@@ -1,0 +1,95 @@
+"""Measures the steps of a gossip script, for its reports and its summary."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Final
+
+from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
+from grapevine.balancing.shards import ShardRange
+from grapevine.members.site_lengths import SitePlan
+from grapevine.options.request import ClusterRequest
+from grapevine.scripts.channel.gossip import MixedModel, SpeedupReport, StepsReport
+from grapevine.scripts.runtime.loader.batches import Batches
+from grapevine.system.own_process import print_notice
+
+#: The interval at which the speedup is recomputed, in seconds.
+GAIN_SECONDS: Final = 1.0
+FIX: Final = "a faster link, more --local-steps, or --wire-dtype int8"
+
+
+@dataclass(slots=True)
+class _Unreported:
+    """The steps since the last report.
+
+    Attributes:
+        samples: The number of samples that this peer computed.
+        whole: The number of samples in the global batches.
+    """
+
+    num_steps: int = 0
+    samples: float = 0.0
+    whole: float = 0.0
+    seconds: float = 0.0
+    longest: float = 0.0
+
+
+class StepTimes:
+    """Accumulates step times and sample counts.
+
+    Attributes:
+        loss: The loss of the last step, if the loop reports it.
+    """
+
+    def __init__(self, request: ClusterRequest, batches: Batches) -> None:
+        self._has_own_batches = request.whole_batches or request.has_own_data
+        fix = slow_link_fix(request.compress_ratio) if request.sums_gradients else FIX
+        self.pace = SpeedupMeter(fix=fix, counts_samples=self._has_own_batches)
+        self.loss: float | None = None
+        self._batches, self._new, self._gain = batches, _Unreported(), SpeedupReport()
+        self._stepped_at = self._gain_at = 0.0
+
+    def add_step(self, samples: float, reply: MixedModel) -> None:
+        """Record a step. If the peers use different batches, the summary counts them together as one global batch."""
+        now, new = time.monotonic(), self._new
+        whole = samples if self._has_own_batches else max(self._batches.num_whole, samples)
+        if samples:
+            new.num_steps, new.samples, new.whole = new.num_steps + 1, new.samples + samples, new.whole + whole
+            seconds = now - self._stepped_at if self.pace.num_steps else 0.0
+            new.seconds, new.longest = new.seconds + seconds, max(new.longest, seconds)
+            total = samples / reply.work if self._has_own_batches else whole
+            self.pace.use(reply.share._replace(part=ShardRange(0.0, min(samples / total, 1.0))))
+            self.pace.round_trip = reply.share.round_trip or self.pace.round_trip
+            self.pace.add(0.0, samples, total)
+        self._stepped_at = now
+
+    def add_wait(self, seconds: float, num_steps: int, num_bytes: int) -> None:
+        self._stepped_at += seconds
+        self.pace.add_wait(seconds, max(num_steps, 1), num_bytes)
+
+    def take(self) -> StepsReport:
+        """Return a report with the measurements since the last one."""
+        new, self._new = self._new, _Unreported()
+        if (now := time.monotonic()) >= self._gain_at:
+            self._gain_at, self._gain = now + GAIN_SECONDS, SpeedupReport(self.pace.gain, *self.pace.limit())
+        return StepsReport(
+            num_steps=new.num_steps,
+            samples=max(round(new.samples), 1),
+            fraction=new.samples / new.whole if new.whole else 1.0,
+            seconds=new.seconds,
+            step_seconds=(new.seconds - new.longest) / (new.num_steps - 1) if new.num_steps > 1 else new.seconds,
+            batch_size=self._batches.batch_size,
+            min_samples=self._batches.min_samples,
+            num_ahead=self._batches.num_ahead,
+            gain=self._gain,
+        )
+
+    def print_news(self, reply: MixedModel, plan: SitePlan) -> None:
+        self.pace.has_unequal_sites |= plan.max_stride >= 2
+        for message in self.pace.news():
+            print_notice(message)
+        is_needed = reply.share.num_peers > 1 and not (self.pace.is_unshardable or self._has_own_batches)
+        if is_needed and (problem := self._batches.problem) is not None:
+            self.pace.is_unshardable = True
+            print_notice(f"{problem}. Until then, each peer computes full batches, so the steps are no faster")

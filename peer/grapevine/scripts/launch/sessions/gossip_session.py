@@ -1,0 +1,224 @@
+"""Connects the training loops of this host to a run of a gossip algorithm. Each one is the trainer of a peer.
+
+A peer needs the size of its model, so it starts at the first step of its loop. Each later phase, with other parameters, has a new peer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import socket
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.assembly.parts import BAD_INPUT, make_schedule
+from grapevine.channel.shared_memory import take_vector
+from grapevine.checkpoints.phases import folder_of, next_run, phase_of
+from grapevine.launch.addresses import page_port
+from grapevine.launch.slots.process import open_peer
+from grapevine.launch.slots.start import Slot
+from grapevine.options.config import validated
+from grapevine.options.request import ClusterRequest
+from grapevine.scripts.channel.gossip import PhaseModel
+from grapevine.scripts.channel.messages import Joined, LeftCluster
+from grapevine.scripts.checkpoints.gossip_commands import Command, record_command
+from grapevine.scripts.checkpoints.script_checkpoints import seed_for
+from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer
+from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
+from grapevine.scripts.gossip.daemon.script_requests import REQUESTS, Absent, SendPhase, as_reply
+from grapevine.scripts.launch.sessions.earlier_phases import ModelFile, fetch_phase, skip_phase
+from grapevine.scripts.launch.sessions.early_ends import Absences, Needed, report
+from grapevine.scripts.launch.sessions.listener import ScriptListener
+from grapevine.scripts.launch.sessions.session import Session
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.own_process import print_notice
+from grapevine.wire.gossip_pb2 import Eviction
+
+#: A loop waits at most this many seconds for the earlier loops of this host. So each gets the same slot and checkpoints in each run.
+ORDER_SECONDS: Final = 30.0
+#: If the training has not begun after this many seconds, Grapevine prints the reason.
+PATIENT_SECONDS: Final = 5.0
+
+
+@dataclass(slots=True)
+class _Loop:
+    """The state of one training loop that persists across phases.
+
+    Attributes:
+        slot: Its slot in this phase, if it trained in the previous one.
+        expected: The number of peers expected in this phase, if it trained in the previous one.
+        steps: The cluster's step count for the last completed phase.
+    """
+
+    number: int
+    script: ScriptConnection
+    phase: int = 1
+    slot: Slot | None = None
+    expected: int = 0
+    steps: int = 0
+    evictions: tuple[Eviction, ...] = ()
+
+
+class GossipSession(Session):
+    def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
+        if request.checkpoint is not None:  # a run keeps its name when it continues
+            request = request._replace(run_seed=seed_for(Path(request.checkpoint)))
+        super().__init__(request, stopped)
+        self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
+        self._absences, self._have_stepped = Absences(request), set[int]()
+        self._finals: dict[SendPhase, ModelFile] = {}
+
+    def forget(self, number: int) -> None:
+        self._stops.forget(number)
+        self._has_slot[number].set()
+        self._first_listens.set()
+
+    async def report_absence(self, number: int, code: int) -> None:
+        is_open = self._request.seed is None
+        if number in self._have_stepped:
+            return
+        name = f"process {number}" + f" on {socket.gethostname()}" * is_open
+        absent = Absent(name, may_return=is_open and code != 0)
+        self._absences.add(absent, is_needed=not number)  # only the first loop writes results
+        if is_open:
+            with suppress(Fatal, ConfigError):
+                await report(absent, self.search)
+
+    async def connect(self, number: int, listener: ScriptListener) -> None:
+        listener.on_stop_request = self._stops.add
+        script = ScriptConnection(await listener.loop(number))
+        try:
+            options = self._options(number)
+            make_schedule(validated(options))
+            await self._follow(_Loop(number, script), options)
+        except Exception as error:
+            script.send(self._failure(ConfigError(str(error)) if isinstance(error, BAD_INPUT) else error))
+        finally:
+            self.forget(number)
+            self._arrived[number].set()
+            await script.finish()
+
+    def _is_stopped(self) -> bool:
+        """Return whether the user has stopped the scripts. Until their checkpoint, they train as usual."""
+        return self._stopped.is_set() and not self._stops.is_saving
+
+    def _options(self, number: int) -> Mapping[str, object]:
+        own = {"metrics_port": page_port(self._request.metrics_port, number)}
+        return {"log_level": "error", "partition": "iid", "seed": 0, **self._request.options, **own}
+
+    async def _wait_for_turn(self, number: int) -> None:
+        if number:  # the first loop of this host may have to start the run
+            await self._first_listens.wait()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_slot[number - 1].wait(), ORDER_SECONDS)
+
+    async def _follow(self, loop: _Loop, options: Mapping[str, object]) -> None:
+        """Serve all phases of a loop. Raises Fatal."""
+        while isinstance(model := await loop.script.request(), PhaseModel):
+            file = ModelFile(model.path)
+            vector = take_vector(Path(model.path), model.num_elements)
+            self._have_stepped.add(loop.number)
+            await asyncio.to_thread(self._record_command, model)
+            await self._wait_for_turn(loop.number)
+            serve = partial(self._serve_phase, loop, model, vector)
+            left = await (self.search.run(options, serve) if loop.slot is None else serve(loop.slot))
+            if isinstance(left, Fatal):
+                raise left
+            if not left.goes_on:
+                return
+            if self._request.seed is None:  # other hosts can join
+                file.append_steps(loop.steps)
+                self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), file)
+            loop.phase += 1
+            loop.script.send(left)
+
+    def _record_command(self, model: PhaseModel) -> None:
+        request = self._request
+        if request.checkpoint is not None and model.sources is not None:
+            command = Command(request.words, dict(model.sources))
+            with suppress(OSError):  # the checkpoints report a full disk
+                record_command(Path(request.checkpoint), command, is_only=request.seed is not None)
+
+    async def _serve_phase(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
+        """Train or fast-forward through one phase, and return its outcome. Errors that the slot search should retry are raised."""
+        self._has_slot[loop.number].set()
+        if phase_of(slot.config.run) == loop.phase:
+            return await self._train(loop, model, vector, slot)
+        if phase_of(slot.config.run) < loop.phase:
+            return Fatal(ExitCode.LOST, f"the run ended before this script reached phase {loop.phase}")
+        self._first_listens.set()
+        self.search.release(slot)
+        loop.steps = await fetch_phase(slot, SendPhase(loop.phase, model.fingerprint), vector)
+        loop.script.send(Joined(0, slot.number, len(slot.addresses) - 1, "", ""))
+        if not (left := await skip_phase(loop.script, loop.steps)).goes_on:
+            loop.script.send(left)
+        return left
+
+    async def _train(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
+        """Run the peer of a phase, and return how the phase ended."""
+        number, script, config = loop.number, loop.script, slot.config
+        until = time.monotonic() + config.start_timeout
+        if config.checkpoint is not None:
+            config = config.model_copy(update={"checkpoint": folder_of(config.checkpoint, loop.phase)})
+        make = partial(GossipPeer, script=script, model=model, vector=vector, is_stopped=self._is_stopped)
+        async with open_peer(slot._replace(config=config, begins=True), make) as peer:
+            if loop.phase > 1:  # until now, the connection has referred to the last peer and its vectors
+                gc.collect()
+
+            def explain() -> None:
+                if peer.state in ("starting", "ready") and not (number or peer.control.coordination.has_begun):
+                    wanted = peer.joining.expected or config.min_peers or config.peers
+                    print_notice(f"waiting until {wanted} processes have reached their first step")
+
+            def joined() -> None:
+                self._stops.savers[number] = peer.save_soon
+                buffers = {each.member.loop.private for each in peer.control.coordination.members.held.values()}
+                script.send(self._join(number, slot, peer)._replace(has_other_buffers=len(buffers) > 1))
+
+            peer.on_start += [*(partial(peer.control.evictions.accept, each) for each in loop.evictions), joined]
+            peer.before_leaving = partial(self._wait_for_other_loops, number)
+            peer.answer, peer.joining.expected = partial(self._answer, peer), loop.expected
+            if loop.phase == 1:
+                peer.joining.check = partial(self._absences.check, peer)
+            explaining = asyncio.get_running_loop().call_later(PATIENT_SECONDS, explain)
+            try:
+                await self._run(number, slot, peer)
+            except Fatal as fatal:
+                is_final = number in self.joined or script.is_closed or isinstance(fatal, Needed)
+                if not is_final and time.monotonic() < until:
+                    raise
+                return fatal
+            finally:
+                explaining.cancel()
+                self._stops.savers.pop(number, None)
+                self._is_complete |= peer.is_complete and not (number or peer.left.goes_on)
+        loop.slot, loop.expected = _next_slot(slot, peer), peer.phase_end.num_next
+        loop.steps, loop.evictions = peer.final_steps, (*peer.control.evictions.orders.values(),)
+        return peer.left if peer.is_complete else Fatal(ExitCode.LOST, peer.stop_reason)
+
+    async def _answer(self, peer: GossipPeer, question: bytes) -> Tensor | None:
+        try:
+            request = REQUESTS.decode(question)
+        except ValueError:
+            return None
+        if isinstance(request, Absent):
+            self._absences.add(request)
+            return as_reply(b".")
+        if isinstance(request, SendPhase):
+            return self._finals[request].as_bytes() if request in self._finals else None
+        return await peer.frozen.answer(request)
+
+
+def _next_slot(slot: Slot, peer: GossipPeer) -> Slot:
+    """Return the slot for the phase after that of this peer, with the same ports."""
+    listen = f"{slot.config.listen.rpartition(':')[0]}:{peer.bound.address.rpartition(':')[2]}"
+    own = {"run": next_run(slot.config.run), "listen": listen, "metrics_port": peer.bound.metrics_port}
+    addresses = {**peer.control.neighbors.addresses}
+    return slot._replace(config=slot.config.model_copy(update=own), addresses=addresses, begins=False)

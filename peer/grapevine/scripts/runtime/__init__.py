@@ -1,0 +1,1 @@
+"""What all engines need in the user's process: patches, files, the training state and its recovery."""

@@ -1,0 +1,217 @@
+"""Finds the Python numbers in the user's running functions, their modules and their objects, and overwrites them.
+
+The search looks at arbitrary objects, which other threads may change meanwhile. So it skips whatever raises an exception."""
+
+from __future__ import annotations
+
+import ctypes
+import linecache
+import re
+import sys
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, MutableMapping
+from contextlib import contextmanager, suppress
+from inspect import CO_OPTIMIZED
+from threading import Thread
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+import numpy
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, Dataset
+
+from grapevine.scripts.runtime.recovery.framework_scores import framework_frames, framework_scores
+from grapevine.scripts.runtime.recovery.number_roles import number_roles
+from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS
+from grapevine.scripts.runtime.user_code import is_user_file
+
+#: The search does not enter a container of other objects that is longer than this, and visits at most MAX_OBJECTS objects.
+MAX_ITEMS: Final = 64
+MAX_OBJECTS: Final = 2000
+_NUMBERS: Final = (int, float, numpy.integer, numpy.floating, numpy.bool_)
+_FIELDS: Final = (*_NUMBERS, str, list, deque, type(None))
+#: Matches `total += ...` and `total = total + ...`, also for an attribute or an item.
+_ADDITION: Final = re.compile(r"""\s*([\w.\["'\]]+)\s*(?:\+=|=\s*\1\s*\+)""")
+
+
+class Variable(NamedTuple):
+    """A script variable, stored at `owner[name]`, whose value is a number, None, or a list of floats."""
+
+    owner: Any
+    name: Any
+    value: Any
+
+    def plain(self) -> Any:
+        """Return a copy of the value that JSON can encode, or None if there is none."""
+        if not isinstance(self.value, list | deque):
+            return _plain(self.value)
+        elements = [_plain(each) for each in self.value.copy()]
+        return None if None in elements else elements
+
+    def overwrite(self, new: Any) -> None:
+        """Set the value. A numpy scalar keeps its type, and a list keeps its length."""
+        own = self.value
+        if isinstance(own, list | deque) != isinstance(new, list) or self.plain() == new:
+            return
+        with suppress(Exception):  # such as a frozen dict
+            if not isinstance(new, list):
+                is_same_kind = isinstance(own, numpy.generic) and type(own.item()) is type(new)
+                self.owner[self.name] = type(own)(new) if is_same_kind else new
+            elif len(own) == len(new):  # otherwise it has one element for each sample
+                own.clear()
+                own.extend(new)
+
+
+class UserNumbers:
+    """The numeric variables that are reachable from the given stack frames.
+
+    Attributes:
+        variables: All variables that the search has found, by their paths.
+    """
+
+    def __init__(self, frames: dict[FrameType, MutableMapping[str, Any]]) -> None:
+        self.variables: dict[str, Variable] = {}
+        # the paths of the first dimension of all tensors and arrays, and of all dimensions of those in a model, by their sizes
+        self._sizes = defaultdict[int, list[str]](list)
+        trainers = [names.get("self") for frame, names in frames.items() if not is_user_file(frame.f_code.co_filename)]
+        frames = {frame: names for frame, names in frames.items() if is_user_file(frame.f_code.co_filename)}
+        self._frames = frames
+        self._files = {frame.f_code.co_filename for frame in frames}  # and those of the classes of all searched objects
+        roots: dict[str, Any] = {str(frame.f_globals.get("__name__")): frame.f_globals for frame in frames}
+        for frame, names in frames.items():
+            if names is not frame.f_globals:
+                roots[f"{frame.f_globals.get('__name__')}:{frame.f_code.co_name}"] = names
+        self._roots = {id(names) for names in roots.values()}
+        self._search(roots)
+        for path, owner, name in framework_scores(trainers):
+            if (value := owner.get(name)) is None or _is_number(type(value)):
+                self.variables[path] = Variable(owner, name, value)
+
+    def is_time(self, path: str) -> bool:
+        """Return whether the script computes a variable from its clock."""
+        return self.variables[path].name in number_roles(frozenset(self._files)).times
+
+    def equal_sizes(self, path: str) -> list[str]:
+        """Return the paths of the tensor dimensions and list lengths that a variable equals, and that it may describe.
+
+        A running sum describes none. A count can only describe a list in its own object, as in a replay buffer."""
+        variable, roles = self.variables[path], number_roles(frozenset(self._files))
+        names = set(path.split("/")[-1 if isinstance(variable.owner, Mapping) else -2 :])
+        if type(variable.value) is not int or names & (roles.sums - roles.counts):
+            return []
+        siblings = [] if id(variable.owner) in self._roots else _items(variable.owner)
+        lists = [str(name) for name, value in siblings if type(value) in (list, deque) and len(value) == variable.value]
+        return lists if names & roles.counts else lists + self._sizes[variable.value][:MAX_ITEMS]
+
+    def unfinished_sums(self) -> set[str]:
+        """Return the paths of the targets of running statements like `total += f()`, which would overwrite a restored value."""
+        paths = set()
+        for frame, names in self._frames.items():
+            if found := _ADDITION.match(linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)):
+                with suppress(Exception):
+                    parts = re.findall(r"\w+", found[1])
+                    owner = names if parts[0] in names else frame.f_globals
+                    for part in parts[:-1]:
+                        owner = _content(owner[part])
+                    paths |= {
+                        path for path, each in self.variables.items() if each.owner is owner and each.name == parts[-1]
+                    }
+        return paths
+
+    def _search(self, roots: dict[str, Any]) -> None:
+        seen: set[int] = set()
+        queue = deque((path, names, False) for path, names in roots.items())
+        while queue and len(seen) < MAX_OBJECTS:
+            path, owner, is_in_model = queue.popleft()
+            for name, value in _items(owner):
+                with suppress(Exception):
+                    kind = type(value)
+                    if issubclass(kind, Tensor | numpy.ndarray):
+                        for dim, size in enumerate(value.shape if is_in_model else value.shape[:1]):
+                            self._sizes[size].append(f"{path}/{name}/{dim}")
+                    elif value is None or _is_number(kind) or _is_float_list(value):
+                        if not isinstance(owner, tuple):
+                            self.variables[f"{path}/{name}"] = Variable(owner, name, value)
+                    elif id(value) not in seen and (content := _content(value)) is not None:
+                        seen.add(id(value))
+                        if kind.__module__.partition(".")[0] not in sys.stdlib_module_names:
+                            self._files.add(_file_of(kind))
+                        queue.append((f"{path}/{name}", content, is_in_model or issubclass(kind, nn.Module)))
+
+
+@contextmanager
+def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
+    """Search the variables of this thread. With `writes`, they may be overwritten inside the `with` block."""
+    frames: dict[FrameType, MutableMapping[str, Any]] = {}
+    snapshots: list[tuple[FrameType, bool]] = []
+    for frame in [*user_frames(), *framework_frames()][::-1]:
+        is_function = frame.f_code.co_flags & CO_OPTIMIZED
+        names = frame.f_locals if is_function else frame.f_globals
+        if is_function and sys.version_info < (3, 13):
+            # The frame, `names` and the argument refer to the dict. Another reference comes from the script's `locals()`.
+            snapshots.append((frame, sys.getrefcount(names) > 3))
+        frames[frame] = names
+    try:
+        yield UserNumbers(frames)
+    finally:
+        # Before Python 3.13, `f_locals` is a copy. It must be written back, and would keep the batch of this step alive.
+        for frame, is_in_use in snapshots:
+            if writes or frame.f_trace is not None:  # otherwise a trace function would write back the emptied dict
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+            if not is_in_use:
+                for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
+                    frames[frame].pop(name, None)
+
+
+def user_frames() -> Iterator[FrameType]:
+    """Yield the frames of the user's code in this thread, the innermost first."""
+    frame: FrameType | None = sys._getframe().f_back
+    while frame is not None:
+        if is_user_file(frame.f_code.co_filename) and frame.f_code.co_name not in COMPREHENSIONS:
+            yield frame
+        frame = frame.f_back
+
+
+def _items(owner: Any) -> list[tuple[str | int, Any]]:
+    with suppress(Exception):
+        if isinstance(owner, list | tuple):
+            return [*enumerate(owner)]
+        items = [*(dict.items(owner) if isinstance(owner, dict) else owner.items())]
+        return [(name, value) for name, value in items if type(name) in (str, int) and not str(name).startswith("__")]
+    return []
+
+
+def _plain(value: Any) -> float | None:
+    if not _is_number(type(value)):
+        return None
+    return value.item() if isinstance(value, numpy.generic) else value  # type: ignore[no-any-return]
+
+
+def _is_number(kind: type) -> bool:
+    if issubclass(kind, numpy.generic):
+        return issubclass(kind, _NUMBERS) and kind not in (numpy.timedelta64, numpy.longdouble)
+    return kind in (int, float, bool)
+
+
+def _is_float_list(value: Any) -> bool:
+    return type(value) in (list, deque) and len(value) > 0 and issubclass(type(value[-1]), float | numpy.floating)
+
+
+def _file_of(kind: type) -> str:
+    return getattr(sys.modules.get(kind.__module__), "__file__", None) or "<>"
+
+
+def _content(value: Any) -> Any:
+    """Return the list, tuple or dict with the variables inside an object, or None if the search must not enter it.
+
+    Of a library's objects, it enters only plain records, such as an average meter. Others can have process ids or file descriptors."""
+    kind = type(value)
+    if issubclass(kind, dict | list | tuple):
+        return value if len(value) <= MAX_ITEMS else None
+    if issubclass(kind, type | Tensor | Dataset | DataLoader | Thread) or not kind.__dictoffset__:
+        return None
+    attributes = object.__getattribute__(value, "__dict__")
+    if is_user_file(_file_of(kind)):
+        return attributes
+    is_record = attributes and all(issubclass(type(each), _FIELDS) for each in attributes.values())
+    return attributes if is_record and not kind.__module__.startswith("grapevine.") else None

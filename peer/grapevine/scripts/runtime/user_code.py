@@ -1,0 +1,39 @@
+"""Decides whether a file belongs to the user, or to a library."""
+
+from __future__ import annotations
+
+import os
+import tokenize
+from functools import lru_cache
+from pathlib import PurePath
+from typing import Final, Literal
+
+import torch
+
+OWN_FOLDER: Final = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+_STANDARD_LIBRARY: Final = ("<frozen ", os.path.dirname(tokenize.__file__) + os.sep)
+_TORCH: Final = os.path.dirname(torch.__file__) + os.sep
+_INSTALLED: Final = frozenset(("site-packages", "dist-packages"))
+
+
+@lru_cache(maxsize=65_536)  # more than the modules of a process, which each checkpoint looks up in turn
+def origin_of(path: str) -> Literal["grapevine", "package", "python", "string", "user"]:
+    """Return to whom a file or a folder belongs. Code without a file, as from `exec` or a prompt, has the origin "string"."""
+    path += os.sep
+    if path.startswith(OWN_FOLDER):
+        return "grapevine"
+    if path.startswith(_TORCH) or not _INSTALLED.isdisjoint(PurePath(path).parts):
+        return "package"
+    if path.startswith(_STANDARD_LIBRARY):
+        return "python"
+    return "string" if path.startswith("<") else "user"
+
+
+def is_user_file(path: str) -> bool:
+    """Return whether a file belongs to the user, and not to Python, an installed package or Grapevine."""
+    return origin_of(path) == "user"
+
+
+def is_user_code(path: str) -> bool:
+    """Like `is_user_file`, but also true for code without a file, which the user may have typed."""
+    return origin_of(path) in ("user", "string")

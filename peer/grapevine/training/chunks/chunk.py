@@ -1,0 +1,214 @@
+"""Computes the gradient of a micro-batch (chunk) at given parameters.
+
+The trainer calls `LocalGradientWorker` in its thread or in a separate process (grapevine/training/chunks/gradient_process.py). The
+simulator calls it too."""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import nullcontext
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset
+
+from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
+from grapevine.system.logs import event
+from grapevine.training.chunks.split_check import SplitCheck, quick_check
+from grapevine.training.data import Indices, SampleStream
+from grapevine.training.devices import is_out_of_memory, selected
+from grapevine.training.flat import FlatModel
+from grapevine.training.reading import batch_reader, some_samples
+from grapevine.training.task import Batch, Task, seeded
+from grapevine.training.usage import Marks
+
+#: A gradient with at least this many elements is moved to the vector during the backward pass, which frees its memory early.
+LARGE: Final = 1 << 14
+
+log = logging.getLogger("grapevine.peer")
+
+
+class Chunk(NamedTuple):
+    """The computed gradient of a chunk with b samples.
+
+    Attributes:
+        gradient: [d] The SUM of the samples' gradients, on the model's device. For the float buffers, it contains minus b times their
+            change. Only unused parameters are all zero (training/usage.py). The next call of `compute` may overwrite it.
+        finite: Whether all gradients and losses are finite.
+    """
+
+    gradient: Tensor
+    num_samples: int
+    loss_sum: float
+    finite: bool
+
+
+class LocalGradientWorker:
+    """Computes the gradients of chunks in this process. It has its own copy of the model, in training mode.
+
+    l is the mean loss over the b samples of the chunk. u and u' are the model's float buffers before and after the forward pass. Then
+
+        gradient = [ b * dl/dparams | b * (u - u') ]
+
+    The sum over several chunks, divided by the number of samples, is the mean over samples. Every chunk starts with the same buffers, those
+    of the last `load`. So BatchNorm's running statistics make ONE update per round, as with a single large batch, and not one per chunk: u
+    + momentum * (mean of the chunks' statistics - u).
+
+    Memory: 2 d floats for the model and its gradient, and d_buffers for u. If a pass runs out of memory, this and all later
+    passes are computed in smaller parts, which needs another d floats.
+
+    Args:
+        order: The order in which the peer uses its samples. If it is given, the worker processes of a DataLoader may read samples in
+            advance.
+    """
+
+    def __init__(self, task: Task, model: FlatModel, dataset: Dataset[Any], order: SampleStream | None = None) -> None:
+        self._task, self._dataset = task, dataset
+        self._max_samples = math.inf  # of a part that is not known to run out of memory
+        self._read = batch_reader(dataset, task.loader, order)
+        self.use(model)
+
+    def use(self, model: FlatModel) -> None:
+        """Compute the following gradients with this model, on its device."""
+        self._model = model
+        self._module = model.module.train()
+        self.integers = model.integers
+        self._buffers = model.buffers.clone()
+        self._device = model.vector.device
+        self._backward = _Backward(model)
+
+    @property
+    def dim(self) -> int:
+        return self._model.layout.dim
+
+    def load(self, params: Tensor) -> None:
+        """Copy these parameters and buffers [d] into the model. The following gradients are computed with them."""
+        self._model.load(params)
+        self._buffers.copy_(self._model.buffers)
+
+    def close(self) -> None:
+        """Do nothing. `GradientProcess` has a method with the same name that ends its process."""
+
+    def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
+        """Compute the gradient of the samples with these indices [b]. Exceptions from the task propagate.
+
+        Args:
+            seed: The seed for the task's random numbers.
+            position: The number of samples that the peer consumed before these.
+        """
+        while True:
+            num_parts = max(math.ceil(len(indices) / self._max_samples), 1)
+            size = math.ceil(len(indices) / num_parts)
+            try:
+                with selected(self._device), nullcontext() if self._task.repeatable else seeded(seed, self._device):
+                    if num_parts == 1:
+                        return self._compute(indices, position)
+                    return self._compute_parts(np.array_split(indices, num_parts), position)
+            except Exception as error:
+                if size == 1 or not is_out_of_memory(error):
+                    raise
+            self._halve(size)  # after the handler, whose traceback keeps the activations alive
+
+    def check_split(self, request: CheckSplit) -> SplitChecked:
+        """Test whether the gradients of a batch's parts add up to the batch's. This overwrites the gradient of the last `compute`."""
+        samples = partial(some_samples, self._dataset, self._read)
+        return SplitCheck(self._task, self._model, samples, self._backpropagate).run(request)
+
+    def _halve(self, size: int) -> None:
+        """Compute fewer samples at a time from now on, because `size` samples did not fit into memory."""
+        self._max_samples = half = math.ceil(size / 2)
+        warning = self.check_split(quick_check(half)).warning
+        log.warning(
+            "%d samples do not fit into memory, so they are computed in chunks of at most %d%s",
+            *(size, half, warning and f". This {warning}"),
+            extra=event("out-of-memory", samples=half),
+        )
+
+    def _compute_parts(self, parts: list[Indices], position: int) -> Chunk:
+        total = Chunk(torch.zeros_like(self._model.gradient), 0, 0.0, True)
+        for indices in parts:
+            part = self._compute(indices, position + total.num_samples)
+            total = Chunk(
+                total.gradient.add_(part.gradient),
+                total.num_samples + part.num_samples,
+                total.loss_sum + part.loss_sum,
+                total.finite and part.finite,
+            )
+        return total
+
+    def _compute(self, indices: Indices, position: int) -> Chunk:
+        gradient, num_samples = self._model.gradient, len(indices)
+        loss = self._backpropagate(self._read(indices, position).to(self._device), num_samples)
+        # If any element is infinite or NaN, the sum is too. So one pass over the gradient is enough, without an array of d booleans.
+        mean, total = _read_both(loss, gradient.sum())
+        loss_sum = mean * num_samples
+        return Chunk(gradient, num_samples, loss_sum, math.isfinite(loss_sum) and math.isfinite(total))
+
+    def _backpropagate(self, batch: Batch, num_samples: int) -> Tensor:
+        """Write the gradient of a batch to that of the model, and return the mean loss."""
+        model, gradient = self._model, self._model.gradient
+        try:
+            loss = self._task.loss_and_outputs(self._module, batch)[0]
+            self._backward.run(loss, num_samples)
+            if model.layout.num_buffers:
+                change = torch.sub(self._buffers, model.store_buffers(), out=gradient[model.layout.num_params :])
+                change.mul_(num_samples)
+        finally:
+            if model.layout.num_buffers:
+                model.load_buffers(self._buffers)
+        return loss
+
+
+def _read_both(first: Tensor, second: Tensor) -> list[float]:
+    """Return the values of two scalars. It synchronizes with an accelerator only once."""
+    return [first.item(), second.item()] if first.is_cpu else torch.stack([first.detach(), second]).tolist()
+
+
+class _Backward:
+    """Runs backward passes, and writes the gradients of the parameters to `FlatModel.gradient` in a single pass over it."""
+
+    def __init__(self, model: FlatModel) -> None:
+        self._gradient = model.gradient
+        views = zip(model.parameters(), model.layout.views(model.gradient).values(), strict=False)
+        self._parts = [(param, view) for param, view in views if view.numel()]
+        self._large = [(i, param) for i, (param, view) in enumerate(self._parts) if view.numel() >= LARGE]
+        self._marks = Marks(model.layout, model.vector.device)
+        for param, _ in self._parts:
+            param.grad = None
+
+    def run(self, loss: Tensor, num_samples: int) -> None:
+        """Write the gradient of `num_samples * loss`."""
+        used: set[int] = set()
+        hooks = [
+            param.register_post_accumulate_grad_hook(partial(self._move, used, i))  # type: ignore[no-untyped-call]
+            for i, param in self._large
+            if param.requires_grad
+        ]
+        try:
+            # `loss.backward(torch.tensor(num_samples))` has the same result, but it imports sympy, which takes each process a second.
+            (loss * num_samples).backward()  # type: ignore[no-untyped-call]
+        finally:
+            for hook in hooks:
+                hook.remove()
+            for i, (param, _) in enumerate(self._parts):
+                self._move(used, i, param)
+        self._marks.add(self._gradient, num_samples)
+        for i, (_, view) in enumerate(self._parts):
+            if i not in used:
+                view.zero_()
+
+    def _move(self, used: set[int], i: int, param: Tensor) -> None:
+        if (grad := param.grad) is None:
+            return
+        param.grad, view = None, self._parts[i][1]
+        if i in used:  # reentrant checkpoints deliver the gradient of a shared parameter in several parts
+            view.add_(grad)
+        elif grad.is_sparse:
+            view.zero_().add_(grad)
+        else:
+            view.copy_(grad)
+        used.add(i)

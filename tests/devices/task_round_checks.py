@@ -1,0 +1,71 @@
+"""Checks the copies and synchronizations in a task's round on the fake device. test_checks.py runs this program."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections import Counter
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.daemon.peer_parts import assemble
+from grapevine.options.config import validated
+from grapevine.training.chunks.accumulator import Accumulator, InFlight
+from grapevine.training.chunks.chunk import Chunk
+from grapevine.training.chunks.trainer import ChunkEvent
+from tests.devices import fake
+from tests.devices.device import open_device
+from tests.training.split_tasks import Plain
+
+DEVICE = open_device()
+
+
+class Wide(Plain):
+    """Its vector is much larger than its batches."""
+
+    def layer(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(8, 2048), nn.Tanh(), nn.Linear(2048, 8))
+
+
+def second_round(device: str, **options: object) -> tuple[Tensor, Counter[str]]:
+    """Return the result of a peer's second round, and what the device has counted during it."""
+    usual = {"task": "__main__:Wide", "algorithm": "dpsgd", "peers": 2, "optimizer": "momentum", "lr": 0.001}
+    events = queue.Queue[ChunkEvent]()
+    parts = assemble(validated({**usual, "device": device, **options}), 0, events.put)
+    parts.trainer.start()
+    for round in range(2):
+        before = fake.counts.copy()
+        parts.trainer.open(round, parts.algorithm.state.params, threading.Lock(), 0)
+        while not (event := events.get(timeout=60)).quota_done:
+            assert event.error is None, event.error
+        done = parts.trainer.close(round, "test")
+    assert parts.trainer.stop(timeout=60)
+    return done.grad_sum if done.displacement is None else done.displacement, fake.counts - before
+
+
+def check_a_round_copies_the_vector_once_in_each_direction() -> None:
+    """Besides these two copies, a pass synchronizes once for its loss, and a local step once for its unused parameters."""
+    for options, syncs in (({}, 3), ({"chunks": 8}, 10), ({"local_steps": 3}, 9)):
+        result, counts = second_round(str(DEVICE), **options)
+        expected, _ = second_round("cpu", **options)
+        assert (result - expected).norm() < 1e-2 * expected.norm()
+        for direction in ("to_host_bytes", "to_device_bytes"):
+            assert result.nbytes <= counts[direction] < 1.1 * result.nbytes, counts
+        assert counts["syncs"] <= syncs, fake.places
+
+
+def check_a_round_closes_without_waiting_for_the_running_pass() -> None:
+    accumulator = Accumulator(3, 2, InFlight.CARRY, device=DEVICE)
+    accumulator.open(0)
+    accumulator.count(1, Chunk(torch.ones(3, device=DEVICE), 1, 0.0, True))
+    accumulator.start_chunk(1)
+    fake.work(3600.0)  # so this check must be the last one
+    assert accumulator.close(0, "test").grad_sum.tolist() == [1, 1, 1]
+
+
+if __name__ == "__main__":
+    for name, check in [*globals().items()]:
+        if name.startswith("check_"):
+            check()
+            print("passed", name)

@@ -1,0 +1,81 @@
+"""Which of its own updates a peer keeps, scales down or drops."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from grapevine.gossip.algorithms.dpsgd import DPSGD
+from grapevine.gossip.core.effects import Accumulated
+from grapevine.gossip.robustness.screening import Screening, Witnesses
+from tests.gossip.lockstep import LockstepHost
+from tests.gossip.test_contract import params, schedule_of
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "waits"),
+    [((0.01, 0.0), (0.01, 0.1), False), ((0.01, 0.0), (0.01, 1e4), True), ((0.0, 0.0), (0.1, 0.0), True)],
+    ids=["BatchNorm", "BatchNorm of raw inputs", "warm-up"],
+)
+def test_a_second_update_is_not_judged_by_the_first_ones_of_the_others(
+    first: tuple[float, float], second: tuple[float, float], waits: bool
+) -> None:
+    """All peers have the same changes of their parameter and their buffer."""
+    state = LockstepHost(DPSGD, schedule_of(DPSGD), torch.ones_like(params(d=2))).peers[0].state
+    witnesses = Mock(Witnesses, own_steps=0)
+    witnesses.sizes.return_value = others = dict.fromkeys((1, 2), ())
+    screening = Screening(DPSGD(replace(state, num_params=1, has_script=True)), witnesses)
+    for round, change in enumerate((first, second)):
+        screening.measure(Accumulated(torch.zeros(0), 8, 1, 0.0, (0,), "", torch.tensor(change)))
+        screening.publish(0.0)
+        published = dict.fromkeys(others, witnesses.publish.call_args.args[0])
+        assert screening.is_in_doubt() == (waits and round == 1)
+        others.update(published if screening.is_in_doubt() else {})
+        assert screening.judge(round) == "keep"
+        others.update(published)
+
+
+def screened(updates: list[tuple[float, float]], *, is_local: bool = False, rate: float = 0.1) -> torch.Tensor:
+    """Screen a task's updates, given as (batches, summed gradient). The witnesses have gradients of 1, and a learning rate of 0.1.
+
+    Returns:
+        For each update: the gradient, the change of a buffer, and the number of batches that the algorithm gets.
+    """
+    state = LockstepHost(DPSGD, schedule_of(DPSGD), torch.ones_like(params(d=2))).peers[0].state
+    witnesses = Mock(Witnesses, own_steps=0)
+    witnesses.sizes.return_value = dict.fromkeys((1, 2), (0.1, 1.0, 0.0, 0.0 if is_local else 0.1))
+    screening = Screening(DPSGD(replace(state, num_params=1, batch_size=8, base_learning_rate=rate)), witnesses)
+    results, unit = [], -rate if is_local else 8.0
+    for round, (batches, gradient) in enumerate(updates):
+        vector = unit * torch.tensor([gradient, 1.0])
+        done = Accumulated(
+            vector[:0] if is_local else vector, int(8 * batches), 1, 0.0, (0,), "", vector if is_local else None
+        )
+        screening.measure(done)
+        done = screening.apply(done, screening.judge(round))
+        results.append([*(vector / unit).tolist(), done.num_samples / 8])
+    return torch.tensor(results)
+
+
+@pytest.mark.parametrize("is_local", [False, True], ids=["gradients", "local steps"])
+@pytest.mark.parametrize(
+    ("updates", "expected"),
+    [
+        ([(1, 16), (1, 1), (1, 1), (1, 1)], [[1, 0, 1], [11, 1, 1], [6, 1, 1], [1, 1, 1]]),
+        ([(1, 99)] * 5 + [(1, 4)] * 3, [[1, 0, 1]] * 7 + [[4, 1, 1]]),
+        ([(1, 1), (1, math.nan), (1, 1)], [[1, 1, 1], [0, 0, 0], [1, 1, 1]]),
+        ([(2, 14)] * 6, [[14, 1, 2]] * 6),
+    ],
+    ids=["hard batch", "fault", "not finite", "straggler with two batches"],
+)
+def test_an_outlier_is_deferred(updates: list[tuple[float, float]], expected: list[list[int]], is_local: bool) -> None:
+    torch.testing.assert_close(screened(updates, is_local=is_local), torch.tensor(expected).float())
+
+
+def test_a_wrong_learning_rate_never_makes_a_large_step() -> None:
+    assert not screened([(1, 1)] * 6, rate=10).any()
+    assert screened([(1, 1)] * 6, rate=10, is_local=True)[:, 0].tolist() == pytest.approx([0.01] * 6)

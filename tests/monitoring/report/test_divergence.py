@@ -1,0 +1,49 @@
+"""A run fails if its loss has exploded, but not because a healthy loss is unusual."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import torch
+from rich.console import Console
+
+from grapevine.cli.simulate import run_simulation
+from grapevine.cli.standalone import _check_final_loss
+from grapevine.launch.tasks.results import Results
+from grapevine.members.outcome import Outcome
+from grapevine.monitoring.report.divergence import divergence
+from grapevine.options.config import validated
+from grapevine.system.exit_codes import ExitCode, Fatal
+from tests.daemon.rig import TASK, config
+from tests.daemon.tasks import Linear
+
+
+@pytest.mark.parametrize(("first", "last"), [(2.3, 5e25), (2.3, math.nan), (-4.0, 1e5), (0.0, -math.inf)])
+def test_an_exploded_loss_is_an_error(first: float, last: float) -> None:
+    assert divergence(last, lambda: first)
+
+
+@pytest.mark.parametrize(
+    ("first", "last"), [(1.0, -1e7), (1e-9, 0.5), (0.0, 300.0), (1e10, 3e10), (math.nan, math.nan)]
+)
+def test_an_unusual_loss_is_no_error(first: float, last: float) -> None:
+    assert divergence(last, lambda: first) is None
+
+
+def test_a_simulation_that_diverges_fails() -> None:
+    options = validated({"task": TASK, "algorithm": "dpsgd", "peers": 2, "lr": 3.0, "max_rounds": 6})
+    with pytest.raises(Fatal, match="the training has diverged") as error:
+        run_simulation(options, Console(quiet=True), exact=False, num_parameters=0)
+    assert error.value.code is ExitCode.NONFINITE
+
+
+@pytest.mark.parametrize(("weight", "fails"), [(1e4, True), (1.0, False)])
+def test_a_peer_evaluates_the_final_model_after_a_large_batch_loss(weight: float, fails: bool, tmp_path: Path) -> None:
+    host = Mock(task=Linear(), outcome=Outcome(batch_loss=1e8), final_model=lambda: (torch.full((7,), weight), {}))
+    with Results(config(save=tmp_path / "model"), Mock()) as results:
+        asyncio.run(_check_final_loss(host, results, Mock()))
+    assert (results.fatal is not None and results.fatal.code is ExitCode.NONFINITE) == fails

@@ -1,0 +1,17 @@
+"""Fixtures for the tests of scripts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.scripts.machines import Start, machines
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[Start]:
+    """Return a function that starts a `Machine`, by default in the folder of the test."""
+    with machines(tmp_path) as start:
+        yield start

@@ -1,0 +1,96 @@
+"""Tests when a divided call gets further trials, and what happens if one fails."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from grapevine.scripts.forward.hooks.profile import recheck_policy
+from grapevine.scripts.forward.hooks.profile.sharding_spec import MIXES_SAMPLES
+from grapevine.scripts.runtime.daemon_connection import ClusterError
+from tests.scripts.forward.imagined import habits, imagined
+
+
+def trials_of(number_at: Callable[[int], int], seconds: float = 1.0) -> list[int]:
+    """Return the calls with a later trial. A trial takes three seconds."""
+    schedule, found = recheck_policy.RecheckPolicy(), []
+    for call in range(1, 10_001):
+        schedule.observe_values(call, {"number": number_at(call)})
+        if call == 1 or schedule.is_due(call, call * seconds):
+            schedule.record_check(call, call * seconds, 3.0, 0, is_same=True)
+            found.append(call)
+    return found[1:]
+
+
+@pytest.mark.parametrize("period", [1, 12, 1000, 10**9])
+def test_trials_go_on_within_their_budget(period: int) -> None:
+    found = trials_of(lambda call: call // period)
+    assert 3.0 * len(found) <= recheck_policy.BUDGET * 10_000
+    assert found[-1] > 8000
+    assert period in (1, 10**9) or {period, 2 * period} <= set(found)
+
+
+def test_machines_with_other_speeds_choose_the_same_calls() -> None:
+    assert set(trials_of(lambda _: 0)) <= set(trials_of(lambda _: 0, 1.3))
+
+
+def hardest(self: Any, x: Tensor, epoch: int) -> Any:
+    return self.net(x).square().sum(1).topk(min(len(x), 100 if epoch < 3 else 4)).values.mean()
+
+
+def centered(self: Any, x: Tensor, step: int) -> Any:
+    z = self.net(x)
+    return (z - z.mean(0) if step > 6 else z).square().mean()
+
+
+@pytest.mark.parametrize(("forward", "period"), [(hardest, 3), (centered, 1)])
+@pytest.mark.slow
+def test_mixing_after_a_warm_up_is_never_divided(forward: Any, period: int) -> None:
+    def train() -> Any:
+        torch.manual_seed(0)
+        model, steps = habits.Around(forward), iter(range(99))
+        return habits.train(model, lambda x, _: model(x, 1 + next(steps) // period))[1]
+
+    expected = train()
+    with imagined() as cluster:
+        assert train() == pytest.approx(expected, rel=1e-4)
+    assert cluster.obstacles[0] == MIXES_SAMPLES
+
+
+def test_a_larger_batch_gets_a_trial() -> None:
+    model, x = habits.Around(lambda self, x: self.net(x).sum(1).topk(min(len(x), 8)).values.mean()), torch.randn(16, 4)
+    expected = model(x)
+    with imagined() as cluster:
+        model(x[:8])
+        assert cluster.obstacles == [""]
+        torch.testing.assert_close(model(x), expected)
+
+
+def test_a_routine_trial_that_fails_names_the_step(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def data() -> Any:
+        for step, (x, y) in enumerate(habits.batches(), 1):
+            monkeypatch.setattr(recheck_policy, "BUDGET", 1e9 if step in (4, 8) else 0.0)
+            yield x + 100 * (step > 5), y
+
+    with imagined():
+        habits.train(habits.Around(lambda self, x: self.net(x - x.mean(0) * (x > 50))), data=data())
+    assert f"because {MIXES_SAMPLES}. Since step 5, the result may differ" in capfd.readouterr().err
+
+
+def test_a_shard_that_changes_a_weight_ends_the_script() -> None:
+    def forward(self: Any, x: Tensor) -> Any:
+        if (x > 50).any():
+            self.center.detach().add_(x.mean(0))
+        return self.net(x)
+
+    model = habits.Around(forward, center=nn.Parameter(torch.zeros(4)))
+    with imagined():
+        model(torch.randn(12, 4))
+        with pytest.raises(ClusterError, match="outside the forward pass"):
+            model(torch.randn(12, 4) + 100)
