@@ -24,14 +24,22 @@ from grapevine.options.request import ClusterRequest
 from grapevine.scripts import cluster, script_process
 from grapevine.scripts.channel.messages import Joined
 
+MODULES = {"forward-package": "forward", "forward-hooks": "forward.hooks.hooks", "loader": "loader", "gossip": "gossip"}
+
 def show():
-    print(*(name for name in ("forward", "loader", "gossip") if f"grapevine.scripts.{name}" in sys.modules), flush=True)
+    print(*(name for name, module in MODULES.items() if f"grapevine.scripts.{module}" in sys.modules), flush=True)
 
 cluster.connect = lambda *_: Mock()
 cluster.DaemonConnection._join = lambda _: Joined(0, 0, 0, "", "")
-for options in ({"options": {"algorithm": "dpsgd"}}, {"split": "loader"}, {}):
+for options in (
+    {"options": {"algorithm": "dpsgd"}},
+    {"split": "loader", "seed": 0},
+    {"split": "loader"},
+    {"split": "loader", "seed": 0, "options": {"checkpoint": "saved"}},
+    {"seed": 0},
+):
     if not os.fork():
-        cluster.Cluster("", 0, ClusterRequest([], seed=0, **options)).activate()
+        cluster.Cluster("", 0, ClusterRequest([], **options)).activate()
         show()
         cluster._active.split_loader()
         show()
@@ -47,7 +55,13 @@ script_process.run(["train.py"], is_module=False)
 def test_a_script_loads_only_its_engine_and_can_switch_to_loader_sharding(tmp_path: Path) -> None:
     command = [sys.executable, "-P", "-c", ENGINES]
     done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, timeout=300, check=True)
-    assert done.stdout.splitlines() == ["gossip", "gossip", "loader", "loader", "forward", "forward loader"]
+    assert done.stdout.splitlines() == [
+        *["gossip"] * 2,
+        *["loader"] * 2,
+        *["forward-package loader"] * 4,  # to agree on directory listings, but without the hooks of the default engine
+        "forward-package forward-hooks",
+        "forward-package forward-hooks loader",
+    ]
 
 
 @pytest.mark.processes

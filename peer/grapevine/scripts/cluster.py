@@ -1,7 +1,7 @@
 """Connects a script to its cluster, and activates one of the three engines.
 
 They are forward-pass sharding (forward/hooks/, the default), loader sharding (loader/hooks/) and gossip (gossip/hooks/).
-Only the selected one is imported.
+Only the selected one is imported. Loader sharding may also need the default engine's link, to agree on directory listings.
 """
 
 from __future__ import annotations
