@@ -8,6 +8,7 @@ import runpy
 import subprocess
 import sys
 import tomllib
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ import pytest
 from grapevine.options.config import validated
 from grapevine.options.scripts import read_options
 from tests.conftest import Grapevine
+from tests.launch.tasks import held
 from tests.ports import free_address
 
 ROOT = Path(__file__).parents[2]
@@ -109,8 +111,10 @@ def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:
         assert "all 2 peers are ready" in output
 
 
-def output_of_survivor(commands: str, folder: Path, sign: str) -> str:
-    """Run two commands of the README, with free ports. The first is killed when the second prints the sign, instead of after its time."""
+def output_of_survivor(commands: str, folder: Path, sign: str, *, is_held: bool = False) -> str:
+    """Run two commands of the README, with free ports. The first is killed when the second prints the sign, instead of after its time.
+
+    is_held: the commands train `HeldDigits`, which waits for the kill."""
     addresses = {old: free_address() for old in ("127.0.0.1:7000", "127.0.0.1:7001")}
     commands = re.sub("|".join(addresses), lambda old: addresses[old[0]], commands)
     lines = [re.sub(r"timeout -s KILL \d+ | &$", "", line) for line in commands.splitlines()]
@@ -119,8 +123,10 @@ def output_of_survivor(commands: str, folder: Path, sign: str) -> str:
         try:
             assert survivor.stdout is not None
             assert any(re.search(sign, line) for line in survivor.stdout)
-            assert killed.poll() is None
-            killed.kill()
+            with held(folder) if is_held else nullcontext():
+                assert killed.poll() is None
+                killed.kill()
+                killed.wait()
             output: str = survivor.stdout.read()
             assert survivor.wait() == 0, output
         finally:
@@ -140,8 +146,10 @@ def test_the_script_of_the_readme_survives_with_the_stated_loss(folder: Path) ->
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_standalone_peer_of_the_readme_survives_the_other_one(folder: Path) -> None:
-    commands = block(README, "sh", "grapevine peer").replace("--max-seconds 30", "--max-seconds 5")
-    assert "lost its link to peer 1" in output_of_survivor(commands, folder, "all 2 peers are ready")
+    (folder / "tests").symlink_to(ROOT / "tests")
+    commands = block(README, "sh", "grapevine peer").replace("--max-seconds 30", "--max-rounds 200")
+    commands = commands.replace("grapevine peer", "HOLD_FOLDER=. grapevine peer --task tests.launch.tasks:HeldDigits")
+    assert "lost its link to peer 1" in output_of_survivor(commands, folder, "all 2 peers are ready", is_held=True)
 
 
 def test_every_option_in_the_documentation_exists() -> None:

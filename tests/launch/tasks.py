@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -14,7 +16,10 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from grapevine.training.task import Task
+from grapevine.training.tasks.digits import DigitsMLP
 from tests.daemon.tasks import Linear
+
+PATIENCE_SECONDS = 100
 
 
 class Stateful(nn.Module):
@@ -90,3 +95,30 @@ class SlowToEvaluate(Linear):
         if not torch.is_grad_enabled():
             time.sleep(3600)
         return super().loss(outputs, targets)
+
+
+class HeldDigits(DigitsMLP):
+    """The task `digits`, but each peer waits after 20 batches until `held` releases it. So the run can't end before a test's fault.
+
+    The environment variable HOLD_FOLDER names an empty folder."""
+
+    num_samples = 0
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        folder = Path(os.environ["HOLD_FOLDER"])
+        self.num_samples += len(targets) * torch.is_grad_enabled()
+        while self.num_samples > 20 * 16 and not (folder / "released").exists():
+            (folder / "reached").touch()
+            time.sleep(0.01)
+        return super().loss(outputs, targets)
+
+
+@contextmanager
+def held(folder: Path) -> Iterator[None]:
+    """Enter the block when a peer waits in `HeldDigits`, and release all peers afterwards."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    while not (folder / "reached").exists():
+        assert time.monotonic() < deadline, "no peer has reached the hold"
+        time.sleep(0.05)
+    yield
+    (folder / "released").touch()

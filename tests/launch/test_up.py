@@ -24,10 +24,12 @@ import pytest
 from grapevine.training.chunks.gradient_process import DAEMON_NICENESS
 from tests.conftest import Grapevine
 from tests.launch.forked_command import ForkedCommand
+from tests.launch.tasks import held
 from tests.ports import free_block, free_ports
 
 pytestmark = pytest.mark.processes
 DONE_WITHIN = 100
+HELD_TASK = "--task", "tests.launch.tasks:HeldDigits"
 MODEL_BYTES = 4 * (64 * 256 + 256 + 256 * 128 + 128 + 128 * 10 + 10)
 
 
@@ -101,9 +103,9 @@ def signalled(
 
     report: the path for the report. words: options of the command. victim: the id of the peer that gets the signal `sign`. code: the
     expected exit code."""
-    with start_command("up", *words, "--report", str(report)) as process:
-        wait_for(process, "loss")
-        os.kill(pids_of_peers(process.pid)[victim], sign)
+    with start_command("up", *HELD_TASK, *words, "--report", str(report), HOLD_FOLDER=str(report.parent)) as process:
+        with held(report.parent):
+            os.kill(pids_of_peers(process.pid)[victim], sign)
         out, err = process.communicate(timeout=DONE_WITHIN)
         assert process.returncode == code, out + err
         assert "Traceback" not in err
@@ -233,8 +235,7 @@ def test_peers_do_not_outlive_a_killed_launcher() -> None:
         assert_no_orphans(process.pid)
 
 
-#: The number of rounds in tests that send a signal during the training. They take about five seconds. So the signal arrives in time, even
-#: if a busy machine delays the test by two seconds.
+#: The length of the runs that must complete after a fault. Their task waits for that fault.
 ROUNDS = 200
 
 
@@ -287,14 +288,15 @@ def test_a_run_continues_without_killed_or_stopped_peers(tmp_path: Path) -> None
     remaining two peers must complete all rounds, and lose only their exchanges with these three."""
     report = tmp_path / "report.json"
     words = ["--peers", "5", "--topology", "complete", "--chunk-seconds", "0.003", "--trainer", "process"]
-    with start_command("up", *words, "--max-rounds", str(ROUNDS), "--report", str(report)) as process:
-        wait_for(process, "loss")
-        peers = pids_of_peers(process.pid)
-        trainer = children(process.pid)[peers[2]][0]
-        assert niceness(peers[2]) == niceness(trainer), "the process that computes gradients waits for the peer"
-        os.kill(peers[4], signal.SIGKILL)
-        os.kill(trainer, signal.SIGKILL)
-        os.kill(peers[1], signal.SIGTERM)
+    words += [*HELD_TASK, "--max-rounds", str(ROUNDS), "--report", str(report)]
+    with start_command("up", *words, HOLD_FOLDER=str(tmp_path)) as process:
+        with held(tmp_path):
+            peers = pids_of_peers(process.pid)
+            trainer = children(process.pid)[peers[2]][0]
+            assert niceness(peers[2]) == niceness(trainer), "the process that computes gradients waits for the peer"
+            os.kill(peers[4], signal.SIGKILL)
+            os.kill(trainer, signal.SIGKILL)
+            os.kill(peers[1], signal.SIGTERM)
         out, err = process.communicate(timeout=DONE_WITHIN)
         assert process.returncode == 0, out + err
         assert "Traceback" not in err
@@ -550,8 +552,9 @@ def test_an_occupied_metrics_port_ends_the_cluster_with_one_sentence(grapevine: 
 
 
 @pytest.mark.slow
-def test_an_interrupt_before_the_training_has_exit_code_0() -> None:
-    with start_command("up", "--peers", "3") as process:
+def test_an_interrupt_before_the_training_has_exit_code_0(tmp_path: Path) -> None:
+    words = "--peers", "3", "--task", "tests.launch.tasks:SlowToLoad"  # the training can't begin before the signal
+    with start_command("up", *words, LOADED=str(tmp_path / "loaded")) as process:
         wait_for(process, "starting")
         os.killpg(process.pid, signal.SIGINT)
         out, err = process.communicate(timeout=DONE_WITHIN)

@@ -266,8 +266,8 @@ def test_the_page_and_the_metrics_show_the_progress(machine: Start, tmp_path: Pa
 def test_the_others_go_on_if_the_leader_freezes(machine: Start, open_end: OpenEnd, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SEEDED + "train(*make(), steps=None, rows=24)")
     leader, *others = start_cluster(machine, "", "", "", options=("--preset", "lan"))
-    leader.wait_for("^step 15 ")
-    os.killpg(leader.pid, signal.SIGSTOP)
+    with leader.held(16):
+        os.killpg(leader.pid, signal.SIGSTOP)
     others[0].wait_for_more("^step ", 20)
     open_end.end()
     for each in others:
