@@ -164,7 +164,8 @@ def test_the_help_names_the_algorithms_with_another_default(option: str) -> None
 
 
 def test_the_recommended_algorithms_continue_without_any_lost_peer() -> None:
-    text = RoundBroken(3, "link_down").sentence("slowmo")
+    text = RoundBroken(3, "link_down").error_message("slowmo")
+    assert RoundBroken(3, "link_down").sentence("slowmo") == text, "the former name still works"
     assert text.startswith(
         "peer 3 was lost in the middle of a round (link_down); slowmo needs every peer: restart the run, or use"
     )

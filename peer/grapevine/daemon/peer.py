@@ -260,7 +260,7 @@ class Peer(BasePeer):
         except RoundBroken as broken:
             self._raise_fatal()
             if not await self._has_left_in_order(broken.peer):
-                raise Fatal(ExitCode.LOST, broken.sentence(self.config.algorithm)) from None
+                raise Fatal(ExitCode.LOST, broken.error_message(self.config.algorithm)) from None
             if self.end is not None and self.end.has_begun:
                 self._end_with_run(COMPLETE)
             else:

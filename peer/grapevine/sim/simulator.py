@@ -265,7 +265,7 @@ class Simulation:
         elif error.reason == "left" or peer.coordination.members.has_left(error.peer):  # its record may be in flight
             self._end(f"peer {error.peer} left, and {self.config.algorithm} needs {error.needs}")
         else:
-            self._fail(Fatal(ExitCode.LOST, error.sentence(self.config.algorithm)))
+            self._fail(Fatal(ExitCode.LOST, error.error_message(self.config.algorithm)))
 
     def diverged(self, peer: SimPeer) -> bool:
         """End the run if this peer has computed too many NaN or infinite gradients in a row. Return whether the peer stops.

@@ -208,9 +208,13 @@ class RoundBroken(Exception):
         self.reason = reason
         self.needs = needs
 
-    def sentence(self, algorithm: str) -> str:
+    def error_message(self, algorithm: str) -> str:
         """Return the error message that ends a run of the named algorithm, with a suggested fix."""
         return f"{self}; {remedy(algorithm, self.needs)}"
+
+    def sentence(self, algorithm: str) -> str:
+        """Return `error_message(algorithm)`. This is the former name of that method."""
+        return self.error_message(algorithm)
 
 
 def remedy(algorithm: str, needs: str) -> str:
