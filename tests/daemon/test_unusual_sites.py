@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -10,6 +12,7 @@ from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, pad
 from torch.optim import SGD, Adam
 
+from grapevine.gossip.robustness.deferral import Deferral
 from tests.daemon.test_faulty_gradients import VALUES, step
 from tests.daemon.test_gradient_ring import Site
 
@@ -21,26 +24,52 @@ def inputs(labels: Tensor) -> Tensor:
     return pad(torch.randn(len(labels), DIM) + labels[:, None], (0, 1), value=1.0)
 
 
-def recalls(loss: Callable[[Tensor, int, int], Tensor], bias: float, kind: type[SGD | Adam] = SGD) -> list[float]:
-    """Train with the `loss` of the weights, a site and a step. Return the recall of each class."""
+def recalls(
+    loss: Callable[[Tensor, int, int], Tensor],
+    bias: float,
+    kind: type[SGD | Adam] = SGD,
+    *,
+    noise: float = 0.0,
+    quarantines: bool = True,
+) -> list[float]:
+    """Train with the `loss` of the weights, a site and a step. Return the recall of each class.
+
+    Each site adds Gaussian noise to all elements that it sends, as in DP-SGD. `noise` is the standard deviation."""
     torch.manual_seed(0)
     sites, weights = [*map(Site, range(3))], pad(torch.zeros(DIM), (0, 1), value=bias).requires_grad_()
-    optimizer = kind([weights], 0.1)
+    optimizer, generator = kind([weights], 0.1), torch.Generator().manual_seed(1)
+    for each in sites:
+        each.ring.state.quarantines = quarantines
     for number in range(STEPS):
         own = torch.stack([torch.autograd.grad(loss(weights, site, number), weights)[0] for site in range(3)])
-        weights.grad = step(sites, pad(own, (0, VALUES.shape[1] - len(weights)))).mean.values[: len(weights)]
+        sent = pad(own, (0, VALUES.shape[1] - len(weights)))
+        sent[:, :-3] += noise * torch.randn(sent[:, :-3].shape, generator=generator)  # the rest are buffers
+        weights.grad = step(sites, sent).mean.values[: len(weights)]
         optimizer.step()
     return [float(((inputs(torch.full([500], each)) @ weights > 0) == each).float().mean()) for each in (0.0, 1.0)]
 
 
+def rare_class_loss(weights: Tensor, site: int, number: int, num_owners: int = 1) -> Tensor:
+    labels = torch.zeros(32)
+    labels[0] = number % 4 == 0 and site == number % num_owners
+    return binary_cross_entropy_with_logits(inputs(labels) @ weights, labels, pos_weight=torch.tensor(383.0))
+
+
 @pytest.mark.parametrize("num_owners", [1, 3], ids=["at one site", "at all sites"])
 def test_the_model_learns_a_rare_class(num_owners: int) -> None:
-    def loss(weights: Tensor, site: int, number: int) -> Tensor:
-        labels = torch.zeros(32)
-        labels[0] = number % 4 == 0 and site == number % num_owners
-        return binary_cross_entropy_with_logits(inputs(labels) @ weights, labels, pos_weight=torch.tensor(383.0))
+    assert min(recalls(partial(rare_class_loss, num_owners=num_owners), -3.0)) > 0.7
 
-    assert min(recalls(loss, -3.0)) > 0.7
+
+@pytest.mark.parametrize(("noise", "is_deferred"), [(0.005, True), (0.3, False)], ids=["weak noise", "strong noise"])
+def test_noisy_sites_learn_a_rare_class_as_well_as_without_the_quarantine(noise: float, is_deferred: bool) -> None:
+    """Strong noise dominates the norms of all sites, so the rare class is no outlier."""
+    with patch.object(Deferral, "scale_down_", autospec=True, side_effect=Deferral.scale_down_) as scale_down:
+        expected = recalls(rare_class_loss, -3.0, noise=noise, quarantines=False)
+        scale_down.assert_not_called()
+        found = recalls(rare_class_loss, -3.0, noise=noise)
+    assert scale_down.called == is_deferred
+    assert min(expected) > 0.7
+    assert found == pytest.approx(expected, abs=0.05)
 
 
 def test_the_model_learns_the_new_class_of_a_site() -> None:
