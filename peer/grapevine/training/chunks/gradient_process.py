@@ -313,9 +313,13 @@ def _detach_from_daemon(daemon: int, connection: Connection) -> None:
         raise ConnectionResetError("the daemon has already ended")
     # DataLoader workers need the pipe to the resource tracker of `multiprocessing`.
     used = {0, 1, 2, resource_tracker._resource_tracker._fd, connection.fileno()}  # type: ignore[attr-defined]
+    # The numbers must stay occupied, because their former owners still close them: libuv does so at each fork, and Python's objects when
+    # they are freed. With O_PATH, reads and writes fail as on a closed descriptor.
+    placeholder = os.open(os.devnull, os.O_PATH)
     for number in map(int, os.listdir("/proc/self/fd")):
         if number not in used and _belongs_to_daemon(number):
-            os.close(number)
+            os.dup2(placeholder, number, inheritable=False)
+    os.close(placeholder)
 
 
 def _belongs_to_daemon(number: int) -> bool:
