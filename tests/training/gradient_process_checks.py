@@ -7,19 +7,23 @@ If an assertion fails, the exit code of that process is not 0. This module impor
 from __future__ import annotations
 
 import os
+import select
 import signal
 import socket
 import tempfile
 import threading
 import time
 import warnings
+from typing import Any
 
 import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from grapevine.channel.gradient_worker import CheckSplit
+from grapevine.system.event_loop import run_loop
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.gradient_process import (
     GradientProcess,
@@ -27,7 +31,7 @@ from grapevine.training.chunks.gradient_process import (
     GradientWorkerFailed,
     shared_model,
 )
-from grapevine.training.data import Indices
+from grapevine.training.data import Indices, SampleStream
 from grapevine.training.flat import FlatModel
 from grapevine.training.task import Task, build_model, load_task
 from tests.training.counting import Counting
@@ -198,3 +202,68 @@ def files_of_the_task_stay_open_and_its_sockets_are_closed() -> None:
     process.load(torch.ones(30))
     assert process.compute(np.array([1, 2])).loss_sum == 2.0
     process.close()
+
+
+class Forking(Counting):
+    """A task that opens pipes and forks, like a DataLoader. Its loss raises an error if the new process has lost one of the pipes."""
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        numbers = [
+            number for _ in range(50) for number in os.pipe()
+        ]  # enough to fill all gaps between open descriptors
+        inodes = [os.fstat(number).st_ino for number in numbers]
+        if not (child := os.fork()):
+            try:
+                os._exit([os.fstat(number).st_ino for number in numbers] != inodes)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0, "a fork handler has replaced a pipe"
+        return super().loss(outputs, targets)
+
+
+def pipes_of_the_task_survive_a_fork() -> None:
+    """The event loop of the daemon registers a fork handler, which closes two descriptors by their numbers."""
+
+    async def daemon() -> None:
+        _, process = make_both(Forking())
+        try:
+            process.test(30.0, 30.0)
+        finally:
+            process.close()
+
+    run_loop(daemon())
+
+
+class LargeSamples(Dataset[Any]):
+    """Each sample is larger than the buffer of a pipe. Its target is the id of the process that has loaded it."""
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        return torch.zeros(1 << 19), os.getpid()
+
+
+class LoadsInWorker(Counting):
+    """A task whose loss is the process id of its DataLoader worker."""
+
+    loader = {"num_workers": 1}  # noqa: RUF012
+
+    def model(self) -> nn.Module:
+        return nn.Linear(1 << 19, 1)
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return 0 * outputs.sum() + targets[0]
+
+
+def loader_workers_end_with_the_process() -> None:
+    """The worker has prefetched samples that nobody will read, so it can't finish writing them."""
+    task, (ahead, order) = LoadsInWorker(), (SampleStream(np.arange(30), 0, 0, 1) for _ in range(2))
+    model, first = shared_model(build_model(task, 0)), order.next()
+    process = GradientProcess(LocalGradientWorker(task, model, LargeSamples(), ahead), model, first)
+    try:
+        pid = round(process.compute(order.next(), position=1).loss_sum)
+        assert pid != process.pid
+        worker = os.pidfd_open(pid)
+    finally:
+        process.close()
+    if not select.select([worker], [], [], 20)[0]:
+        signal.pidfd_send_signal(worker, signal.SIGKILL)
+        pytest.fail("the worker has outlived its parent")

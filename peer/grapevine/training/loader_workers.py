@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import os
 import random
 import sys
 import threading
@@ -16,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
+from multiprocessing import parent_process
 from multiprocessing.reduction import ForkingPickler
 from operator import methodcaller
 from types import FrameType
@@ -190,7 +192,7 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
     for thread in threading.enumerate():
         if thread.name == "QueueFeederThread":  # of a previous DataLoader
             thread.join(1.0)
-    # With other threads in this process, a fork may hang. Otherwise fork, so that the workers notice if this process is killed.
+    # With other threads in this process, a fork may hang.
     context = "fork" if threading.active_count() == 1 else "forkserver"
     if sys.platform != "linux":  # other systems can't fork, or not safely
         context = "spawn"
@@ -210,12 +212,24 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
 
 
 def _start_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
+    threading.Thread(target=_exit_with_parent, name="parent-watch", daemon=True).start()
     # Send tensors by value. In shared memory, each tensor of each prefetched sample would hold a file descriptor.
     ForkingPickler.register(Tensor, _by_value)
     for storage in (torch.TypedStorage, torch.UntypedStorage):
         ForkingPickler.register(storage, methodcaller("__reduce__"))
     if initialize is not None:
         initialize(worker)
+
+
+def _exit_with_parent() -> None:
+    """End this worker when the process with its DataLoader has ended.
+
+    torch's own check does not suffice: the worker then blocks on writing its prefetched samples, and a fork server hides the parent."""
+    parent, first = parent_process(), os.getppid()
+    assert parent is not None
+    while parent.is_alive() and os.getppid() == first:  # `is_alive` watches a pipe, which other children may hold open
+        parent.join(1.0)
+    os._exit(0)
 
 
 def _by_value(tensor: Tensor) -> Any:
