@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Coroutine, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -105,6 +106,37 @@ def test_a_run_begins_as_soon_as_min_peers_are_there() -> None:
         machines.start(4)
         await machines.until_rounds()
         assert asyncio.get_running_loop().time() < 8
+        await machines.stop()
+
+    run_in_virtual_time(scene())
+
+
+def test_with_checkpoints_min_peers_wait_and_name_the_absent_peer(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scene() -> None:
+        machines = Machines(peers=2, min_peers=1, checkpoint=tmp_path)
+        peer = machines.start(0)
+        await asyncio.sleep(19)
+        assert peer.state == "starting"
+        assert caplog.text.count("(--start-timeout) for peer 1, which may have a newer checkpoint") == 1
+        await machines.until_rounds(1)
+        assert asyncio.get_running_loop().time() < 22
+        await machines.stop()
+
+    run_in_virtual_time(scene())
+
+
+def test_a_late_peer_names_the_neighbor_that_sends_no_model(caplog: pytest.LogCaptureFixture) -> None:
+    async def scene() -> None:
+        machines = Machines(peers=2, min_peers=1, chunk_seconds=50.0)
+        machines.start(0)
+        await asyncio.sleep(5)
+        late = machines.start(1)
+        await asyncio.sleep(25)
+        assert late.state == "starting"
+        assert caplog.text.count("peer 1 waits up to 300 s (--round-timeout) for the model of peer 0") == 1
+        await machines.until_rounds(1)
         await machines.stop()
 
     run_in_virtual_time(scene())

@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from grapevine.assembly.parts import parameter_server_of
@@ -46,6 +47,8 @@ DESERTED_SECONDS: Final = 5.0
 LEAVE_SECONDS: Final = 10.0
 #: A refused connection is remembered for this long. A neighbour that still refuses repeats its refusal within this time.
 REFUSAL_SECONDS: Final = 3.0
+#: A peer logs why it has not started after it has waited this many seconds for a checkpoint or for a neighbour's state.
+NOTICE_SECONDS: Final = 10.0
 #: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
 TEMPORARY: Final = ("secret", "duplicate", "revoked", "evicted", "peer", "data")
 
@@ -369,6 +372,7 @@ class JoiningWithState(Joining):
         self._checkpoints = checkpoints
         self._snapshots = snapshots
         self._own_state = Checkpoint(0, 0)  # identifies the current state of this peer
+        self._has_named_absent = False
 
     async def _agree(self) -> None:
         """Get the state with which all peers start, and publish that this peer is ready.
@@ -379,6 +383,7 @@ class JoiningWithState(Joining):
         own, present = coordination.members.own, self._present()
         expected = self.expected or (self._config.task == SCRIPT and self._config.min_peers) or self._config.peers
         if self._checkpoints.are_used and self._loop.time() < self._deadline and len(present) < expected:
+            self._name_absent(present, expected)
             return
         records = {j: coordination.members.get(j) for j in present}
         offers = {j: record.checkpoints for j, record in records.items() if record is not None}
@@ -413,6 +418,19 @@ class JoiningWithState(Joining):
             log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=start.round))
         offer = tuple(dict.fromkeys((*self._checkpoints.found, self._own_state))) if self.resumed else ()
         self._control.announce(State.READY, start_clock=start_clock, checkpoints=offer[-MAX_CHECKPOINTS:])
+
+    def _name_absent(self, present: list[int], expected: int) -> None:
+        """Log once that this peer waits for the checkpoints of absent peers, although `--min-peers` peers are present."""
+        now = self._loop.time()
+        if self._has_named_absent or now < self._started_at + NOTICE_SECONDS or not self._is_enough(present):
+            return
+        self._has_named_absent = True
+        absent = [j for j in range(expected) if j not in present]
+        log.warning(
+            "peer %d waits up to %.0f s more (--start-timeout) for %s, which may have a newer checkpoint",
+            *(self._peer, self._deadline - now, ", ".join(f"peer {j}" for j in absent)),
+            extra=event("waits-for-checkpoints", members=absent),
+        )
 
     async def _get_frozen(self, source: Member) -> bool:
         """Copy the frozen weights of a peer, from any neighbour that has them. Return whether this peer has them now."""
@@ -454,11 +472,16 @@ class JoiningWithState(Joining):
 
     async def _receive(self, peer: int) -> Snapshot | None:
         """Copy the training state of another peer and return it. Return None if it sends none. Raises BadSnapshot if it is invalid."""
+        message = "peer %d waits up to %g s (--round-timeout) for the model of peer %d, which may first have to finish its round"
+        warn = partial(log.warning, extra=event("waits-for-model", neighbor=peer))
+        notice = self._loop.call_later(NOTICE_SECONDS, warn, message, self._peer, self._config.round_timeout, peer)
         try:
-            return await self._snapshots.fetch(peer)
+            return await self._snapshots.fetch(peer, on_progress=notice.cancel)
         except PeerUnreachable as missing:
             self._refusal = f"peer {peer} did not send its model: {missing}"
             return None
+        finally:
+            notice.cancel()
 
     async def _catch_up(self) -> bool:
         """Copy the state of a peer that already trains. Return whether that succeeded."""
