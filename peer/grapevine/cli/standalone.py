@@ -149,7 +149,7 @@ def _describe_model(peer: Peer, report: Mapping[str, Any], reporter: Reporter) -
     if peer.newer_peer is not None:
         old = f"peer {peer.peer} has only an old model, from round {report['round']}; peer {peer.newer_peer} has a newer one"
         reporter.emit(old, "old-model", style="yellow", round=report["round"], member=peer.newer_peer)
-    else:
+    elif report["round"]:
         own = f"peer {peer.peer} has only its own replica, from round {report['round']}, and not the final model of the run"
         reporter.emit(own, "said", style="yellow")
     return {"model": "replica", "peer": peer.peer, "rounds": report["round"], "samples": report["samples"]}
