@@ -29,8 +29,9 @@ def test_no_step_is_lost_or_counted_twice(seed: int) -> None:
     for _ in range(100):
         if chance.random() < 0.5:
             vector[0] += 1
-            steps += trainer.add(STEP, 1.0, is_last=False)
-            if chance.random() < 0.5 and trainer.give():
+            report = STEP._replace(is_full=chance.random() < 0.3)
+            steps += trainer.add(report, 1.0, is_last=False)
+            if (report.is_full or chance.random() < 0.3) and trainer.give():
                 assert vector.tolist() == [steps, rounds]
         elif trainer.is_open:
             end_round()
@@ -57,3 +58,16 @@ def test_a_model_that_is_not_finite_is_replaced() -> None:
     assert displacement is not None
     assert displacement.tolist() == [1, 0]
     assert trainer.samples.nonfinite == 1
+
+
+def test_a_script_that_gets_no_model_after_a_full_round_continues_from_its_own() -> None:
+    vector, params = torch.ones(1), torch.ones(1)
+    trainer = ScriptTrainer(vector, "", 1, lambda _: None)
+    for round in range(3):
+        trainer.open(round, params, nullcontext())
+        vector += 2
+        assert trainer.add(STEP._replace(is_full=True), 1.0, is_last=True)
+        displacement = trainer.close(round, "quota").displacement
+        assert displacement is not None
+        assert displacement.item() == 2
+        assert not trainer.give()

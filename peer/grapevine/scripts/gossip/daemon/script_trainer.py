@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
-from grapevine.gossip.core.algorithm import is_finite, zeros
+from grapevine.gossip.core.algorithm import is_finite, scaled, zeros
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.scripts.channel.gossip import StepsReport
 from grapevine.training.chunks.accumulator import Samples, Verdict
@@ -73,7 +73,7 @@ class ScriptTrainer:
         self.is_idle: Callable[[], bool] = lambda: False
         self.on_change: Callable[[], object] = lambda: None
         self._vector, self._notify = vector, notify
-        self._base = vector.clone()  # the model of the script at its last report
+        self._base = vector.clone()  # the model from which the script has continued after its last report
         self._front, self._back = zeros(len(vector)), zeros(len(vector))
         self._params: tuple[Tensor, AbstractContextManager[object]] = self._base, nullcontext()
         self._pending = _Pending()
@@ -95,8 +95,9 @@ class ScriptTrainer:
             if self.has_steps:
                 self._front.add_(change, alpha=weight)
             else:
-                torch.mul(change, weight, out=self._front)
-        self._base.copy_(self._vector)
+                self._front, self._base = scaled(change, weight), self._front
+        if not report.is_full:  # otherwise the script waits for `give`, which sets the base
+            self._base.copy_(self._vector)
         self.count(report, is_valid=is_valid, is_last=is_last)
         return is_valid
 
@@ -150,9 +151,7 @@ class ScriptTrainer:
         """
         if model is not None:
             self._vector.copy_(model)
-        elif not self.is_open:
-            return 0
-        else:
+        elif self.is_open:
             params, lock = self._params
             with lock:
                 if self._pending.staleness:
@@ -160,7 +159,7 @@ class ScriptTrainer:
                 else:
                     self._vector.copy_(params)
         self._base.copy_(self._vector)
-        return self.round_id
+        return self.round_id if self.is_open or model is not None else 0
 
     # for the rounds
 
