@@ -184,7 +184,7 @@ def test_each_optimizer_gets_the_deferred_gradients_of_a_neighbor(
             each.add([own], [PRESENT], 1.0)
         payloads = [each.exchange(round, [0]).send[0] for each in peers]
         for i, each in enumerate(peers):
-            assert all(each.receive(round, j, 1 / 3, payloads[j]) for j in neighbors[i])
+            assert all(each.receive(round, j, 1 / 3, payloads[j].clone()) for j in neighbors[i])
             each.screen(round, i, 3)
             each.mix_([values[i]], [PRESENT], 1.0)
         assert values.view(-1).tolist() == pytest.approx([(expected + 2) / 3] * 3)

@@ -29,36 +29,51 @@ class SlotGradients(NamedTuple):
 
 
 class AccumulatedGradients:
-    """Accumulates a weighted sum of a peer's gradients.
+    """Accumulates the weighted mean of a peer's gradients.
+
+    Args:
+        memory: The vector in which to accumulate. By default, a new one.
 
     Attributes:
         sizes: The number of elements in each slot.
     """
 
-    def __init__(self, sizes: Sequence[int]) -> None:
+    def __init__(self, sizes: Sequence[int], memory: Tensor | None = None) -> None:
         self.sizes = sizes
-        self._sums = _zeros(sum(sizes)).split_with_sizes(sizes)
+        self._memory = _zeros(sum(sizes)) if memory is None else memory
+        self._means = self._memory.split_with_sizes(sizes)
         self._weights = [0.0] * len(sizes)
         self._present = [False] * len(sizes)
 
     def add(self, slot: int, values: Tensor, weight: float, *, is_present: bool) -> None:
-        """Add `weight * values` to a slot."""
+        """Add values to the mean of a slot."""
         if self._weights[slot]:
-            self._sums[slot].add_(values, alpha=weight)
+            self._means[slot].lerp_(values, weight / (self._weights[slot] + weight))
         else:
-            torch.mul(values, weight, out=self._sums[slot])
+            self._means[slot].copy_(values)
         self._present[slot] = is_present or bool(self._weights[slot] and self._present[slot])
         self._weights[slot] += weight
 
     def take(self, slots: list[int], out: Tensor | None = None) -> SlotGradients:
         """Remove these slots, and return their means. The values are written to `out` if it is given."""
-        weights = [self._weights[slot] for slot in slots]
         values = _zeros(sum(self.sizes[slot] for slot in slots)) if out is None else out
-        for slot, part, weight in zip(slots, self.parts(slots, values), weights, strict=True):
-            if weight:
-                torch.div(self._sums[slot], weight, out=part)
+        for slot, part in zip(slots, self.parts(slots, values), strict=True):
+            if self._weights[slot]:
+                part.copy_(self._means[slot])
             elif out is not None:
                 part.zero_()
+        return self._remove(slots, values)
+
+    def swap(self, memory: Tensor) -> SlotGradients:
+        """Remove all slots, and return their means without a copy. Later gradients accumulate in `memory`."""
+        for mean, weight in zip(self._means, self._weights, strict=True):
+            if not weight:
+                mean.zero_()
+        values, self._memory, self._means = self._memory, memory, memory.split_with_sizes(self.sizes)
+        return self._remove([*range(len(self.sizes))], values)
+
+    def _remove(self, slots: list[int], values: Tensor) -> SlotGradients:
+        weights = [self._weights[slot] for slot in slots]
         present = [float(bool(self._weights[slot]) and self._present[slot]) for slot in slots]
         self.clear(slots)
         return SlotGradients(slots, values, values.new_tensor(weights), values.new_tensor(present))

@@ -20,7 +20,8 @@ from grapevine.options.scripts import read_options
 from grapevine.scripts.gossip.hooks.gradient_mixing import exchanges_gradients
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ConfigError
-from grapevine.wire.compression import FP32
+from grapevine.wire.compression import FP32, wire_format
+from grapevine.wire.wire_dtype import WireDtype
 from tests.daemon.allocations import Allocations
 from tests.scripts.gossip.runs import run_local
 from tests.scripts.machines import Start
@@ -163,16 +164,53 @@ def test_an_invalid_gradient_is_refused(value: float, weight: float) -> None:
     assert mixed(gradients) == OWN
 
 
-def test_rounds_with_changing_neighbors_allocate_no_gradient() -> None:
-    gradients, own, counts = NeighborGradients([1000], FP32, reuses=False), torch.zeros(1000), []
+def deliver(gradients: NeighborGradients, round: int, neighbor: int, sent: torch.Tensor | None = None) -> bool:
+    """Write a payload into the buffer of an exchange, as the transport does, and receive it. By default, it is the own payload."""
+    exchange = gradients.exchange(round, [neighbor])
+    inbox = exchange.buffers[neighbor].copy_(exchange.send[neighbor] if sent is None else sent)
+    return gradients.receive(round, neighbor, 0.5, inbox)
+
+
+@pytest.mark.parametrize("wire", ["fp32", "bf16"])
+def test_a_stored_gradient_survives_later_payloads_that_are_invalid_or_lack_its_slot(wire: str) -> None:
+    sender, gradients = (NeighborGradients([1, 1], wire_format(WireDtype(wire)), reuses=True) for _ in range(2))
+    sent = [(8.0, [PRESENT, 0.0]), (math.nan, [PRESENT, PRESENT]), (1.0, [0.0, PRESENT])]
+    for round, (value, flags) in enumerate(sent):
+        sender.add([torch.tensor([value])] * 2, flags, 3.0)
+        assert deliver(gradients, round, 1, sender.exchange(round, [0]).send[0]) == math.isfinite(value)
+    assert mixed(gradients) == ([6.0, 2.0], [PRESENT, PRESENT])
+
+
+def test_gradients_that_are_added_during_an_exchange_are_averaged_for_the_next_one() -> None:
+    gradients = NeighborGradients([1], FP32, reuses=False)
+    gradients.add([torch.tensor([1.0])], [PRESENT], 2.0)
+    first = gradients.exchange(0, [0]).send[0]
+    gradients.add([torch.tensor([4.0])], [PRESENT], 1.0)
+    gradients.add([torch.tensor([8.0])], [PRESENT], 3.0)
+    assert first.view(torch.float32).tolist() == [2, 1, 1]
+    assert gradients.exchange(1, [0]).send[0].view(torch.float32).tolist() == [4, 1, 7]
+    assert gradients.exchange(2, [0]).send[0].view(torch.float32).tolist() == [0, 0, 0]
+
+
+def test_a_finite_gradient_whose_norm_overflows_is_left_to_the_screening() -> None:
+    gradients = NeighborGradients([1, 1], FP32, reuses=False)
+    assert deliver(gradients, 0, 1, payload(1e30, 1.0))
+    gradients.screen(0, 0, 2)
+    assert mixed(gradients) == OWN
+
+
+@pytest.mark.parametrize("wire", ["fp32", "bf16"])
+def test_rounds_with_changing_neighbors_allocate_no_gradient(wire: str) -> None:
+    gradients = NeighborGradients([1000], wire_format(WireDtype(wire)), reuses=False)
+    own, counts = torch.zeros(1000), []
     for round in range(5):
         with (allocations := Allocations(own.nbytes)):
             gradients.add([own.fill_(round)], [PRESENT], 1.0)
-            assert gradients.receive(round, round, 0.5, gradients.exchange(round, [round]).send[round])
+            assert deliver(gradients, round, round)
             gradients.mix_([own.zero_()], [PRESENT], 1.0)
         assert set(own.tolist()) == {round / 2}
         counts.append(len(allocations.functions))
-    assert counts == [2, 0, 0, 0, 0]
+    assert counts == [1, 0, 0, 0, 0]
 
 
 def decision(kind: Any, **options: object) -> bool:

@@ -1,7 +1,9 @@
 """The gradients that a peer sends to its neighbours, and the newest one of each neighbour (option --mix-gradients).
 
 A script's gradient has a slot for each parameter, so each of its optimizers can use its own ones. A task's has a single slot. A payload has
-the weight of each slot, a flag for each slot that is 0 if its `.grad` was None, and then the values."""
+the weight of each slot, a flag for each slot that is 0 if its `.grad` was None, and then the values.
+
+With fp32, a gradient is accumulated in its payload, and a received one is used in the buffer in which it has arrived."""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from grapevine.gossip.core.effects import Exchange
 from grapevine.gossip.robustness.deferral import Deferral, norm
 from grapevine.gossip.robustness.gradient_screen import NOT_FINITE, GradientScreen, Screens, Sizes, measure
 from grapevine.gossip.robustness.quarantine import WINDOW
-from grapevine.wire.compression import WireFormat, wire_format
+from grapevine.wire.compression import FP32, WireFormat, wire_format
 from grapevine.wire.wire_dtype import WireDtype
 
 #: A received gradient is dropped after this many rounds.
@@ -31,9 +33,11 @@ class _Received:
     """A neighbour's gradient for one slot.
 
     Attributes:
+        payload: The fp32 payload of which `values` is a view.
         edge: The weight of this neighbour in the mixing matrix of that round.
     """
 
+    payload: Tensor
     values: Tensor
     weight: float
     is_present: bool
@@ -57,12 +61,14 @@ class NeighborGradients:
     def __init__(self, sizes: Sequence[int], wire: WireFormat, *, reuses: bool) -> None:
         if wire.name.keeps_replicas:  # top-k would need error feedback
             wire = wire_format(WireDtype("int8"))
-        self._own, self._wire, self._reuses = AccumulatedGradients(sizes), wire, reuses
+        self._wire, self._reuses, self._is_plain = wire, reuses, wire.name == FP32.name
+        self._head_bytes = 8 * len(sizes)
+        # A straggler adds its gradient to the next fp32 payload while the last one is being sent.
+        self._next, self._last = (zeros(2 * len(sizes) + sum(sizes)).view(torch.uint8) for _ in range(2))
+        self._own = AccumulatedGradients(sizes, self._values(self._next))
         self._received: list[dict[int, _Received]] = [{} for _ in sizes]
-        self._scratch = zeros(sum(sizes))
-        self._payload = torch.empty(8 * len(sizes) + wire.num_bytes(sum(sizes)), dtype=torch.uint8)
-        self._inboxes: list[Tensor] = []  # the default buffers still hold the models
-        self._stored: dict[int, Tensor] = {}  # the memory of `_received`, by neighbour
+        self._stored: list[Tensor] = []  # the fp32 payloads for `_received`
+        self._encoded: list[Tensor] = []  # with another format: the payload to send, and then those to receive
         self.screens = Screens()
         self.has_nonfinite = False
         self._deferrals: defaultdict[int, Deferral] = defaultdict(Deferral)  # by sender, including this peer
@@ -87,29 +93,36 @@ class NeighborGradients:
         self._received = [
             {j: each for j, each in slot.items() if 0 <= round - each.round < KEPT_ROUNDS} for slot in self._received
         ]
-        own, payload = self._own.take([*range(len(self._received))], self._scratch), self._payload
+        self._next, self._last = self._last, self._next
+        own = self._own.swap(self._values(self._next))
         self._own_sizes, self._sizes = _measure(own.values, own.weights), {}
-        head = torch.cat([own.weights, own.present]).view(torch.uint8)
-        payload[: len(head)] = head
-        self._wire.encode(own.values, payload[len(head) :])
-        self._inboxes += [torch.empty_like(payload) for _ in range(len(self._inboxes), len(neighbors))]
-        buffers = dict(zip(neighbors, self._inboxes, strict=False))
+        if self._is_plain:
+            payload, inboxes = self._last, self._unused(len(neighbors))
+        else:
+            size = self._head_bytes + self._wire.num_bytes(len(own.values))
+            self._encoded += [self._last.new_empty(size) for _ in range(len(self._encoded), 1 + len(neighbors))]
+            payload, *inboxes = self._encoded
+            self._wire.encode(own.values, payload[self._head_bytes :])
+        payload[: self._head_bytes] = torch.cat([own.weights, own.present]).view(torch.uint8)
+        buffers = dict(zip(neighbors, inboxes, strict=False))  # the default buffers still hold the models
         return Exchange.swap(neighbors, payload, phase=1)._replace(atomic=False, buffers=buffers)
 
     def receive(self, round: int, neighbor: int, edge: float, payload: Tensor) -> bool:
-        """Store the gradients of a payload. Return False if it is invalid."""
+        """Store the gradients of a payload, which the caller must not use again. Return False if it is invalid."""
         sizes = self._own.sizes
-        head, code = payload[: 8 * len(sizes)].view(torch.float32), payload[8 * len(sizes) :]
+        head, code = payload[: self._head_bytes].view(torch.float32), payload[self._head_bytes :]
         if not (is_finite(head) and head.min() >= 0 and self._wire.is_valid(code, sum(sizes))):
             return False
-        if not is_finite(values := self._wire.decode(code, self._scratch)):
+        if not self._is_plain:
+            self._wire.decode(code, self._values(payload := self._unused(1)[0]))
+        key, size = _measure(values := self._values(payload), head[: len(sizes)])
+        if not (0 < size.norm < NOT_FINITE or is_finite(values)):  # a finite norm saves the second pass
             return False
-        self._sizes[neighbor] = _measure(values, head[: len(sizes)])
-        stored = self._memory_of(neighbor).split_with_sizes(sizes)
-        slots = zip(self._received, stored, values.split_with_sizes(sizes), *head.view(2, -1).tolist(), strict=True)
-        for received, memory, part, weight, present in slots:
+        self._sizes[neighbor] = key, size
+        slots = zip(self._received, values.split_with_sizes(sizes), *head.view(2, -1).tolist(), strict=True)
+        for received, part, weight, present in slots:
             if weight:
-                received[neighbor] = _Received(memory.copy_(part), weight, bool(present), edge, round)
+                received[neighbor] = _Received(payload, part, weight, bool(present), edge, round)
         return True
 
     def screen(self, round: int, peer: int, num_peers: int) -> None:
@@ -160,11 +173,17 @@ class NeighborGradients:
         for slot in self._limit_(self._peer, screen, parts, sizes) if sizes.norm else ():
             flags[slot] = PRESENT
 
-    def _memory_of(self, neighbor: int) -> Tensor:
-        if neighbor not in self._stored:
-            unused = set(self._stored).difference(*self._received)
-            self._stored[neighbor] = self._stored.pop(min(unused)) if unused else torch.empty_like(self._scratch)
-        return self._stored[neighbor]
+    def _values(self, payload: Tensor) -> Tensor:
+        """Return a view of the values in an fp32 payload."""
+        return payload[self._head_bytes :].view(torch.float32)
+
+    def _unused(self, count: int) -> list[Tensor]:
+        """Return at least this many fp32 payloads that hold no received gradient."""
+        used = {id(each.payload) for slot in self._received for each in slot.values()}
+        unused = [each for each in self._stored if id(each) not in used]
+        new = [torch.empty_like(self._last) for _ in range(len(unused), count)]
+        self._stored += new
+        return unused + new
 
     def mix_(self, slots: Sequence[Tensor], flags: list[float], weight: float) -> None:
         """Average the local gradient with those of the neighbours, in place, and update `flags`."""
