@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 
+import pytest
 import torch
 from torch import Tensor
 
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Transport
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
+from grapevine.wire.slice_header import SliceHeader
 from tests.transport.rig import Rig, loss_reasons
 from tests.transport.test_transport_contract import BIG
 
@@ -60,3 +62,33 @@ async def test_a_peer_that_has_finished_refuses_the_exchange(rig: Rig) -> None:
     a, b = await rig.pair()
     b.transport.advance(ExchangeKey(AFTER_ALL_ROUNDS, 0))
     assert await loss_reasons(carried(a.transport, torch.zeros(4), torch.empty(4))) == [LossReason.STALE]
+
+
+def sliced(transport: Transport, send: Tensor, max_bytes: int) -> ExchangeHandle:
+    peer, header = 1 - transport.identity.peer, SliceHeader(0, len(send), False, send.nbytes, max_bytes, 5, 6, True)
+    return transport.exchange(
+        peer, transport.carried_key(peer), send, torch.empty_like(send), atomic=True, header=header
+    )
+
+
+@pytest.mark.parametrize(
+    ("other", "is_discarded"),
+    [(torch.ones(4), False), (torch.ones(BIG), True), (torch.ones(0), True), (torch.ones(16, dtype=torch.uint8), True)],
+    ids=["equal", "larger", "empty", "encoded"],
+)
+async def test_both_ends_get_the_headers_even_if_their_slices_differ(
+    rig: Rig, other: Tensor, is_discarded: bool
+) -> None:
+    a, b = await rig.pair()
+    first = sliced(a.transport, torch.ones(4), 4 * BIG)
+    await b.recorder.until(lambda: bool(b.transport.offers()))
+    second = sliced(b.transport, other, 4 * BIG)
+    assert await loss_reasons(first, second) == [None, None]
+    assert (first.remote_header, second.remote_header) == (second.header, first.header)
+    assert first.is_discarded == second.is_discarded == is_discarded
+
+
+async def test_a_slice_that_is_larger_than_the_model_is_refused(rig: Rig) -> None:
+    a, b = await rig.pair()
+    first, second = sliced(a.transport, torch.ones(4), 32), sliced(b.transport, torch.ones(9), 32)
+    assert await loss_reasons(first, second) == [LossReason.CORRUPT, LossReason.DECLINED]

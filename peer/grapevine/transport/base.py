@@ -35,6 +35,7 @@ from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowS
 from grapevine.transport.records import to_wire
 from grapevine.transport.release import RELEASED as RELEASED
 from grapevine.wire import gossip_pb2 as wire
+from grapevine.wire.slice_header import SliceHeader
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -233,6 +234,7 @@ class Transport(ABC):
         on_received: Callable[[], None] | None = None,
         weight: float = 0.0,
         round: int | None = None,
+        header: SliceHeader | None = None,
     ) -> ExchangeHandle:
         """Open an exchange with a peer: send it the vector `send` [k], and at the same time write its vector into `receive` [k'].
 
@@ -248,9 +250,10 @@ class Transport(ABC):
                 with `ExchangeHandle.reply`.
             weight: The mixing weight that this peer proposes in its vote.
             round: The current round, if the key is from `carried_key`.
+            header: Describes `send` in an atomic exchange of slices. A vector that does not fit is then discarded, without a failure.
         """
         exchange = ExchangeHandle(
-            peer, key, send, receive, atomic=atomic, on_received=on_received, weight=weight, round=round
+            peer, key, send, receive, atomic=atomic, on_received=on_received, weight=weight, round=round, header=header
         )
         if (link := self._links.get(peer)) is None:
             exchange.fail(LossReason.LINK_DOWN)

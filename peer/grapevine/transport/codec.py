@@ -115,26 +115,39 @@ def decode(message: bytes | memoryview, tag: int) -> Frame | Malformed:
 
 
 class Assembly:
-    """Reassembles a vector from its frames. They must arrive in order, have the given dtype, and fill the buffer exactly."""
+    """Reassembles a vector from its frames. They must arrive in order, have the given dtype, and fill the buffer exactly.
 
-    def __init__(self, buffer: memoryview, dtype: DType = DType.FLOAT32) -> None:
+    Args:
+        max_discarded: A vector of another size or dtype is read and discarded, instead of refused, if it has at most this many bytes.
+
+    Attributes:
+        is_discarded: Whether the vector is such a one.
+    """
+
+    def __init__(self, buffer: memoryview, dtype: DType = DType.FLOAT32, max_discarded: int = -1) -> None:
         self._buffer = buffer
         self._dtype = dtype
+        self._total = len(buffer)
+        self._max_discarded = max_discarded
         self._num_received = 0
-        self.is_complete = False
+        self.is_complete = self.is_discarded = False
 
     def add(self, frame: Frame) -> str | None:
         """Copy the piece of a frame into the buffer. Return None, or the reason why it is refused and the buffer is unchanged."""
         if self.is_complete:
             return "duplicate"
+        is_other = (frame.total, frame.dtype) != (self._total, self._dtype)
+        if is_other and not self._num_received and frame.total <= self._max_discarded:
+            self._total, self._dtype, self.is_discarded = frame.total, frame.dtype, True
         if frame.dtype != self._dtype:
             return "dtype"
-        if frame.total != len(self._buffer):
+        if frame.total != self._total:
             return "size"
         if frame.offset != self._num_received:
             return "order"
         end = self._num_received + len(frame.payload)
-        self._buffer[self._num_received : end] = frame.payload
+        if not self.is_discarded:
+            self._buffer[self._num_received : end] = frame.payload
         self._num_received = end
-        self.is_complete = end == len(self._buffer)
+        self.is_complete = end == self._total
         return None

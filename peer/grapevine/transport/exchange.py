@@ -31,6 +31,7 @@ from grapevine.transport.codec import FRAME_BYTES, Assembly, DType, ExchangeKey,
 from grapevine.transport.control import ControlSender
 from grapevine.transport.handshake import Handshake
 from grapevine.wire import gossip_pb2 as wire
+from grapevine.wire.slice_header import SliceHeader
 
 DTYPES: Final = {torch.float32: DType.FLOAT32, torch.uint8: DType.BYTES}
 """The dtypes that a vector can have, with their codes in the messages between peers."""
@@ -85,6 +86,9 @@ class ExchangeHandle:
         weight: The mixing weight in the vote of this peer.
         remote_weight: That in the vote of the remote peer, or None until it arrives.
         progress_at: When data was last transferred (`time.monotonic`). Minus infinity until the remote peer has begun the exchange.
+        began_at: When both peers had begun it, likewise.
+        remote_header: The header of the remote peer, if it has sent one.
+        is_discarded: Whether the remote peer has sent another slice, which is not in the receive buffer.
     """
 
     def __init__(
@@ -98,13 +102,17 @@ class ExchangeHandle:
         on_received: Callable[[], None] | None = None,
         weight: float = 0.0,
         round: int | None = None,
+        header: SliceHeader | None = None,
     ) -> None:
         self.key = key
         self.round = key.round if round is None else round
         self.remote_round = -1
         self.weight = weight
         self.remote_weight: float | None = None
-        self.progress_at = -math.inf
+        self.progress_at = self.began_at = -math.inf
+        self.header = header
+        self.remote_header: SliceHeader | None = None
+        self.is_discarded = False
         self.outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self.payload: memoryview | None = None if send is None else byte_view(send)
         self.dtype = DType.FLOAT32 if send is None else DTYPES[send.dtype]
@@ -112,7 +120,8 @@ class ExchangeHandle:
         self.atomic = atomic
         self.is_open = True
         self._peer = peer
-        self._inbound = None if receive is None else Assembly(byte_view(receive), DTYPES[receive.dtype])
+        max_discarded = -1 if header is None else header.max_bytes
+        self._inbound = None if receive is None else Assembly(byte_view(receive), DTYPES[receive.dtype], max_discarded)
         self._on_received = on_received
         self._awaits_reply = on_received is not None  # the caller has not supplied the vector to send yet
         self._opened_at = time.monotonic()  # uvloop's clock has a resolution of 1 ms only
@@ -153,8 +162,9 @@ class ExchangeHandle:
 
     # methods for the link
 
-    def remote_begins(self, round: int) -> None:
-        self.remote_round, self.progress_at = round, time.monotonic()
+    def remote_begins(self, round: int, header: SliceHeader | None) -> None:
+        self.remote_round, self.remote_header = round, header
+        self.progress_at = self.began_at = time.monotonic()
 
     def frame_written(self) -> None:
         if self.progress_at > -math.inf:  # until then, frames only fill the buffers of the connection
@@ -165,6 +175,7 @@ class ExchangeHandle:
         if self._inbound is None:
             return "size"
         refusal = self._inbound.add(frame)
+        self.is_discarded = self._inbound.is_discarded
         if refusal is None and len(frame.payload) == FRAME_BYTES:  # a trickle of tiny frames is no progress
             self.progress_at = time.monotonic()
         if refusal is None and self._inbound.is_complete:

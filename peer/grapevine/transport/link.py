@@ -51,6 +51,7 @@ from grapevine.transport.message_stream import MessageStream, StreamClosed
 from grapevine.transport.records import from_wire
 from grapevine.transport.release import Release
 from grapevine.wire import gossip_pb2 as wire
+from grapevine.wire.slice_header import SliceHeader
 
 MAX_EARLY: Final = 1024
 """The maximum number of votes and ABORT messages that a link stores for exchanges that this peer has not opened yet."""
@@ -78,11 +79,13 @@ class _Sequence:
         opened: The newest exchange that this peer has opened.
         begun: The newest one that the remote peer has announced.
         begun_in: The round of the remote peer at that time.
+        header: Its header of that exchange.
     """
 
     opened: ExchangeKey
     begun: ExchangeKey = _NO_KEY
     begun_in: int = -1
+    header: SliceHeader | None = None
 
 
 class Listener(Protocol):
@@ -204,7 +207,7 @@ class Link:
         else:
             self._open[key] = exchange
             if sequence.begun == key:
-                exchange.remote_begins(sequence.begun_in)
+                exchange.remote_begins(sequence.begun_in, sequence.header)
             if exchange.atomic:
                 self._announce(exchange)
             if exchange.payload is not None:
@@ -217,7 +220,8 @@ class Link:
 
     def _announce(self, exchange: ExchangeHandle) -> None:
         (round, phase), sends = exchange.key, exchange.payload is not None
-        begin = wire.Begin(round=round, phase=phase, sender_round=exchange.round, sends=sends)
+        header = None if exchange.header is None else wire.Slice(**exchange.header._asdict())
+        begin = wire.Begin(round=round, phase=phase, sender_round=exchange.round, sends=sends, slice=header)
         self.control.put(wire.ControlMessage(begin=begin))
 
     def advance(self, key: ExchangeKey) -> None:
@@ -442,10 +446,13 @@ class Link:
         sequence = self._sequence(key)
         if key.is_carried and not sequence.begun.round < key.round <= self.carried_key().round + MAX_EARLY:
             return "control"
+        header = None
+        if begin.HasField("slice"):
+            header = SliceHeader._make(getattr(begin.slice, name) for name in SliceHeader._fields)
         if key > sequence.begun:
-            sequence.begun, sequence.begun_in = key, begin.sender_round
+            sequence.begun, sequence.begun_in, sequence.header = key, begin.sender_round, header
         if (exchange := self._open.get(key)) is not None:
-            exchange.remote_begins(begin.sender_round)
+            exchange.remote_begins(begin.sender_round, header)
         if key.is_carried:
             self._listener.on_first_frame(self.peer, begin.sender_round)
         elif begin.sends:

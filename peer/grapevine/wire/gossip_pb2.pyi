@@ -418,6 +418,7 @@ class Begin(_message.Message):
     PHASE_FIELD_NUMBER: _builtins.int
     SENDER_ROUND_FIELD_NUMBER: _builtins.int
     SENDS_FIELD_NUMBER: _builtins.int
+    SLICE_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """Round of the exchange. Exchanges that outlive their round are numbered per link instead, from 2^61 on."""
     phase: _builtins.int
@@ -426,6 +427,10 @@ class Begin(_message.Message):
     """The current round of the sender."""
     sends: _builtins.bool
     """Whether the sender's vector follows now, and not as a reply."""
+    @_builtins.property
+    def slice(self) -> Global___Slice:
+        """Only if the size of the vector may change from one exchange to the next."""
+
     def __init__(
         self,
         *,
@@ -433,14 +438,65 @@ class Begin(_message.Message):
         phase: _builtins.int = ...,
         sender_round: _builtins.int = ...,
         sends: _builtins.bool = ...,
+        slice: Global___Slice | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["slice", b"slice"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["phase", b"phase", "round", b"round", "sender_round", b"sender_round", "sends", b"sends"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["phase", b"phase", "round", b"round", "sender_round", b"sender_round", "sends", b"sends", "slice", b"slice"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Begin: _TypeAlias = Begin  # noqa: Y015
+
+@_typing.final
+class Slice(_message.Message):
+    """The part of its model that the sender exchanges, and its proposal for the next one. See peer/grapevine/gossip/exchange/slices.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_FIELD_NUMBER: _builtins.int
+    STOP_FIELD_NUMBER: _builtins.int
+    IS_INT8_FIELD_NUMBER: _builtins.int
+    NUM_BYTES_FIELD_NUMBER: _builtins.int
+    MAX_BYTES_FIELD_NUMBER: _builtins.int
+    LINK_SIZE_FIELD_NUMBER: _builtins.int
+    CPU_SIZE_FIELD_NUMBER: _builtins.int
+    ALLOWS_INT8_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """Index of the first element."""
+    stop: _builtins.int
+    """Index after the last element. If it equals `start`, the sender sends no vector."""
+    is_int8: _builtins.bool
+    """Whether the vector has int8 changes, instead of the format of --wire-dtype."""
+    num_bytes: _builtins.int
+    """Size of the vector."""
+    max_bytes: _builtins.int
+    """Size of the whole model. No vector is larger."""
+    link_size: _builtins.int
+    """Number of elements that the link can carry in the next exchange, in the format of --wire-dtype. 0 means unknown."""
+    cpu_size: _builtins.int
+    """Number of elements that the sender's CPU can mix, likewise. It can be greater than the model."""
+    allows_int8: _builtins.bool
+    """Whether the next exchange may have int8 changes."""
+    def __init__(
+        self,
+        *,
+        start: _builtins.int = ...,
+        stop: _builtins.int = ...,
+        is_int8: _builtins.bool = ...,
+        num_bytes: _builtins.int = ...,
+        max_bytes: _builtins.int = ...,
+        link_size: _builtins.int = ...,
+        cpu_size: _builtins.int = ...,
+        allows_int8: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_int8", b"allows_int8", "cpu_size", b"cpu_size", "is_int8", b"is_int8", "link_size", b"link_size", "max_bytes", b"max_bytes", "num_bytes", b"num_bytes", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Slice: _TypeAlias = Slice  # noqa: Y015
 
 @_typing.final
 class Vote(_message.Message):

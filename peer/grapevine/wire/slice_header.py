@@ -1,0 +1,38 @@
+"""The header of an exchange in which two neighbours swap a slice of their models (gossip/exchange/slices.py)."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class Span(NamedTuple):
+    """The elements start:stop of a vector that has `total` elements."""
+
+    start: int
+    stop: int
+    total: int
+
+    @classmethod
+    def whole(cls, total: int) -> Span:
+        return cls(0, total, total)
+
+    @property
+    def size(self) -> int:
+        return self.stop - self.start
+
+    @property
+    def is_whole(self) -> bool:
+        return self.size == self.total
+
+
+class SliceHeader(NamedTuple):
+    """What one end of an edge sends, and what it proposes for the next exchange. The message `Slice` of the schema explains the fields."""
+
+    start: int
+    stop: int
+    is_int8: bool
+    num_bytes: int
+    max_bytes: int
+    link_size: int
+    cpu_size: int
+    allows_int8: bool
