@@ -3,6 +3,8 @@ these modules themselves."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from multiprocessing import forkserver
 
 import pytest
@@ -27,3 +29,24 @@ def test_modules_for_optimizers_are_imported_only_if_peers_need_them(
     modules = forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
     assert (OPTIMIZER_MODULE in modules) is makes_optimizers
     assert modules[-1] == "grapevine.launch.tasks.freeze_gc", "modules that are imported later would not be frozen"
+
+
+ABANDONS = """
+import os, sys
+from multiprocessing import forkserver
+forkserver.set_forkserver_preload(sys.argv[1:])
+status, request = forkserver.connect_to_new_process([])
+os.close(request)
+forkserver.read_signed(status)  # the pid
+print(forkserver.read_signed(status))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_a_start_that_the_launcher_abandons_prints_no_traceback(is_loaded: bool) -> None:
+    modules = [name for name in forks.USUAL if is_loaded and name.endswith("abandoned_starts")]
+    done = subprocess.run(
+        [sys.executable, "-c", ABANDONS, *modules], capture_output=True, text=True, timeout=120, check=True
+    )
+    assert (done.stdout, "Traceback" in done.stderr) == ("1\n", not is_loaded)

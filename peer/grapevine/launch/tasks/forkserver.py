@@ -33,6 +33,7 @@ ALLOCATOR = {
 }
 PRELOAD = [
     "grapevine.cli.app",
+    "grapevine.launch.tasks.abandoned_starts",
     "grapevine.launch.tasks.child",
     "grapevine.monitoring.web.server",
     "grapevine.training.tasks.digits",
