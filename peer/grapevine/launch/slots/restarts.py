@@ -20,7 +20,8 @@ class Restarts:
 
     def __init__(self, config: Config, peer: int) -> None:
         self._config, self._peer, self._folder = config, peer, config.checkpoint
-        of_run = options_of_run(config.model_dump(mode="json", exclude_defaults=True))
+        # Only what the user has set, so that an upgrade with new options or defaults leaves the command the same.
+        of_run = options_of_run(config.model_dump(mode="json", exclude_defaults=True, exclude_unset=True))
         self._command = {**of_run, "resume": config.resume}
         self._is_repeated = self._folder is not None and notes.has_started(self._folder, peer, self._command)
 
