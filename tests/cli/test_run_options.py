@@ -69,6 +69,7 @@ def requested(grapevine: Grapevine, launched: list[tuple[ClusterRequest, list[st
         ({"local_steps": 4}, 2, {**DILOCO, "peers": 2, "wire_dtype": None}),
         ({"local_steps": 4}, 1, {**DILOCO, "min_peers": 1}),
         ({"local_steps": 4}, None, {**DILOCO, "peers": 32, "min_peers": 1, "wire_dtype": "int8"}),
+        ({"algorithm": "dpsgd", "full_precision": True}, 3, {"wire_dtype": "fp32"}),
         ({"local_steps": 4, "full_precision": True, "min_peers": 3}, None, {"min_peers": 3, "wire_dtype": None}),
         ({"algorithm": "diloco"}, None, {"local_steps": 500, "outer_lr": None, "wire_dtype": None}),
     ],

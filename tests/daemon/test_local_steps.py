@@ -93,22 +93,25 @@ async def test_ring_all_reduce_is_the_mean_of_independently_trained_copies(optim
 @pytest.mark.parametrize(
     "options", [{"algorithm": "dpsgd"}, {"algorithm": "matcha", "topology": "complete", "budget": 0.4}]
 )
-async def test_gossip_mixes_the_starting_points_and_adds_the_displacement(options: dict[str, object]) -> None:
-    """The test computes X(k+1) = (I + W(k)) X(k) / 2 + Delta(X(k)) and compares the models. X(k) has the models at the beginning of
-    round k, W(k) the weights for averaging them, and Delta(X(k)) their changes by the local steps."""
-    settings = config(**options, closing="barrier", chunks=1, local_steps=3, max_rounds=4, optimizer="momentum")
+@pytest.mark.parametrize("order", ["auto", "mix-first"])
+async def test_gossip_mixes_the_models_after_or_before_the_displacement(options: dict[str, object], order: str) -> None:
+    """The test computes X(k+1) = W(k) (X(k) + Delta(X(k))), or (I + W(k)) X(k) / 2 + Delta(X(k)) for mix-first. X(k) has the models at the
+    beginning of round k, W(k) the weights for averaging them, and Delta(X(k)) their changes by the local steps."""
+    settings = config(
+        **options, closing="barrier", chunks=1, local_steps=3, max_rounds=4, optimizer="momentum", mixing_order=order
+    )
     rig = Rig(settings)
     await rig.run()
     copies, schedule = Copies(settings), make_schedule(settings)
     for k in range(4):
         before = copies.params
         copies.train(3)
-        moved = copies.params - before
+        moved = copies.params.clone()
+        sent = before / 2 if order == "mix-first" else copies.params
         for i in range(4):
             plan = schedule.plan(k, i)
-            moved[i] += (1 + plan.self_weight) / 2 * before[i]
             for j, weight in zip(plan.neighbors, plan.weights, strict=True):
-                moved[i] += weight / 2 * before[j]
+                moved[i] += weight * (sent[j] - sent[i])
         copies.set(moved)
     torch.testing.assert_close(final_models(rig), copies.params, rtol=2e-5, atol=2e-6)
 
@@ -249,6 +252,7 @@ def test_the_slowness_of_a_device_does_not_depend_on_local_steps() -> None:
             chunk_seconds=0.01,
             local_steps=steps,
             max_rounds=12 // steps,
+            mixing_order="mix-first",  # so that the exchanges take no time
         )
         run = Simulation(settings)
         run.run()

@@ -20,7 +20,9 @@ from tests.virtual.trainer import run_peers
 
 def start(loop: VirtualLoop, topology: str = "ring") -> VirtualCluster:
     """Start three peers. A round takes 1 s, and a transfer on the edges of peer 0 takes 7.5 s, so it ends in its eighth round."""
-    options = config(peers=3, topology=topology, max_rounds=None, chunks=1, chunk_seconds=1.0, preset="lan")
+    options = config(
+        peers=3, topology=topology, max_rounds=None, chunks=1, chunk_seconds=1.0, preset="lan", mixing_order="mix-first"
+    )
     cluster = VirtualCluster(Schedule(0, options, (), 0.0005, False), loop)
     peers = [cluster.start(number).peer for number in range(3)]
     for ends in ((0, 1), (1, 0), (0, 2), (2, 0)):
@@ -43,7 +45,7 @@ def test_slow_edges_show_their_rate_and_staleness_and_give_no_cause_for_an_alert
                     assert not any(found["grapevine_neighbor_missed_payloads_total"].values())
             found = scrape(peers[1].metrics)
             assert found["grapevine_neighbor_exchanges_total"] == {("0",): 4, ("2",): peers[1].totals.rounds}
-            assert found["grapevine_neighbor_staleness_rounds_sum"] == {("0",): 4 * 7, ("2",): 0}
+            assert found["grapevine_neighbor_staleness_rounds_sum"] == {("0",): 6 + 3 * 7, ("2",): 0}  # round 0 waits
             page = page_of(peers[1])
             for links, rounds in (page["routes"], [8, 8, 1]), (page["links"], [8, 1]):
                 assert [1 / link["exchange_rate"] for link in links] == pytest.approx(rounds, rel=0.1)

@@ -12,6 +12,7 @@ from grapevine.algorithms import Exchange, GossipAlgorithm, RoundGenerator, goss
 from grapevine.transport.codec import HEADER_BYTES
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import config
+from tests.sim.test_slices import D
 from tests.virtual.cluster import VirtualCluster
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.schedule import Schedule
@@ -41,6 +42,7 @@ def train(transfer: float, seconds: float, **options: Any) -> VirtualCluster:
                 daemon.reports.clear()
             await asyncio.sleep(seconds)
             for daemon in cluster.daemons:
+                assert daemon.peer.state == "training"
                 carried, links = daemon.peer.runner.interpreter.carried, 4 if "degree" in options else 2
                 assert len(daemon.peer.runner.carrier.inboxes) <= links
                 assert len(carried.buffers) <= 2 * links * (2 if "degree" in options else 1)
@@ -86,6 +88,39 @@ def test_a_transfer_may_take_longer_than_the_timeout_for_a_silent_neighbor(optio
         reports = reports_of(cluster, peer)
         assert not any(report.lost for report in reports)
         assert sum(report.num_received for report in reports) >= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"wire_dtype": "fp32"}], ids=["int8", "fp32"])
+def test_slices_are_on_time_and_continue_after_a_restart(options: dict[str, Any]) -> None:
+    """A model takes ten steps. The restarted peer sends its whole model, and its neighbour a slice."""
+    chosen = config(peers=2, task="tests.sim.test_slices:Flat", chunks=1, chunk_seconds=1.0, max_rounds=None, **options)
+
+    async def main(loop: VirtualLoop) -> None:
+        cluster = VirtualCluster(Schedule(0, chosen, (), 0.0005, off_loop=True), loop)
+        for ends in ((0, 1), (1, 0)):
+            cluster.wiring._network(*ends).bandwidth = 4 * D / 10
+        first, second = cluster.start(0), cluster.start(1)
+        try:
+            for is_restarted in (False, True):
+                if is_restarted:
+                    cluster.kill(second)
+                    second = cluster.start(1)
+                await asyncio.sleep(70)
+                x, y = (each.peer.runner.master.params for each in (first, second))
+                y.add_(0.01)
+                first.reports.clear()
+                await asyncio.sleep(20)
+                assert (x - y).abs().max() < 0.001
+                reports = [report for report, _, _ in first.reports.values()]
+                assert len(reports) >= 19
+                assert all(report.mixed == {1: 0} and not report.lost for report in reports)
+                assert tuple(reports[-1].bottleneck or ()) == (1, pytest.approx(13 if options else 4, rel=0.15), "link")
+            assert not loop.errors
+        finally:
+            await cluster.clean_up()
+
+    run_peers(main)
 
 
 def test_a_plug_in_may_add_an_explicit_exchange_to_a_late_one() -> None:

@@ -119,7 +119,7 @@ async def test_spans_are_nested_and_linked_to_those_of_the_neighbour(algorithm: 
             ]
             assert attributes_of(other)["send_bytes"] == attributes_of(span)["receive_bytes"]
             assert link.context.is_remote
-        mixed = 2 if algorithm == "dpsgd" else 3 + phases  # a ring also looks up its members
+        mixed = 3 if algorithm == "dpsgd" else 3 + phases  # a ring also looks up its members
         assert len(with_name(mine, "mix")) == ROUNDS * mixed
 
 

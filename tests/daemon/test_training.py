@@ -70,15 +70,15 @@ def mixing(settings: Config, round: int) -> Array:
     ids=["ring", "random-graphs", "matcha"],
 )
 async def test_gossip_under_a_barrier_follows_the_matrix_recursion(options: dict[str, object]) -> None:
-    """The test computes X <- W(k) X - lr G(X) in float64 and compares the models (Lian et al. 2017). W(k) is the mixing matrix, and G(X)
-    contains the gradients."""
+    """The test computes X <- W(k) (X - lr G(X)) in float64 and compares the models. W(k) is the mixing matrix, and G(X) contains the
+    gradients."""
     settings = config(**options, closing="barrier", chunks=1, max_rounds=10, preset=PATIENT)
     rig = Rig(settings)
     summaries = await rig.run()
     x = np.tile(start(settings), (settings.peers, 1))
     for k, batches in enumerate(samples(settings)):
         step = np.stack([gradient(x[i], batch) / settings.batch_size for i, batch in enumerate(batches)])
-        x = mixing(settings, k) @ x - settings.lr * step
+        x = mixing(settings, k) @ (x - settings.lr * step)
     trained = torch.stack([peer.runner.master.params for peer in rig.peers]).double().numpy()
     np.testing.assert_allclose(trained, x, rtol=3e-5, atol=3e-6)
     assert [s.rounds for s in summaries] == [10] * settings.peers

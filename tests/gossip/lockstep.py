@@ -28,11 +28,13 @@ from grapevine.gossip.core.effects import (
     View,
 )
 from grapevine.gossip.core.round import advance
-from grapevine.options.methods import METHODS, Options, OuterStep
+from grapevine.options.methods import METHODS, DPSGDOptions, Options, OuterStep
 from grapevine.wire.compression import wire_format
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import Schedule
 
+#: The options of D-PSGD with the order of its paper.
+MIX_FIRST = DPSGDOptions(mixing_order="mix-first")
 #: Returns the gradients of a test: (round, peer, parameters [d]) -> (sum of the gradients [d], number of samples).
 Gradients = Callable[[int, int, Tensor], tuple[Tensor, int]]
 #: Returns whether the exchange between two peers is dropped: (round, i, j) -> bool.
@@ -63,9 +65,9 @@ class PlainSGD:
         self._lr = lr
         self.clock: list[int] = []
 
-    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
         self.clock.append(samples_clock)
-        self._params.add_(gradient, alpha=-self._lr * scale)
+        self._params.add_(gradient, alpha=-self._lr * scale * weight)
 
     def learning_rate(self, samples_clock: int) -> float:
         return self._lr

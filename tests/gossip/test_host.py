@@ -55,7 +55,7 @@ class Scene:
     """Peer 0 of three peers that run dpsgd with a barrier. Its first round begins at the time 0."""
 
     def __init__(self) -> None:
-        chosen = config(algorithm="dpsgd", peers=3, topology="ring", closing="barrier")
+        chosen = config(algorithm="dpsgd", peers=3, topology="ring", closing="barrier", mixing_order="mix-first")
         schedule, algorithm = make_schedule(chosen), make_algorithm(chosen, 0, torch.zeros(2), Mock())
         self.exchanges: dict[int, FakeExchange] = {}
         self.driver = Mock(typical_round_seconds=lambda: 0.0, is_batch_done=lambda: False)

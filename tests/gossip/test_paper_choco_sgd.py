@@ -13,7 +13,7 @@ from torch import Tensor
 from grapevine.gossip.algorithms.choco_sgd import ChocoSGD
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.core.algorithm import Algorithm, PeerState
-from grapevine.gossip.mixing.gossip_round import RoundedMixing
+from grapevine.gossip.mixing.formats import RoundedMixing
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import params, run_rounds, schedule_of
 from tests.gossip.test_paper_qg_dsgdm import OPTIMUM

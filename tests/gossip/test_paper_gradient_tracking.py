@@ -14,7 +14,7 @@ import torch
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.algorithms.gradient_tracking import MAX_MISSED_ROUNDS, GradientTracking
 from grapevine_topology import VARYING, build_varying
-from tests.gossip.lockstep import LockstepHost
+from tests.gossip.lockstep import MIX_FIRST, LockstepHost
 from tests.gossip.test_contract import params, schedule_of, varying_gradient
 from tests.gossip.test_paper_qg_dsgdm import distances
 from tests.gossip.test_papers import LR, QUADRATICS, TARGETS, D, N, mixing_matrix, quadratic
@@ -126,8 +126,10 @@ def test_the_nan_of_one_peer_does_not_reach_the_others(value: float) -> None:
 def test_float_buffers_are_mixed_as_in_dpsgd() -> None:
     """The last two elements of each vector are float buffers of the model. The peers average them, but track no gradients for them."""
     ends = []
-    for algorithm in (GradientTracking, DPSGD):
-        host = LockstepHost(algorithm, schedule_of(algorithm, N), params(n=N, d=D), lr=0.05, num_params=D - 2)
+    for algorithm, options in ((GradientTracking, None), (DPSGD, MIX_FIRST)):
+        host = LockstepHost(
+            algorithm, schedule_of(algorithm, N), params(n=N, d=D), lr=0.05, num_params=D - 2, options=options
+        )
         for k in range(30):
             host.run_round(k, varying_gradient)
         ends.append(host.params)

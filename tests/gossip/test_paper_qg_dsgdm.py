@@ -22,9 +22,9 @@ OPTIMUM = np.linalg.solve(
 class LocalMomentum(PlainSGD):
     """SGD with momentum, as torch.optim.SGD(momentum=0.9): v <- 0.9 v + g; x <- x - lr v. Each peer has its own momentum v."""
 
-    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
         self._velocity = getattr(self, "_velocity", torch.zeros_like(gradient)) * 0.9 + gradient * scale
-        super().step(self._velocity, samples_clock)
+        super().step(self._velocity, samples_clock, weight=weight)
 
 
 def distances(algorithm: type[Algorithm], lr: float, rounds: int, optimizer: type[PlainSGD] = PlainSGD) -> list[float]:

@@ -13,6 +13,7 @@ from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.algorithms.matcha import Matcha
 from grapevine.gossip.algorithms.ring_all_reduce import RingAllReduce
+from grapevine.options.methods import METHODS
 from grapevine_topology import Schedule, build_varying
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import schedule_of, zero_gradient
@@ -46,17 +47,20 @@ def mixing_matrix(schedule: Schedule, k: int) -> np.ndarray[tuple[int, int], np.
 
 
 @pytest.mark.parametrize(("algorithm", "topology"), [(DPSGD, "exponential"), (Matcha, "ring")])
-def test_gossip_equals_the_matrix_recursion(algorithm: type[DPSGD] | type[Matcha], topology: str) -> None:
-    """The test computes X <- W(k) X - lr * grad F(X) in float64 and compares the models. W(k) is the mixing matrix of round k.
+@pytest.mark.parametrize("order", ["auto", "step-first", "mix-first"])
+def test_gossip_equals_the_matrix_recursion(algorithm: type[DPSGD] | type[Matcha], topology: str, order: str) -> None:
+    """The test computes X <- W(k) (X - lr * grad F(X)) in float64, or W(k) X - lr * grad F(X) for mix-first, and compares the models.
 
-    Sources: Lian et al. 2017, algorithm 1; Wang et al. 2019, equation 2."""
+    W(k) is the mixing matrix of round k. Sources: Lian et al. 2017, algorithm 1; Wang et al. 2019, equation 2."""
     schedule = schedule_of(algorithm, N, topology)
     start = np.random.default_rng(0).normal(size=(N, D))
-    host = LockstepHost(algorithm, schedule, torch.tensor(start, dtype=torch.float32), lr=LR)
+    options = METHODS[algorithm.name].model_validate({"mixing_order": order})
+    host = LockstepHost(algorithm, schedule, torch.tensor(start, dtype=torch.float32), lr=LR, options=options)
     x = start.astype(np.float32).astype(np.float64)
     for k in range(25):
         gradient = np.stack([QUADRATICS[i].T @ (QUADRATICS[i] @ (x[i] - TARGETS[i])) for i in range(N)])
-        x = mixing_matrix(schedule, k) @ x - LR * gradient
+        w = mixing_matrix(schedule, k)
+        x = w @ x - LR * gradient if order == "mix-first" else w @ (x - LR * gradient)
         host.run_round(k, quadratic)
     np.testing.assert_allclose(host.params.numpy(), x, rtol=2e-4, atol=2e-5)
 

@@ -41,6 +41,10 @@ REFUSED: list[tuple[str, dict[str, object], str]] = [
     # steps
     ("dpsgd", {"mix_gradients": True, "local_steps": 2}, "--mix-gradients: with --local-steps, peers exchange only models"),
     ("matcha", {"mix_gradients": True, "clipped_gossip": 1}, "--mix-gradients: --clipped-gossip clips only models"),
+    ("dpsgd", {"mix_gradients": True, "mixing_order": "step-first"}, "--mix-gradients: with --mixing-order step-first"),
+    ("dpsgd", {"weighting": "relative", "local_steps": 2}, "--weighting: relative does not work with --local-steps"),
+    ("matcha", {"weighting": "relative", "mix_gradients": True}, "--weighting: relative does not work with --mix-gradients"),
+    ("ring-all-reduce", {"weighting": "relative"}, "--weighting: relative is for dpsgd and matcha, not ring-all-reduce"),
     ("noloco", {"outer_momentum": 0.9}, "--consensus-step: with --outer-momentum 0.9 and 4 peers, noloco diverges from"),
     ("dpsgd", {"consensus_step": 0.5}, "--consensus-step: this option has no effect with --wire-dtype fp32, only with int8 and top-k"),
     ("slowmo", {"local_steps": 1 << 22}, "--local-steps: with slowmo, a peer can have at most .* samples in a round, not 33,554,432"),
@@ -91,7 +95,7 @@ def test_an_option_is_refused_with_each_choice_that_does_not_have_it(option: str
     elif isinstance(default, int) or option in ("degree", "compress_ratio", "clipped_gossip"):
         set_to = (default or 0) + 3
     else:
-        set_to = 0.25
+        set_to = choices(option)[-1] if isinstance(default, str) else 0.25
     all_choices = choices(own.choice) or ("ring", "torus", "star", *CHOICES[own.choice])
     for name in all_choices:
         sentences = config(**{own.choice: name, option: set_to}).misplaced()

@@ -28,7 +28,7 @@ from grapevine.gossip.core.round import advance
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
 from grapevine.wire.compression import PIECE, pieces, wire_format
 from grapevine.wire.wire_dtype import WireDtype
-from tests.gossip.lockstep import LockstepHost, PlainSGD, deliver
+from tests.gossip.lockstep import MIX_FIRST, LockstepHost, PlainSGD, deliver
 from tests.gossip.test_contract import params, run_rounds, schedule_of, varying_gradient, zero_gradient
 from tests.gossip.test_papers import mixing_matrix, pick, quadratic
 
@@ -292,7 +292,7 @@ def test_without_losses_the_replicas_of_edges_equal_those_of_the_paper() -> None
     The test computes algorithm 1 of the paper (arXiv 1902.00340) in float64 and compares the models."""
     schedule, wire, gamma, d, n = schedule_of(DPSGD, 8), "top-k:0.1", 0.1, 40, 8
     start = params(n=1, d=d).expand(n, d)  # all replicas are equal to the common model at first
-    host = LockstepHost(DPSGD, schedule, start, lr=0.02, wire=wire)
+    host = LockstepHost(DPSGD, schedule, start, lr=0.02, wire=wire, options=MIX_FIRST)
     x, replica = start.double(), start.double()
     w = torch.tensor(mixing_matrix(schedule, 0))
     for k in range(25):

@@ -26,6 +26,9 @@ from grapevine_topology import RoundPlan
 from tests.daemon.rig import config
 from tests.virtual.trainer import SwitchableTask
 
+#: Each round has one exchange with each neighbour, of the whole model.
+MIX_FIRST: dict[str, Any] = {"mixing_order": "mix-first"}
+
 
 class OnlyMixing(SwitchableTask):
     trains = False
@@ -93,7 +96,7 @@ def test_a_late_exchange_adds_half_the_weighted_difference_of_the_sent_models(
     wire_dtype: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(carrying, "RESERVE_SECONDS", 0.0)  # so that all peers stay in the same round
-    run = SlowEdges(one_slow_edge, peers=3, max_rounds=5, wire_dtype=wire_dtype)
+    run = SlowEdges(one_slow_edge, peers=3, max_rounds=5, wire_dtype=wire_dtype, **MIX_FIRST)
     without_edge = torch.tensor([[2.0, 0, 1], [0, 2, 1], [1, 1, 1]]) / 3
     flow = (run.before[1] - run.before[0]) / 6
     expected = without_edge.matrix_power(5) @ run.before + torch.stack([flow, -flow, 0 * flow])
@@ -156,7 +159,7 @@ def test_random_delays_keep_the_mean_and_reach_consensus(options: dict[str, Any]
 
 @pytest.mark.slow
 def test_full_weights_diverge_where_late_weights_converge(monkeypatch: pytest.MonkeyPatch) -> None:
-    options = {"peers": 8, "max_rounds": 120, "topology": "complete", "algorithm": "matcha", "budget": 0.2}
+    options = {"peers": 8, "max_rounds": 120, "topology": "complete", "algorithm": "matcha", "budget": 0.2, **MIX_FIRST}
     assert SlowEdges(lambda i, j: 9.5, **options).distance_left() < 0.05
     monkeypatch.setattr(carrying, "late_weight", lambda weight, num_links: weight)
     assert SlowEdges(lambda i, j: 9.5, **options).distance_left() > 1
@@ -164,13 +167,15 @@ def test_full_weights_diverge_where_late_weights_converge(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("limit", [0, 1, 3])
 def test_a_peer_waits_at_the_maximum_staleness(limit: int) -> None:
-    run = SlowEdges(lambda i, j: 100.0, peers=2, max_rounds=12, max_staleness=limit)
+    run = SlowEdges(lambda i, j: 100.0, peers=2, max_rounds=12, max_staleness=limit, **MIX_FIRST)
     assert run.staleness(0, 1) == [limit] * (12 // (limit + 1))
 
 
 @pytest.mark.parametrize("limit", [{"max_rounds": 3}, {"max_rounds": None, "max_samples": 6}])
 def test_the_last_round_waits_for_its_exchanges(limit: dict[str, Any]) -> None:
-    assert SlowEdges(lambda i, j: 50.0, peers=2, **limit).staleness(0, 1) == [2]
+    assert SlowEdges(lambda i, j: 50.0, peers=2, **limit, **MIX_FIRST).staleness(0, 1) == [2]
+    run = SlowEdges(lambda i, j: 50.0, peers=2, **limit)
+    assert [(reports[-1].num_received > 0, reports[-1].is_carrying) for reports in run.reports] == [(True, False)] * 2
 
 
 def test_an_exchange_without_progress_is_dropped() -> None:
@@ -229,7 +234,7 @@ def test_late_weights_are_stable_on_dense_bipartite_graphs(graph: networkx.Graph
 
 def test_with_keeps_in_step_only_a_slow_link_makes_exchanges_late(monkeypatch: pytest.MonkeyPatch) -> None:
     def staleness() -> list[int]:
-        run = SlowEdges(lambda i, j: 0.001, peers=2, max_rounds=20, straggler=("1=1.5x",))
+        run = SlowEdges(lambda i, j: 0.001, peers=2, max_rounds=20, straggler=("1=1.5x",), **MIX_FIRST)
         return run.staleness(0, 1)
 
     # Like sites, all peers finish their batches.
@@ -237,6 +242,6 @@ def test_with_keeps_in_step_only_a_slow_link_makes_exchanges_late(monkeypatch: p
     assert any(staleness())
     monkeypatch.setattr(gossip_round, "Mix", lambda send, weights, **_: Mix(send, weights, keeps_in_step=True))
     assert staleness() == [0] * 20
-    run = SlowEdges(one_slow_edge, peers=3, max_rounds=20)
+    run = SlowEdges(one_slow_edge, peers=3, max_rounds=20, **MIX_FIRST)
     assert set(run.staleness(0, 1)[:-1]) == {3, 4}  # the last round waits
     assert run.reports[0][-1].timing.began < 20.5

@@ -96,7 +96,10 @@ def test_a_crash_drops_the_exchanges_of_that_peer_and_delays_no_other(
     lost = [sum(peer.totals.edges_lost.values()) for peer in run.peers]
     assert lost[0] == lost[4] == lost[5] == 0
     assert lost[1] > 0
-    assert run.event_queue.now == pytest.approx(60 * 0.4, rel=0.1), "no peer waits for the crashed one"
+    assert all(run.peers[i].device.seconds_computing > 0.9 * run.event_queue.now for i in (0, 1, 3, 4, 5)), (
+        "none waits for the crashed one"
+    )
+    assert run.event_queue.now < 1.1 * 60 * 0.4
     summary = run.summaries()[2]
     assert summary["stop_reason"] == "crashed"
 
@@ -184,8 +187,8 @@ def test_a_peer_takes_part_again_after_a_long_pause(tmp_path: Path, closing: str
     assert all(peer.round == 100 for peer in run.peers)
     resting = run.peers[3].totals
     if closing == "first":
-        assert run.event_queue.now == pytest.approx(100 * 0.4, rel=0.05)
-        assert resting.finished_fraction == pytest.approx(0.5, abs=0.05)
+        assert run.peers[0].totals.chunks * 0.1 == pytest.approx(run.event_queue.now, rel=0.02)
+        assert resting.chunks * 0.1 == pytest.approx(run.event_queue.now - 20, rel=0.02)
     else:
         assert run.event_queue.now == pytest.approx(100 * 0.4 + 20, rel=0.05)
         assert resting.finished_fraction == 1.0

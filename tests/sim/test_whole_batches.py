@@ -47,9 +47,19 @@ def test_nearly_equal_peers_have_one_fresh_batch_each_in_a_round(algorithm: str,
     ],
 )
 def test_stragglers_neither_add_rounds_nor_make_devices_idle(algorithm: str, straggler: str) -> None:
-    run = Run(task="timing", algorithm=algorithm, straggler=(straggler,))
+    order = {"mixing_order": "mix-first"} if algorithm == "dpsgd" else {}
+    run = Run(task="timing", algorithm=algorithm, straggler=(straggler,), **order)
     assert run.event_queue.now >= 9.99
     assert all(peer.device.seconds_computing >= 0.98 * peer.ended_at for peer in run.peers)
+
+
+@pytest.mark.parametrize(
+    ("straggler", "busy"), [("0=4.3x", 0.97), ("all=exp:1", 0.9), ("all=pareto:2", 0.9), ("all=bimodal:0.1,10", 0.89)]
+)
+def test_stepping_first_waits_only_for_peers_that_usually_keep_pace(straggler: str, busy: float) -> None:
+    run = Run(task="timing", straggler=(straggler,))
+    assert run.event_queue.now >= 9.99
+    assert all(peer.device.seconds_computing >= busy * peer.ended_at for peer in run.peers)
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce", "sync-sgd"])

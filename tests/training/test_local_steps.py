@@ -37,9 +37,9 @@ class _PlainSGD:
         self.params = params
         self.clock: list[int] = []
 
-    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
         self.clock.append(samples_clock)
-        self.params.add_(gradient, alpha=-LR * scale)
+        self.params.add_(gradient, alpha=-LR * scale * weight)
 
     def learning_rate(self, samples_clock: int) -> float:
         return LR

@@ -6,10 +6,14 @@ import time
 from collections import defaultdict
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.core.effects import MixResult
+from grapevine.gossip.core.effects import MixResult, ModelPair
+from grapevine.gossip.exchange.slices import are_equal
+from grapevine.gossip.mixing.moments import INT8
+from grapevine.gossip.mixing.replicas import STAMP_BYTES
 
 
 class End(NamedTuple):
@@ -21,6 +25,24 @@ class End(NamedTuple):
     opened_at: float
     ended_at: float
     change: Tensor | int
+
+
+def _difference(peer: Peer, j: int, pair: ModelPair) -> Tensor:
+    """Return the neighbour's model minus this peer's, in the elements of an exchange that is about to be mixed."""
+    if pair.own is None or pair.remote is None:
+        return pair.received - pair.sent
+    difference, span = torch.zeros_like(peer.runner.master.params), slice(pair.own.start, pair.own.stop)
+    if not are_equal(pair.own, pair.remote) or not pair.sent.numel():
+        return difference
+    if pair.sent.dtype == torch.float32:
+        difference[span] = pair.received - pair.sent
+    elif pair.own.is_int8 and torch.equal(pair.sent[:STAMP_BYTES], pair.received[:STAMP_BYTES]):
+        edge = peer.parts.algorithm._slices._changes._edges[j]  # type: ignore[attr-defined]
+        theirs, mine = (
+            INT8.decode(each[STAMP_BYTES:], difference[span].clone()) for each in (pair.received, pair.sent)
+        )
+        difference[span] = edge.neighbor_replica[span] + theirs - edge.own_replica[span] - mine
+    return difference
 
 
 class CarriedLog:
@@ -38,7 +60,7 @@ class CarriedLog:
                 if j not in result.busy and handle.link is not None:
                     link = handle.link.session.tag_in ^ handle.link.session.tag_out
                     weight = pair.weight if (pair := result.pairs.get(j)) else 0.0
-                    change = weight * (pair.received - pair.sent) if pair else 0
+                    change = weight * _difference(peer, j, pair) if pair else 0
                     end = End(peer.peer, round, weight, handle._opened_at, time.monotonic(), change)
                     self.exchanges[link, handle.key].append(end)
             return result

@@ -55,7 +55,9 @@ async def check_consensus(cluster: VirtualCluster) -> None:
     await asyncio.sleep(4)
     SwitchableTask.trains, before = False, cluster._distance()
     async with asyncio.timeout(30):
-        while cluster._distance() > 0.02 * before:
+        while cluster._distance() > max(
+            0.02 * before, 1e-6
+        ):  # three peers that step first have equal models after each round
             await asyncio.sleep(0.5)
     for i, each in cluster.current.items():
         assert each.peer.control.coordination.connected() == cluster.current.keys() - {i}

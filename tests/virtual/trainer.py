@@ -64,7 +64,10 @@ class LoopTrainer(Trainer):
         return None if self._work is None else self._work.number
 
     def _begin(self) -> None:
-        if self._work is not None or not self._has_work() or self._running is None:
+        if self._work is not None or self._running is None:
+            return
+        if not self._has_work():
+            self._nominal_end = None  # as in the thread, the next chunk can't begin in the past
             return
         self._work = work = self._next()
         if work is not None:

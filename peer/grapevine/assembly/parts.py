@@ -27,6 +27,7 @@ from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import (
     MAX_STALENESS,
     AsyncSGDOptions,
+    DecentralizedSGD,
     GradientMixingOptions,
     HasParameterServer,
     MixingOptions,
@@ -122,6 +123,8 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"--clipped-gossip: --task {TIMING} has no model to clip; leave it out"
     if _mixes_gradients(config) and config.task == TIMING:
         yield f"--mix-gradients: --task {TIMING} has no gradients to mix; leave it out"
+    if config.weighting == "relative" and not isinstance(config.method, DecentralizedSGD):
+        yield f"--weighting: relative is for dpsgd and matcha, not {name}; use samples or peers"
     if config.optimizer != "sgd" and kind.plain_sgd:
         yield f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
     samples = config.batch_size * config.local_steps
@@ -166,6 +169,18 @@ def _num_faulty(config: Config) -> int | None:
 
 def _mixes_gradients(config: Config) -> bool:
     return isinstance(config.method, GradientMixingOptions) and config.method.mix_gradients
+
+
+def _mixes_moments(config: Config) -> bool:
+    """Return whether neighbours average the second moments of a task's Adam.
+
+    An optimizer with local steps has seen gradients that the quarantine has not limited, and ClippedGossip limits only models. With top-k,
+    the moments would be many times as large as the model's payload.
+    """
+    method = config.method
+    if not isinstance(method, DecentralizedSGD) or method.mix_gradients or method.clipped_gossip:
+        return False
+    return method.mix_moments and not config.is_iid and method.local_steps == 1 and wire_dtype(config).kind != "top-k"
 
 
 def _check_degrees(config: Config, topology: Topology) -> None:
@@ -389,12 +404,15 @@ def make_algorithm(
         steps_locally=steps_locally(config),
         has_script=config.task == SCRIPT,
         quarantines=config.quarantine,
+        may_quantize=config.wire_dtype is None,
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
         state.base_learning_rate = optimizer.base_learning_rate
         state.prepare_gradient = optimizer.prepare_gradient
         optimizer.hook_in_step &= not configured_class(config).prepares_gradients
+        if _mixes_moments(config) and optimizer.is_adam:
+            state.second_moments = optimizer.second_moments
     algorithm = configured_class(config)(state)
     if _mixes_gradients(config):
         enable_gradient_mixing(algorithm, TaskGradientMixing(state))

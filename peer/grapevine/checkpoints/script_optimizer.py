@@ -65,7 +65,7 @@ class ScriptOptimizer:
         if self.format == 2:
             self.format, self.former_steps = 3, position
 
-    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
         raise RuntimeError("this algorithm performs the optimizer steps itself, so it can't train a script")
 
     def learning_rate(self, samples_clock: int) -> float:

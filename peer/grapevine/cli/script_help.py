@@ -41,7 +41,8 @@ _TEXTS: Final = {
     "barrier for ring-all-reduce and local steps with --partition own, else first)",
     "in_flight": "What happens to a step that is not finished when the round ends. carry: it counts in the next round; drain: the peer "
     "waits for it (default: carry)",
-    "weighting": f"{described('weighting')} (default: samples; peers with relay)",
+    "weighting": "How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the peer has "
+    "computed (default: samples; peers with relay)",
     "partition": "iid: all peers have the same dataset, and shard its batches. own: federated training, in which each peer (site) "
     "trains on its own, possibly non-IID dataset and never sends it (default: iid)",
     "local_steps": "For slow links: number of optimizer steps between two synchronizations. Without other gossip options, it selects "

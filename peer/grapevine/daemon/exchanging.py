@@ -15,6 +15,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.core.effects import Exchange
 from grapevine.monitoring.report.totals import Exchanges
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Outcome
+from grapevine.wire.slice_header import SliceHeader
 
 
 @dataclass(slots=True, eq=False)
@@ -39,6 +40,14 @@ class LinkExchange:
     @property
     def remote_round(self) -> int:
         return self.handle.remote_round
+
+    @property
+    def began_at(self) -> float:
+        return self.handle.began_at
+
+    @property
+    def remote_header(self) -> SliceHeader | None:
+        return self.handle.remote_header
 
     def carry(self, copy: Tensor, weight: float) -> None:
         self.handle.carry(copy, weight)
@@ -89,9 +98,13 @@ class LinkCarrier:
             exchanges.append(self._watch(peer, effect, handle, inbox))
         return exchanges
 
-    def open_carried(self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float) -> LinkExchange:
+    def open_carried(
+        self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float, header: SliceHeader | None
+    ) -> LinkExchange:
         key = self._transport.carried_key(peer)
-        handle = self._transport.exchange(peer, key, vector, buffer, atomic=True, weight=weight, round=round)
+        handle = self._transport.exchange(
+            peer, key, vector, buffer, atomic=True, weight=weight, round=round, header=header
+        )
         return self._watch(peer, Exchange.swap((peer,), vector), handle, buffer)
 
     def offers(self) -> Mapping[int, int]:
@@ -118,7 +131,7 @@ class LinkCarrier:
             outcome = future.result()
             exchange.ended_at = opened_at + outcome.seconds
             if outcome.lost is None:
-                exchange.vector = inbox
+                exchange.vector = torch.empty(0) if handle.is_discarded else inbox
                 self.totals.add(peer, outcome.seconds)
             else:
                 exchange.lost = str(outcome.lost)

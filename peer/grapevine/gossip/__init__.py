@@ -4,9 +4,9 @@ This package has no clock, socket, thread or log. Time is an argument. The daemo
 
 Five files explain a round of Non-blocking D-PSGD. Read them in this order:
 
-1. mixing/gossip_round.py: `gossip_round` is the algorithm. It requests a gradient and the neighbours' models, averages the models, and
-   applies the gradient.
-2. interpreter.py executes that request. It starts the exchanges and the computation, and waits until the round closes.
+1. mixing/gossip_round.py: `sliced_round` is the algorithm. It requests a gradient, applies it, and averages the model with those of the
+   neighbours. A slow edge instead averages a slice of the model during each computation.
+2. interpreter.py executes these requests. It starts the exchanges and the computation, and waits until the round closes.
 3. grapevine/training/chunks/accumulator.py sums the gradients of the batch's chunks, so that a straggler contributes those that it has
    finished. It is outside this package, with the thread that computes them.
 4. round_closing/policies.py decides when the round closes. With `First`, that is when any peer has finished its batch.
@@ -20,7 +20,7 @@ Each part imports only from parts further down in this list:
     interpreter.py   runs the rounds of every algorithm
     mixing/          the weighted average with the neighbours
     allreduce/       the ring all-reduce, and the agreement on its members
-    exchange/        the exchange of vectors with a neighbour, and its deadlines
+    exchange/        the exchange of vectors with a neighbour, its deadlines, and the size of its slices
     robustness/      screening and quarantine of faulty peers
     actions.py       what the interpreter requests from the daemon or the simulator
     core/            the base class of algorithms, their effects, and the control messages
@@ -37,6 +37,7 @@ Besides the terms of docs/reference/glossary.md, its modules use these:
 - CLOSED message: reports that a peer has finished its batch of a round, or has closed the round (core/coordination.py).
 - Quota: the number of chunks in a full round.
 - Carry: to continue in the next round. This applies to an unfinished chunk (--in-flight), and to an unfinished exchange (--max-staleness).
+- Slice: the part of the model that a slow edge exchanges in one round (exchange/slices.py).
 - Grace: a short wait after a round has closed, either for a batch (round_closing/grace.py) or for models (exchange/carrying.py).
 - Suspect: a peer that sent nothing before a deadline (grapevine/members/deadlines.py).
 - View: the agreed set of peers that participate in a ring all-reduce (allreduce/views.py).

@@ -12,15 +12,16 @@ driver executes. The drivers are grapevine/daemon/round_runner.py and grapevine/
 If `resume` or an action raises an exception, the driver calls `cancel_round`. Meanwhile, the driver passes control messages and changes of
 links to `Coordination`, and changes of exchanges to `Exchanger`.
 
-A round of Non-blocking D-PSGD yields the effect `Both(Accumulate, Mix)`, and passes through these methods:
+A round of Non-blocking D-PSGD yields `Both(Accumulate, Mix)` for the slices of its slow edges, and passes through these methods:
 
 1. `_round` takes the neighbours and their weights from the schedule, and runs the algorithm up to its effect (`Advance`).
-2. `_begin_mix` starts to swap models with the neighbours, in the background.
+2. `_begin_mix` starts to swap the slices with the neighbours, in the background.
 3. `_accumulate` starts the trainer (`OpenBatch`), and calls `Coordination.decide` after each event. That sends a CLOSED message if this
    peer has finished its batch, and applies the closing policy (round_closing/policies.py).
 4. `_close_batch` takes the gradient sum of the finished chunks (`CloseBatch`), and limits it if it is an outlier.
-5. `_finish_mix` waits briefly for the models, and carries unfinished exchanges into the next round (exchange/carrying.py).
-6. `_round` passes the gradient and the models to the algorithm, which mixes and steps. It then returns a `RoundReport`.
+5. `_finish_mix` waits briefly for the slices, and carries unfinished exchanges into the next round (exchange/carrying.py).
+6. `_round` passes the gradient and the slices to the algorithm, which mixes and steps.
+7. The algorithm yields a `Mix` with the whole model for its fast edges, which repeats 2 and 5. `_round` then returns a `RoundReport`.
 
 With a barrier, `Exchange` replaces `Mix`, and `_finish_exchanges` waits for each neighbour until its deadline. Only other algorithms need
 the agreement on a ring (allreduce/agreement.py) and the requests to a parameter server (exchange/requests.py).
@@ -65,11 +66,13 @@ from grapevine.gossip.core.effects import (
     Exchange,
     FinishStep,
     Gather,
+    GetSeconds,
     GetView,
     Inbox,
     Mix,
     MixResult,
     Reply,
+    Seconds,
 )
 from grapevine.gossip.core.round import RoundReport, Timing
 from grapevine.gossip.core.sample_clock import SampleClock
@@ -243,17 +246,22 @@ class RoundInterpreter:
         if self.clock is not None:
             self.clock.begin_round(plan.round, clock_before)
             algorithm.state.expect_clock(plan.round, self.clock.after(plan.round))
+            algorithm.state.mean_samples = self.clock.mean_samples
         self.began = self.waits.now
         self.exchanger.completed.clear()
         self.computing = self.accumulating = self.waits.seconds = self.mixing = 0.0
-        generator, answer = algorithm.round(plan), None
+        generator = algorithm.round(plan)
+        answer: Answer | None = None
         while True:
             started = self.waits.now
             step = yield Advance(generator, answer)
             self.mixing += self.waits.now - started
             if isinstance(step, Update):
                 break
-            answer = yield from self._execute(step)
+            if isinstance(step, GetSeconds):
+                answer = Seconds(self.accumulating, self.waits.now - started)
+            else:
+                answer = yield from self._execute(step)
         self.gradients = None
         yield from self._apply_verdict()
         self.carried.rounds_trained += step.accumulated.num_samples > 0
@@ -301,6 +309,7 @@ class RoundInterpreter:
             return self._ring.get_view(effect)
         if isinstance(effect, FinishStep):
             return self._finish_step(effect)
+        assert not isinstance(effect, GetSeconds)
         return self._delegate(effect)
 
     def _delegate(self, effect: Delegated) -> Actions[Answer]:
@@ -430,7 +439,7 @@ class RoundInterpreter:
         else:
             finish = self._finish_exchanges(self.exchanger.open(effect.exchange, self._plan))
         opened_at = self.waits.now
-        has_sent = not (effect.sends_again or isinstance(effect.exchange, Gather))
+        has_sent = not (effect.delays_others or isinstance(effect.exchange, Gather))
         done = yield from self._accumulate(effect.accumulate, has_sent=has_sent)
         closed_at, received = self.waits.now, (yield from finish)
         if isinstance(effect.exchange, Exchange):
@@ -468,7 +477,8 @@ class RoundInterpreter:
     def _begin_mix(self, effect: Mix) -> Actions[MixResult]:
         """Open the exchanges of a `Mix` now. Return the actions that follow the computation."""
         round, peer = self._plan.round, self._plan.peer
-        self.carried.open(effect, round, max(len(self._schedule.links(round, peer)), len(effect.weights)))
+        num_links = max(len(self._schedule.links(round, peer)), len(effect.weights))
+        self.carried.open(effect, round, num_links, self.waits.now)
         return self._finish_mix(effect)
 
     def _finish_mix(self, effect: Mix) -> Actions[MixResult]:
@@ -481,7 +491,7 @@ class RoundInterpreter:
             while (copy := carried.next_copy()) is not None:
                 yield Compute(partial(copy[1].copy_, copy[0]))
                 carried.use_copy(*copy)
-            carried.carry()
+            carried.carry(self._plan.round)
         return carried.collect(self._plan.round, self.waits.deadlines.observe)
 
     def _wait_for_answers(self) -> Actions[bool]:

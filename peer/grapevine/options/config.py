@@ -135,7 +135,7 @@ class Config(BaseModel):
     wire_dtype: str | None = Field(
         None,
         description="Format in which peers send models and gradients: fp32, bf16, fp16, int8, or top-k:R, which sends the fraction R of "
-        "the values (default: fp32; int8 for choco-sgd) [alike]",
+        "the values (default: fp32; int8 for choco-sgd, and for the slices of --mixing-order auto on a slow link) [alike]",
     )
 
     # when a round ends
@@ -155,10 +155,11 @@ class Config(BaseModel):
         description="What happens to a gradient that is not finished when the round ends. carry: it counts in the next round; "
         "redo: it is recomputed, unless the peer is too slow to finish one within a round; drain: the peer waits for it",
     )
-    weighting: Literal["samples", "peers"] = Field(
+    weighting: Literal["samples", "peers", "relative"] = Field(
         "peers",
         description="How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the "
-        "peer has computed [alike]",
+        "peer has computed; relative: likewise, but their mean weight stays 1 (default: relative for dpsgd and matcha with IID data, "
+        "else peers) [alike]",
     )
     quarantine: bool = Field(
         True,

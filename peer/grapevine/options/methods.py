@@ -7,7 +7,7 @@ class in this module. This module must not import torch, so that `grapevine --he
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, ClassVar, Final, Protocol
+from typing import Annotated, ClassVar, Final, Literal, Protocol
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -19,6 +19,9 @@ CHUNKS: Final = 8
 MAX_STALENESS: Final = 256
 CLIPS_ONLY_MODELS: Final = (
     "--mix-gradients: --clipped-gossip clips only models, not gradients; leave one of the two out"
+)
+STEPS_AFTER_GRADIENTS: Final = (
+    "--mix-gradients: with --mixing-order step-first, peers exchange only models; leave one of the two out"
 )
 
 
@@ -154,6 +157,37 @@ class GradientMixingOptions(RobustMixing):
         return super().conflict(config)
 
 
+class DecentralizedSGD(GradientMixingOptions):
+    """The common options of dpsgd and matcha."""
+
+    mixing_order: Literal["auto", "step-first", "mix-first"] = Field(
+        default="auto",
+        description="When neighbours exchange models. step-first: after the optimizer step; mix-first: during the computation, which needs "
+        "a smaller learning rate; auto: step-first, but a slow link carries a slice of the model during each computation [alike]",
+    )
+    mix_moments: bool = Field(
+        default=True,
+        description="With Adam or AdamW and non-IID data, neighbours also average the optimizer's second moments. "
+        "--no-mix-moments keeps them local [alike]",
+    )
+
+    @classmethod
+    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
+        """With IID data, any sample is as good as another. Local steps already move a model in proportion to their samples."""
+        is_iid = given.get("partition", "iid") in ("iid", "iid-fixed")
+        has_own_step = str(given.get("mix_gradients", False)).lower() in ("false", "0", "no", "off")
+        is_relative = is_iid and has_own_step and str(given.get("local_steps", 1)) == "1"
+        return {**cls.defaults, **({"weighting": "relative"} if is_relative else {})}
+
+    def conflict(self, config: RunOptions) -> str | None:
+        if self.mix_gradients and self.mixing_order == "step-first":
+            return STEPS_AFTER_GRADIENTS
+        if config.weighting == "relative" and (self.mix_gradients or self.local_steps > 1):
+            other = "--mix-gradients" if self.mix_gradients else "--local-steps"
+            return f"--weighting: relative does not work with {other}; use samples or peers"
+        return super().conflict(config)
+
+
 class RandomGraphs(Options):
     """The options of an algorithm that also converges if peers get other neighbours during the run."""
 
@@ -208,7 +242,7 @@ class SharedBatchOptions(Compressing):
         return {**cls.defaults, **({"chunks": 1} if size.isdecimal() and int(size) % CHUNKS else {})}
 
 
-class DPSGDOptions(GradientMixingOptions, RandomGraphs):
+class DPSGDOptions(DecentralizedSGD, RandomGraphs):
     pass
 
 
@@ -216,7 +250,7 @@ class PlugInOptions(MixingOptions, RandomGraphs):
     """The options of every plug-in algorithm. They do not depend on its class, so a config can be validated without importing it."""
 
 
-class MatchaOptions(GradientMixingOptions):
+class MatchaOptions(DecentralizedSGD):
     budget: Budget = 0.5
 
 

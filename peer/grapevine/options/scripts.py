@@ -24,7 +24,7 @@ from grapevine.options.config import (
     flag,
     validated,
 )
-from grapevine.options.methods import CLIPS_ONLY_MODELS, LocalStepsOptions
+from grapevine.options.methods import CLIPS_ONLY_MODELS, STEPS_AFTER_GRADIENTS, LocalStepsOptions
 from grapevine.options.plug_ins import OPTION_TABLES, is_plug_in, overridden
 from grapevine.options.request import (
     MIN_BATCH_NORM,
@@ -51,11 +51,18 @@ OF_ALL: Final = (
 OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
     *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step", "max_staleness"),
-    *("outer_lr", "outer_momentum", "head", "clipped_gossip", "quarantine", *OPTION_TABLES),
+    *("outer_lr", "outer_momentum", "head", "clipped_gossip", "quarantine", "mixing_order", *OPTION_TABLES),
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
-_OF_GRAPHS: Final = {"topology", "random_graph_every", "consensus_step", "max_staleness", "clipped_gossip"}
+_OF_GRAPHS: Final = {
+    "topology",
+    "random_graph_every",
+    "consensus_step",
+    "max_staleness",
+    "clipped_gossip",
+    "mixing_order",
+}
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
 _OWN_STEP: Final = "applies the gradients itself, but a script has its own optimizer; use dpsgd"
@@ -72,6 +79,7 @@ _REASONS: Final = {
     ("report", "save"): "a script saves its results itself",
     ("scenario", "straggler", "chunk_seconds"): "only a task can run on emulated devices",
     ("peer", "addresses"): "scripts find their cluster with --join",
+    ("mix_moments",): "a script's peers average their gradients instead, with --mix-gradients",
     ("resume",): "a script always continues from the folder of --checkpoint",
     ("head_computes",): "each peer runs the script, so the parameter server computes too",
     (
@@ -134,11 +142,14 @@ class ScriptOptions:
             options = self._size(total, is_open=is_open) | options
             if is_open and _has_only_local_steps(given, options["algorithm"]) and not given.get("full_precision"):
                 options.setdefault("wire_dtype", "int8")
+            if given.get("full_precision") and options["algorithm"] in MIXING_GRADIENTS:
+                options.setdefault("wire_dtype", "fp32")  # otherwise their slices could be int8
             config = validated(options)
             _check_graph(config)
             options |= {"local_steps": config.local_steps} if isinstance(config.method, LocalStepsOptions) else {}
         else:
             options = {"peers": SLOTS, "min_peers": total or 1, **options}
+        mixes_only_models = given.get("clipped_gossip") or given.get("mixing_order") == "step-first"
         return ClusterRequest(
             list(addresses),
             options,
@@ -156,7 +167,7 @@ class ScriptOptions:
             reloads_data=given.get("reload_data", False),
             torchrun=given.get("torchrun", False),
             site_steps=given.get("site_steps", 0),
-            mix_gradients=False if given.get("clipped_gossip") else given.get("mix_gradients"),
+            mix_gradients=False if mixes_only_models else given.get("mix_gradients"),
             keeps_training=given.get("keep_training", False),
             trusts_optimizer=given.get("trust_optimizer", False),
             freeze_batch_norm=given.get("freeze_batch_norm"),
@@ -298,6 +309,10 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
     if given.get("mix_gradients") and given.get("clipped_gossip"):
         yield CLIPS_ONLY_MODELS
+    if given.get("mix_gradients") and given.get("mixing_order") == "step-first":
+        yield STEPS_AFTER_GRADIENTS
+    if config.weighting == "relative":
+        yield "--weighting: relative is for tasks; for a script, samples has the same effect"
     for name in _OF_SITES:
         if given.get(name) and config.partition != "own":
             yield f"{flag(name)}: this option needs --partition own"

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from grapevine.sim.event_queue import EventQueue
+from grapevine.wire.slice_header import SliceHeader
 
 
 @dataclass(slots=True, eq=False)
@@ -34,7 +35,10 @@ class SimCarriedExchange:
     latency: float
     snapshot: Callable[[Tensor], Tensor]
     on_end: Callable[[SimCarriedExchange], None]
+    header: SliceHeader | None = None
+    remote_header: SliceHeader | None = None
     other: SimCarriedExchange | None = None
+    began_at: float = -math.inf
     arrives_at: float = math.inf
     remote_round: int = -1
     vector: Tensor | None = None
@@ -55,6 +59,8 @@ class SimCarriedExchange:
     def pair(self, other: SimCarriedExchange) -> None:
         """Join the end that the neighbour has opened before."""
         self.other, self.remote_round, other.other, other.remote_round = other, other.round, self, self.round
+        self.remote_header, other.remote_header = other.header, self.header
+        self.began_at = other.began_at = self.events.now
         if other._has_arrived:
             other.deliver()
 

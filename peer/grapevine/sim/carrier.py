@@ -20,6 +20,7 @@ from grapevine.gossip.exchange.exchanges import PeerExchange
 from grapevine.sim.carried import SimCarriedExchange
 from grapevine.sim.event_queue import EventQueue
 from grapevine.sim.network import NetworkModel
+from grapevine.wire.slice_header import SliceHeader
 
 Key = tuple[int, int]  # the round, and the number of the exchange within the round (phase)
 
@@ -136,6 +137,9 @@ class SimCarrier:
         self._sending: dict[int, tuple[Key, float]] = {}  # the newest vector for each neighbour, and when it arrives
         self._carried: dict[int, SimCarriedExchange] = {}  # the newest carried exchange with each neighbour
         self._offers: dict[int, SimCarriedExchange] = {}  # the neighbours' ends that wait for this peer
+        self._unsent: list[
+            tuple[int, SimCarriedExchange]
+        ] = []  # those that were opened in this event, with their sizes
         self._oldest_round = 0  # the exchanges of earlier rounds are over
         self._kept: tuple[Tensor, Tensor] | None = None  # a vector of the current exchanges, and its copy
 
@@ -161,23 +165,37 @@ class SimCarrier:
                 self._accept_early(exchange)
         return exchanges
 
-    def open_carried(self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float) -> SimCarriedExchange:
+    def open_carried(
+        self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float, header: SliceHeader | None
+    ) -> SimCarriedExchange:
         own, remote, self._kept = self._owner.peer, self._peers[peer].carrier, None
         latency = self._network.latency(own, peer)
         end = SimCarriedExchange(
-            peer, round, vector, (weight, 0.0), self.events, latency, self._copy_of, self.on_change
+            peer, round, vector, (weight, 0.0), self.events, latency, self._copy_of, self.on_change, header
         )
         self._carried[peer] = end
         if peer not in self._linked:
             end.fail("link_down")
             return end
-        num_bytes, end.arrives_at = self._transmit(peer, vector)
-        self.events.call_at(end.arrives_at, remote._receive_carried, own, end, num_bytes)
+        if not self._unsent:
+            self.events.call_at(self.events.now, self._transmit_carried)
+        self._unsent.append((self._simulation.vector_bytes(vector) if header is None else header.num_bytes, end))
         if (offer := self._offers.pop(peer, None)) is not None and offer.is_open:
             end.pair(offer)
         else:
             remote._offers[own] = end
         return end
+
+    def _transmit_carried(self) -> None:
+        """Send the vectors of the carried exchanges that this peer has just opened. They share its uplink equally, as TCP streams do."""
+        unsent, self._unsent = sorted(self._unsent, key=lambda each: each[0], reverse=True), []
+        own, now = self._owner.peer, self.events.now
+        while unsent:
+            num_bytes, end = unsent.pop()
+            self._owner.bytes_sent += num_bytes
+            end.arrives_at = self._network.vector_arrival(own, end.peer, num_bytes, now)
+            end.arrives_at += self._network.uplink_seconds(num_bytes * len(unsent))
+            self.events.call_at(end.arrives_at, self._peers[end.peer].carrier._receive_carried, own, end, num_bytes)
 
     def offers(self) -> dict[int, int]:
         return {peer: offer.round for peer, offer in self._offers.items() if offer.is_open}

@@ -8,6 +8,7 @@ Peer i sends a message of s bytes to peer j at time t. It arrives at the time `a
 
 - Order: from i to j, there is one stream for control messages and one for vectors. A message never arrives before an earlier one of the
   same stream.
+- The non-blocking exchanges of a round share the uplink equally, instead of one after the other.
 - Control messages count as empty, so they take only the latency.
 - Packet loss: if a fraction p of the packets is lost, the rate is at most MSS / (RTT sqrt(2 p / 3)) (Mathis, Semke, Mahdavi, Ott 1997). MSS
   is the size of a packet, and RTT the round-trip time. With probability p, a message also waits for a retransmission, max(0.2 s, 2 RTT).
@@ -80,6 +81,9 @@ class NetworkModel:
             arrived = max(arrived, heapq.heappop(self._cores)) + self._network.message_seconds
             heapq.heappush(self._cores, arrived)
         return arrived
+
+    def uplink_seconds(self, num_bytes: int) -> float:
+        return num_bytes / self._network.bandwidth
 
     def cuts(self) -> list[tuple[float, float, list[tuple[int, int]]]]:
         """Return the interruptions in which connections break: (when they break, when they work again, the separated pairs i < j)."""

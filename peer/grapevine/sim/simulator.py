@@ -85,7 +85,7 @@ def _without_garbage_collection() -> Iterator[None]:
 class _NoOptimizer:
     """An optimizer that does nothing. For simulations without a model."""
 
-    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
         return None
 
     def learning_rate(self, samples_clock: int) -> float:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from grapevine.gossip.core.algorithm import SecondMoment
 from grapevine.training.flat import Layout
 from grapevine.training.optimizer_reset import reset_state
 from grapevine.training.task import Optimizer, Task, overrides
@@ -96,6 +97,19 @@ class MasterOptimizer:
         return self.is_plain_sgd or isinstance(self._optimizer, torch.optim.SGD)
 
     @property
+    def is_adam(self) -> bool:
+        return not self.is_plain_sgd and type(self._optimizer) in (torch.optim.Adam, torch.optim.AdamW)
+
+    def second_moments(self) -> Iterator[SecondMoment]:
+        """Yield Adam's second moment of each parameter that has had a step."""
+        starts = {id(param): self._slices[name].start for name, param in self._named.items()} | {id(self._whole): 0}
+        for group in self._optimizer.param_groups:
+            for param in group["params"]:
+                if (state := self._optimizer.state.get(param)) and state["step"] and id(param) in starts:
+                    start, correction = starts[id(param)], 1 - float(group["betas"][1]) ** float(state["step"])
+                    yield SecondMoment(start, start + param.numel(), state["exp_avg_sq"].view(-1), correction)
+
+    @property
     def base_learning_rate(self) -> float:
         return max(self._base_lrs)
 
@@ -112,9 +126,9 @@ class MasterOptimizer:
         return self._base_lrs[0] * self.learning_rate_factor(samples_clock)
 
     @torch.no_grad()
-    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
-        """Make one step with the mean gradient, scale * `gradient` [d]. It may change `gradient` in place."""
-        factor = self.learning_rate_factor(samples_clock)
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
+        """Make one step with the mean gradient, scale * `gradient` [d], which it may change in place. `weight` scales the learning rate."""
+        factor = self.learning_rate_factor(samples_clock) * weight
         num_params = self.num_params
         if num_params < len(self._x):
             self._x[num_params:].add_(gradient[num_params:], alpha=-scale)

@@ -42,7 +42,8 @@ from grapevine.scripts.gossip.daemon import interim_means
 interim_means.GRACE_SECONDS = interim_means.MIXING_SECONDS = 20.0
 runpy.run_module("grapevine", run_name="__main__")
 """
-EXACT = "--algorithm dpsgd --partition own --closing barrier --weighting peers"
+#: If two peers stepped first, their replicas would equal the mean.
+EXACT = "--algorithm dpsgd --partition own --closing barrier --weighting peers --mixing-order mix-first"
 
 
 def run(machine: Start, folder: Path, script: str, options: str = EXACT, count: int = 2) -> list[str]:

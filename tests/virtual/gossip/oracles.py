@@ -39,13 +39,14 @@ def replicas(plan: Plan) -> Tensor:
     for step in range(plan.steps):
         before, own = x.clone(), torch.stack([problem.gradient(i, step, x[i]) for i in peers])
         x.grad = own.mean(0).repeat(plan.peers, 1) if request.sums_gradients else own.clone()
-        for i in () if request.sums_gradients else peers:
-            edges = schedule.plan(step, i)
-            for j, weight in zip(edges.neighbors, edges.weights, strict=True):
-                x[i] += weight * (before[j] - before[i])
-                if request.mix_gradients:
-                    x.grad[i] += min(weight, 1 / (1 + len(edges.neighbors))) * (own[j] - own[i])
+        graph = [] if request.sums_gradients else [schedule.plan(step, i) for i in peers]
+        edges = [(each, j, weight) for each in graph for j, weight in zip(each.neighbors, each.weights, strict=True)]
+        for each, j, weight in edges if request.mix_gradients else ():
+            x.grad[each.peer] += min(weight, 1 / (1 + len(each.neighbors))) * (own[j] - own[each.peer])
         optimizer.step()
+        sent = before if request.mix_gradients or request.options.get("mixing_order") == "mix-first" else x.clone()
+        for each, j, weight in edges:
+            x[each.peer] += weight * (sent[j] - sent[each.peer])
     return x
 
 

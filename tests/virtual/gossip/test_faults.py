@@ -113,6 +113,8 @@ def test_a_site_that_has_ended_waits_for_the_restart_of_another_one() -> None:
 @pytest.mark.parametrize(("peer", "delay"), [(0, 0.0), (0, 0.04), (0, 0.08), (2, 0.04)])
 def test_a_loss_during_the_final_mean_leaves_a_mean(engine: str, peer: int, delay: float) -> None:
     options = {**ENGINES[engine], "whole_batches": True, "weighting": "peers", "closing": "barrier"}
+    if engine == "models":  # otherwise the three replicas would be equal before the final mean
+        options["mixing_order"] = "mix-first"
     plan, others = Plan(PROBLEM, options, [Fault("kill", peer, 4, delay=delay)], steps=4), [*{0, 1, 2} - {peer}]
     weights, x = common_model(simulate(plan), others), replicas(plan)
     assert weights.allclose(x.mean(0)) or weights.allclose(x[others].mean(0)), (weights, x)

@@ -5,7 +5,7 @@ The edges of the graph are divided into matchings. In a matching, each peer has 
 probability p_j. All peers use the same random numbers, so they choose the same matchings. Only the edges of active matchings exchange
 vectors:
 
-    x_i(k+1) = (1 - alpha d_i(k)) x_i(k) + alpha sum_{j active} x_j(k) - lr * g_i(k)
+    x_i(k+1) = (1 - alpha d_i(k)) y_i + alpha sum_{j active} y_j,    with y_i = x_i(k) - lr * g_i(k)
 
 where d_i(k) is the number of active edges of peer i. The plan of a round contains these weights. A peer without an active edge makes only
 its own step and sends nothing.
@@ -14,7 +14,7 @@ its own step and sends nothing.
 from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator, ScheduleOptions
-from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, gossip_round
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, decentralized_round
 from grapevine.options import methods
 from grapevine_topology import MatchaSchedule, RoundPlan, Schedule
 
@@ -30,4 +30,4 @@ class Matcha(GossipAlgorithm):
         return MatchaSchedule(options.topology, options.own.budget, options.seed)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        return gossip_round(self, plan)
+        return decentralized_round(self, plan)

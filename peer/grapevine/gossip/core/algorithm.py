@@ -7,11 +7,11 @@ from __future__ import annotations
 import enum
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeAlias
 
 import torch
 from torch import Tensor
@@ -23,6 +23,9 @@ from grapevine.members.anomaly import Anomaly
 from grapevine.options.methods import NO_OPTIONS, HasParameterServer, Options
 from grapevine.wire.compression import FP32, WireFormat, pieces
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, Topology, star
+
+#: With the weighting `relative`, a full batch gets at most this multiple of the learning rate, however slow the other peers are.
+MAX_RELATIVE_WEIGHT: Final = 2.0
 
 
 class Delivery(enum.StrEnum):
@@ -36,13 +39,14 @@ class Delivery(enum.StrEnum):
 class Optimizer(Protocol):
     """The optimizer that changes the model of a peer with the gradients."""
 
-    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0) -> None:
+    def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
         """Take one optimizer step with the mean gradient ``scale * gradient``.
 
         Args:
             gradient: The flat gradient [d]. The method may overwrite it.
             samples_clock: The number of samples that the cluster has trained on, for the learning-rate schedule.
             scale: The factor that turns `gradient` into a mean.
+            weight: A factor for the learning rate of this step.
         """
 
     def learning_rate(self, samples_clock: int) -> float:
@@ -54,6 +58,15 @@ class Optimizer(Protocol):
         Returns:
             The learning rate at this point of the schedule.
         """
+
+
+class SecondMoment(NamedTuple):
+    """Adam's second moment of the elements start:stop of the model. Dividing `values` by `correction` removes its bias."""
+
+    start: int
+    stop: int
+    values: Tensor
+    correction: float
 
 
 @dataclass(slots=True)
@@ -82,6 +95,10 @@ class PeerState:
         prepare_gradient: Applies the task's `before_optimizer_step` to a mean gradient [d] in place. See `prepares_gradients`.
         quarantines: Whether faulty peers are detected and contained.
         is_withholding: Whether Grapevine has dropped this peer's last update, as an outlier that it could not scale down.
+        mean_samples: For a task, the samples of an average peer in a round. 0 means unknown.
+        may_quantize: Whether the user has left ``--wire-dtype`` to Grapevine.
+        second_moments: Returns the optimizer's second moments if neighbours average them; otherwise None.
+        bottleneck: The edge with the smallest slices, for the report. None if all edges exchange whole models.
     """
 
     peer: int
@@ -105,6 +122,10 @@ class PeerState:
     quarantines: bool = True
     is_withholding: bool = False
     prepare_gradient: Callable[[Tensor], None] = lambda gradient: None
+    mean_samples: float = 0.0
+    may_quantize: bool = False
+    second_moments: Callable[[], Iterable[SecondMoment]] | None = None
+    bottleneck: Bottleneck | None = None
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
 
@@ -144,6 +165,10 @@ class PeerState:
         """Return the weight of a gradient with the weighting `peers`: a partial batch counts as one, and so does each further one."""
         return -(-num_samples // self.batch_size)
 
+    def relative_weight(self, num_samples: int) -> float:
+        """Return the weight of a step with the weighting `relative`: its samples, divided by those of an average peer."""
+        return num_samples / max(self.mean_samples or self.batch_size, self.batch_size / MAX_RELATIVE_WEIGHT)
+
     @property
     def num_parameters(self) -> int:
         return self.params.numel() if self.num_params is None else self.num_params
@@ -151,6 +176,19 @@ class PeerState:
     @property
     def size_on_wire(self) -> int:
         return self.params.numel() if self.num_elements is None else self.num_elements
+
+
+class Bottleneck(NamedTuple):
+    """The edge of a peer that exchanges the smallest slices.
+
+    Attributes:
+        exchanges: How many of them cover the model.
+        cause: What limits them: "link", "cpu" for that of this peer, or "neighbor" for the CPU of the other end.
+    """
+
+    neighbor: int
+    exchanges: float
+    cause: str
 
 
 class Update(NamedTuple):
@@ -171,6 +209,11 @@ class Update(NamedTuple):
     neighbor_distance: float | None = None
     dropped: int = 0
     divisor: float = 1.0
+
+    def merged(self, later: Update) -> Update:
+        """Return the result of a round in which a later exchange followed this one."""
+        distance = self.neighbor_distance if later.neighbor_distance is None else later.neighbor_distance
+        return Update(later.accumulated, {**later.lost, **self.lost}, self.num_received + later.num_received, distance)
 
 
 RoundGenerator: TypeAlias = Effects[Update]
@@ -459,6 +502,10 @@ def apply_own(algorithm: Algorithm, done: Accumulated) -> None:
     state = algorithm.state
     if done.displacement is not None:
         state.params.add_(done.displacement)
+    elif done.num_samples and state.weighting == "relative":
+        # Scaling the gradient instead would change its clipping, and Adam would undo it.
+        weight = state.relative_weight(done.num_samples)
+        state.optimizer.step(done.grad_sum, state.samples_clock, 1 / done.num_samples, weight)
     elif done.num_samples:
         state.optimizer.step(done.grad_sum, state.samples_clock, algorithm.contribution_scale(done))
 

@@ -13,6 +13,7 @@ answer back into the generator. So an algorithm needs no clock, socket or thread
     Both                      (Accumulated, Inbox or MixResult)
     Either                    EitherAnswer
     GetView                   View or None
+    GetSeconds                Seconds
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
+from grapevine.wire.slice_header import SliceHeader
 from grapevine_topology import RoundPlan
 
 
@@ -165,12 +167,14 @@ class Mix(NamedTuple):
         weights: The mixing weight of each neighbour in this round's plan.
         only_collects: Whether to send nothing and answer at once.
         keeps_in_step: Whether to wait for a neighbour that has not begun its end yet, so that only a slow link makes an exchange late.
+        headers: For each neighbour that gets a slice of the model, its description (gossip/exchange/slices.py).
     """
 
     send: Mapping[int, Tensor]
     weights: Mapping[int, float]
     only_collects: bool = False
     keeps_in_step: bool = False
+    headers: Mapping[int, SliceHeader] = MappingProxyType({})
 
 
 class Gather(NamedTuple):
@@ -222,12 +226,12 @@ class Both(NamedTuple):
     """Effect: compute gradients and exchange vectors at the same time. The answer comes when both have ended.
 
     Attributes:
-        sends_again: Whether another exchange follows, so that the neighbours wait for this peer's computation.
+        delays_others: Whether the neighbours wait for this peer's computation: for another exchange, or for its next slice.
     """
 
     accumulate: Accumulate
     exchange: Exchange | Gather | Mix
-    sends_again: bool = False
+    delays_others: bool = False
 
 
 class Either(NamedTuple):
@@ -252,6 +256,10 @@ class GetView:
     failed: Exception | None = None
 
 
+class GetSeconds:
+    """Effect: read how long the parts of this round have taken. The answer comes at once."""
+
+
 Effect: TypeAlias = (
     Accumulate
     | FinishStep
@@ -265,6 +273,7 @@ Effect: TypeAlias = (
     | Both
     | Either
     | GetView
+    | GetSeconds
 )
 
 
@@ -343,12 +352,22 @@ class Inbox(NamedTuple):
 
 
 class ModelPair(NamedTuple):
-    """The two vectors of a completed exchange, the weight on which both ends agree, and the staleness in rounds."""
+    """The two vectors of a completed exchange.
+
+    Attributes:
+        weight: The mixing weight on which both ends agree.
+        staleness: In rounds.
+        own: This peer's header, if the vectors are slices. `remote` is that of the neighbour.
+        seconds: How long the exchange took after this peer had opened it.
+    """
 
     sent: Tensor
     received: Tensor
     weight: float
     staleness: int
+    own: SliceHeader | None = None
+    remote: SliceHeader | None = None
+    seconds: float = 0.0
 
 
 class MixResult(NamedTuple):
@@ -367,6 +386,18 @@ class MixResult(NamedTuple):
     waiting: frozenset[int]
 
 
+class Seconds(NamedTuple):
+    """The result of `GetSeconds`.
+
+    Attributes:
+        accumulating: From the start of the first gradient until the round closed.
+        calculating: The algorithm's own calculations since its previous effect.
+    """
+
+    accumulating: float
+    calculating: float
+
+
 Answer: TypeAlias = (
     Accumulated
     | BatchGradient
@@ -376,6 +407,7 @@ Answer: TypeAlias = (
     | tuple[Accumulated, Inbox | MixResult]
     | EitherAnswer
     | View
+    | Seconds
 )
 
 T = TypeVar("T")

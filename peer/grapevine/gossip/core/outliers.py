@@ -13,6 +13,10 @@ On a new link there is no median yet. The smaller one of ||x_i|| and ||x_j|| is 
 instance a change of the model. This vector has its own median. On a new link, its norm is added to that of the model. If two vectors are
 equal except for rounding, their distance is not used for the median, because it is not typical.
 
+A slice of the model is compared with the distances of whole models, to which all slices of a pass through the model add up. It may
+be PLAUSIBLE norms apart without a confirmation, because a slow edge can have had no exchange for many steps. After a refused slice, the
+peers exchange whole models again.
+
 **Both ends make the same decision**, without a message. Both have the same two vectors and the same earlier distances. Each end deletes the
 earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every host. So after a
 refusal, both ends add the weight of the edge to their own weight, and the mean of all models does not change.
@@ -35,6 +39,7 @@ from torch import Tensor
 
 from grapevine.gossip.core.effects import Inbox
 from grapevine.wire.compression import pieces
+from grapevine.wire.slice_header import Span
 
 MULTIPLE: Final = 16.0
 RECENT: Final = 5
@@ -61,11 +66,13 @@ class _History:
 
     Attributes:
         sizes: The norms of (the own vector, that of the neighbour), measured when there was no earlier distance, and after a refusal.
+        squares: The sum of the squared distances of the slices since the beginning of the model. NaN if some are missing.
     """
 
     recent: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
     was_refused: bool = False
     sizes: tuple[float, float] = (0.0, 0.0)
+    squares: float = math.nan
 
 
 class Outliers:
@@ -98,17 +105,22 @@ class Outliers:
                 lost[peer] = why
         return accepted, lost
 
-    def refusal(self, peer: int, mine: Tensor, theirs: Tensor, kind: int = MODELS) -> str | None:
-        """Return why two vectors [d] may not be averaged, or None if they may."""
+    def refusal(
+        self, peer: int, mine: Tensor, theirs: Tensor, kind: int = MODELS, span: Span | None = None
+    ) -> str | None:
+        """Return why two vectors may not be averaged, or None if they may. They are these elements of the models, by default all."""
         if not mine.numel():  # a simulation without a model
             if kind == MODELS:
                 self._accepted.append(0.0)
             return None
         cut = ((mine[start:stop], theirs[start:stop]) for start, stop in pieces(mine.numel()))
-        return self.refusal_of_pieces(peer, cut, kind)
+        return self.refusal_of_pieces(peer, cut, kind, span)
 
-    def refusal_of_pieces(self, peer: int, vectors: Iterable[tuple[Tensor, Tensor]], kind: int = MODELS) -> str | None:
-        """Return why two vectors may not be averaged, or None if they may. They are given as pairs of slices (local, neighbour's)."""
+    def refusal_of_pieces(
+        self, peer: int, vectors: Iterable[tuple[Tensor, Tensor]], kind: int = MODELS, span: Span | None = None
+    ) -> str | None:
+        """Return why two vectors may not be averaged, or None if they may. They are given as pairs of pieces (local, neighbour's)."""
+        is_slice = span is not None and not span.is_whole
         histories = self._histories.setdefault(peer, {})
         history = histories.setdefault(kind, _History())
         between, sizes = _SumOfSquares(), (_SumOfSquares(), _SumOfSquares())
@@ -118,11 +130,13 @@ class Outliers:
             if measures_sizes:
                 sizes[0].add(mine.clone())
                 sizes[1].add(theirs.clone())
-            if kind == MODELS and peer in self._sources and not self._copy:
+            if kind == MODELS and peer in self._sources and not (self._copy or is_slice):
                 copy.append(theirs.clone())
         distance = between.root()
         if not math.isfinite(distance):
             return CORRUPT
+        if span is not None and is_slice:
+            return self._refusal_of_slice(history, distance, min(each.root() for each in sizes), span)
         if measures_sizes:
             history.sizes = sizes[0].root(), sizes[1].root()
         is_rounding = distance <= ROUNDING * min(history.sizes)
@@ -134,6 +148,20 @@ class Outliers:
             self._accepted.append(distance)
             self._refusals.clear()
         return OUTLIER if history.was_refused else None
+
+    def _refusal_of_slice(self, history: _History, distance: float, size: float, span: Span) -> str | None:
+        if size > min(history.sizes):  # a new link has had no whole model, so its largest slice stands in
+            history.sizes = size, size
+        size = min(history.sizes)
+        history.was_refused = distance > max(MULTIPLE * median_low(history.recent or [size]), PLAUSIBLE * size)
+        if history.was_refused:
+            return OUTLIER
+        self._accepted.append(distance * math.sqrt(span.total / span.size))
+        self._refusals.clear()
+        history.squares = distance**2 + (history.squares if span.start else 0.0)
+        if span.stop == span.total and math.sqrt(history.squares) > ROUNDING * size:
+            history.recent.append(math.sqrt(history.squares))
+        return None
 
     def take_healthy_model(self, own: int, is_quarantined: Callable[[int], bool]) -> Tensor | None:
         """Return the refused model [d] with which the peer `own` must continue, if any. Call this after each round."""

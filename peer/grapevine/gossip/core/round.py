@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from grapevine.gossip.core.algorithm import PeerState, RoundGenerator, Update
+from grapevine.gossip.core.algorithm import Bottleneck, PeerState, RoundGenerator, Update
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import Answer, Effect
 from grapevine_topology import RoundPlan
@@ -43,6 +43,7 @@ class RoundReport(NamedTuple):
         weight: How much the data of this peer counted in the update of the model (`data_weight`).
         mixed: For each neighbour whose vector this round used, the staleness of the exchange in rounds.
         is_carrying: Whether an unfinished exchange continues in the next round.
+        bottleneck: None if all edges exchange whole models.
     """
 
     peer: int
@@ -63,6 +64,7 @@ class RoundReport(NamedTuple):
     weight: float = 0.0
     mixed: Mapping[int, int] = MappingProxyType({})
     is_carrying: bool = False
+    bottleneck: Bottleneck | None = None
 
     @classmethod
     def of(
@@ -93,6 +95,7 @@ class RoundReport(NamedTuple):
             update.dropped,
             data_weight(update, state),
             {peer: staleness for peer, staleness in completed.items() if peer not in update.lost},
+            bottleneck=state.bottleneck,
         )
 
 
@@ -101,6 +104,8 @@ def data_weight(update: Update, state: PeerState) -> float:
 
     With the weighting `peers`, a partial batch counts as a full one.
     """
+    if state.weighting == "relative":
+        return state.relative_weight(update.accumulated.num_samples)
     batches = update.accumulated.num_samples / state.batch_size
     return (batches if state.weighting == "samples" else math.ceil(batches)) / update.divisor
 

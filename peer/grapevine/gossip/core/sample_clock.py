@@ -20,6 +20,8 @@ from grapevine.members.records import Tally
 TURNS: Final = 4
 #: The relative error of an extrapolated count that causes a new tally. With a barrier, any error does.
 TOLERANCE: Final = 0.01
+#: So does a change of its rate by this fraction of a full round. Late in a run, the count would take long to show it.
+RATE_TOLERANCE: Final = 0.125
 #: A peer's rate is a running mean over about this many rounds.
 RATE_ROUNDS: Final = 32
 #: Rates are multiples of the inverse of this power of two, so their sums do not depend on the order of arrival.
@@ -57,6 +59,7 @@ class SampleClock:
         self._origin = -1  # the round from which the cluster counts
         self._intercept = self._rate = 0.0  # of the sum over all slots
         self._counts: dict[int, _Count] = {}
+        self._num_training = num_peers - len(coordination.idle)  # the slots whose rate is not 0
         self._newest: dict[int, tuple[int, int]] = {}
         self._waiting: dict[int, deque[Tally]] = {}
         self._final = (0, 0)  # the rounds and the clock with which a neighbour has reached its limit
@@ -80,6 +83,11 @@ class SampleClock:
         """Return the samples of the cluster at the end of this round."""
         rounds, clock = self._final
         return max(int(self._intercept + self._rate * (round + 1)), clock if round + 1 >= rounds else 0)
+
+    @property
+    def mean_samples(self) -> float:
+        """The samples of an average peer in a round, among those that train. 0 means unknown."""
+        return self._rate / self._num_training if self._num_training > 0 else 0.0
 
     def close_round(self, round: int) -> None:
         """Apply the tallies of earlier rounds, and stop the counts of absent peers."""
@@ -116,6 +124,7 @@ class SampleClock:
         if sent is not None:
             error = abs(sent.samples + sent.rate * (rounds - sent.rounds) - own.samples)
             is_off = error > (0 if self._is_exact else TOLERANCE * own.samples)
+            is_off |= abs(rate - sent.rate) > RATE_TOLERANCE * self._full_round
             has_turn = (own.peer + rounds * TURNS) % coordination.members.num_slots < TURNS
             if not (has_turn and (is_off or self._num_changes != coordination.num_changes)):
                 return
@@ -162,6 +171,7 @@ class SampleClock:
         before, self._counts[slot] = self._count_of(slot), count
         self._intercept += count.intercept - before.intercept
         self._rate += count.rate - before.rate
+        self._num_training += (count.rate > 0) - (before.rate > 0)
 
     def to_share(self) -> list[float]:
         """Return the counts for a joining peer. The list is empty before the first round."""
@@ -170,9 +180,13 @@ class SampleClock:
 
     def inherit(self, shared: object) -> None:
         """Continue with the result of another peer's `to_share`. Without a valid one, `begin_round` counts from the sample clock."""
-        self._origin, self._counts = -1, {}
+        self._origin, self._counts, self._num_training = -1, {}, self._num_peers - len(self._coordination.idle)
         if not isinstance(shared, list) or len(shared) % 5 != 3:
             return
         if all(isinstance(number, int | float) and abs(number) <= MAX_COUNT for number in shared) and shared[0] >= 0:
             self._origin, self._intercept, self._rate = int(shared[0]), shared[1], shared[2]
-            self._counts = {int(shared[i]): _Count(*shared[i + 1 : i + 5]) for i in range(3, len(shared), 5)}
+            counts = {int(shared[i]): _Count(*shared[i + 1 : i + 5]) for i in range(3, len(shared), 5)}
+            self._num_training += sum(
+                (each.rate > 0) - (self._count_of(slot).rate > 0) for slot, each in counts.items()
+            )
+            self._counts = counts

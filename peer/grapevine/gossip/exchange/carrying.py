@@ -31,6 +31,7 @@ from torch import Tensor
 
 from grapevine.gossip.core.effects import Mix, MixResult, ModelPair
 from grapevine.gossip.exchange.exchanges import CarriedExchange, Exchanger, PeerExchange
+from grapevine.wire.slice_header import SliceHeader
 
 #: After its computation, a round waits for the edges that are usually on time: for this fraction of the computation's duration, but at
 #: least for this many seconds. So peers on a fast network run the synchronous algorithm, also with very short rounds.
@@ -38,7 +39,7 @@ GRACE_FRACTION: Final = 0.2
 GRACE_SECONDS: Final = 0.05
 #: Up to this much unused grace time is saved for later rounds, so that jitter does not make a fast edge late.
 RESERVE_SECONDS: Final = 0.5
-#: A healthy neighbour answers an exchange that it has not planned within this many of its `Mix` effects.
+#: A healthy neighbour answers an exchange that it has not planned within this many of its rounds.
 ANSWER_ROUNDS: Final = 3
 
 
@@ -57,24 +58,44 @@ class _Transfer:
 
     Attributes:
         sent: The algorithm's own vector, or a copy of it once the exchange is carried.
+        memory: The buffers that hold the received vector and that copy.
         opened_after: The number of rounds in which this peer had trained before.
         closed_at: When the computation of the exchange's first round ended.
         due_at: The end of that round's grace period.
-        times_carried: How often a `Mix` effect has ended without it.
+        seconds: For how long the peer computed in that round.
+        times_carried: In how many rounds a `Mix` effect has ended without it. `carried_in` is the last of them.
     """
 
     exchange: CarriedExchange
     sent: Tensor
-    buffer: Tensor
+    header: SliceHeader | None
+    memory: list[Tensor]
     late_weight: float
     opened_after: int
+    opened_at: float
     closed_at: float = math.inf
     due_at: float = math.inf
+    seconds: float = 0.0
     times_carried: int = 0
+    carried_in: int = -1
 
     @property
     def is_open(self) -> bool:
         return self.exchange.ended_at == math.inf
+
+    @property
+    def was_slow(self) -> bool:
+        """Whether waiting for the next exchange on this edge would be in vain.
+
+        If the neighbour has only begun a slice late, a wait brings the two into step. Otherwise all its slices would stay late.
+        """
+        exchange, header = self.exchange, self.header
+        if not self.times_carried or exchange.ended_at <= self.due_at:
+            return False
+        if header is None or exchange.lost or not header.num_bytes:
+            return True
+        overlap = self.seconds if header.num_bytes < header.max_bytes else 0.0
+        return exchange.ended_at - exchange.began_at > overlap + self.due_at - self.closed_at
 
 
 class CarriedExchanges:
@@ -82,7 +103,7 @@ class CarriedExchanges:
 
     Attributes:
         rounds_trained: The clock of staleness. Empty rounds, with which a peer catches up, do not count.
-        buffers: All vectors that were allocated. Later exchanges reuse them.
+        buffers: The memory for received vectors and copies, as bytes. Later exchanges reuse it.
     """
 
     def __init__(self, exchanger: Exchanger, max_staleness: int) -> None:
@@ -97,7 +118,7 @@ class CarriedExchanges:
         # Neighbours whose exchange of this round was paired with an earlier one. Another one would keep the two ends a round apart.
         self._served: dict[int, int] = {}
 
-    def open(self, effect: Mix, round: int, num_links: int) -> None:
+    def open(self, effect: Mix, round: int, num_links: int, now: float) -> None:
         """Open the exchanges of an effect. The vectors of the previous result become invalid."""
         offers = self._exchanger.offers()
         for peer, vector in sorted(effect.send.items()):
@@ -107,9 +128,10 @@ class CarriedExchanges:
                 continue
             reduced = late_weight(effect.weights.get(peer, 1.0), num_links)
             weight = reduced if peer in self._carried else effect.weights.get(peer, reduced)
-            buffer = self._free_buffer(vector)
-            if (exchange := self._exchanger.open_carried(peer, vector, buffer, weight)) is not None:
-                self._transfers[peer] = _Transfer(exchange, vector, buffer, reduced, self.rounds_trained)
+            buffer, header = self._free_buffer(vector.nbytes), effect.headers.get(peer)
+            exchange = self._exchanger.open_carried(peer, vector, _shaped(buffer, vector), weight, header)
+            if exchange is not None:
+                self._transfers[peer] = _Transfer(exchange, vector, header, [buffer], reduced, self.rounds_trained, now)
 
     def has_unanswered(self) -> bool:
         """Return whether a neighbour has not begun an exchange that this peer opened in this round."""
@@ -121,7 +143,7 @@ class CarriedExchanges:
         due_at = now + max(GRACE_FRACTION * seconds, GRACE_SECONDS)
         new = {peer: transfer for peer, transfer in self._transfers.items() if not transfer.times_carried}
         for transfer in new.values():
-            transfer.closed_at, transfer.due_at = now, due_at
+            transfer.closed_at, transfer.due_at, transfer.seconds = now, due_at, seconds
         return [
             each.exchange for peer, each in new.items() if each.is_open and peer not in self._late
         ], due_at + self._reserve
@@ -148,21 +170,25 @@ class CarriedExchanges:
     def next_copy(self) -> tuple[Tensor, Tensor] | None:
         """Return (a vector of the algorithm that an open exchange still uses, a buffer for its copy), or None. Then call `use_copy`."""
         for each in self._transfers.values():
-            if each.is_open and not any(each.sent is buffer for buffer in self.buffers):
-                return each.sent, self._free_buffer(each.sent)
+            if each.is_open and len(each.memory) == 1:
+                each.memory.append(self._free_buffer(each.sent.nbytes))
+                return each.sent, _shaped(each.memory[1], each.sent)
         return None
 
     def use_copy(self, vector: Tensor, copy: Tensor) -> None:
         """Let the open exchanges continue with a copy of this vector, so that the algorithm may change it."""
-        for each in self._transfers.values():
-            if each.is_open and each.sent is vector:
-                each.sent = copy
+        sharing = [each for each in self._transfers.values() if each.sent is vector]
+        memory = next(each.memory[1] for each in sharing if len(each.memory) > 1)
+        for each in sharing:
+            if each.is_open:
+                each.sent, each.memory[1:] = copy, [memory]
                 each.exchange.carry(copy, each.late_weight)
 
-    def carry(self) -> None:
-        """Carry the open exchanges into the next round."""
+    def carry(self, round: int) -> None:
+        """Carry the open exchanges beyond a `Mix` effect of this round."""
         for each in self._transfers.values():
-            each.times_carried += each.is_open
+            if each.is_open and each.carried_in != round:
+                each.times_carried, each.carried_in = each.times_carried + 1, round
 
     def collect(self, round: int, observe: Callable[[int, float], None]) -> MixResult:
         """Remove the exchanges that have ended, and return their results.
@@ -176,11 +202,13 @@ class CarriedExchanges:
         for peer, each in ended.items():
             del self._transfers[peer]
             exchange = each.exchange
-            _set_member(self._late, peer, each.times_carried > 0 and exchange.ended_at > each.due_at)
+            _set_member(self._late, peer, each.was_slow)
             _set_member(self._carried, peer, each.times_carried > 0)
             if peer in inbox.vectors:
                 staleness = self._exchanger.completed[peer] = self._staleness(each)
-                pairs[peer] = ModelPair(each.sent, inbox.vectors[peer], _agreed(*exchange.weights), staleness)
+                weight, seconds = _agreed(*exchange.weights), max(exchange.ended_at - each.opened_at, 0.0)
+                headers = each.header, exchange.remote_header
+                pairs[peer] = ModelPair(each.sent, inbox.vectors[peer], weight, staleness, *headers, seconds)
                 observe(peer, max(exchange.ended_at - each.closed_at, 0.0))
                 if exchange.remote_round == round + 1:
                     self._served[peer] = round + 1
@@ -201,14 +229,21 @@ class CarriedExchanges:
     def _staleness(self, transfer: _Transfer) -> int:
         return max(self.rounds_trained - transfer.opened_after, 1) if transfer.times_carried else 0
 
-    def _free_buffer(self, like: Tensor) -> Tensor:
-        """Return a buffer that no exchange uses. All vectors of a run have the same size and dtype."""
-        used = {id(vector) for each in self._transfers.values() for vector in (each.sent, each.buffer)}
-        for buffer in self.buffers:
-            if id(buffer) not in used:
-                return buffer
-        self.buffers.append(torch.empty_like(like))
+    def _free_buffer(self, num_bytes: int) -> Tensor:
+        """Return a buffer that no exchange uses, with room for these bytes. It replaces one that is too small, or far too large."""
+        used = {id(buffer) for each in self._transfers.values() for buffer in each.memory}
+        free = [at for at, buffer in enumerate(self.buffers) if id(buffer) not in used]
+        for at in free:
+            if num_bytes <= len(self.buffers[at]) <= 2 * num_bytes:
+                return self.buffers[at]
+        if free:
+            del self.buffers[free[0]]
+        self.buffers.append(torch.empty(num_bytes, dtype=torch.uint8))
         return self.buffers[-1]
+
+
+def _shaped(buffer: Tensor, like: Tensor) -> Tensor:
+    return buffer[: like.nbytes].view(like.dtype) if like.numel() else like
 
 
 def _agreed(own: float, remote: float) -> float:

@@ -16,6 +16,7 @@ from torch import Tensor
 from grapevine.gossip.core.algorithm import Algorithm
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import Exchange, Gather, Inbox, Reply
+from grapevine.wire.slice_header import SliceHeader
 from grapevine_topology import RoundPlan
 
 #: An atomic exchange needs a vector from each end. On a directed edge, the receiver sends this one, which no algorithm sees.
@@ -64,6 +65,14 @@ class CarriedExchange(PeerExchange, Protocol):
     def remote_round(self) -> int:
         """The round in which the neighbour has opened it."""
 
+    @property
+    def began_at(self) -> float:
+        """When both ends had opened it."""
+
+    @property
+    def remote_header(self) -> SliceHeader | None:
+        """The header of the neighbour. If its slice does not fit the receive buffer, `vector` has another size."""
+
     def carry(self, copy: Tensor, weight: float) -> None:
         """Continue with a copy of the sent vector, and vote for this weight unless this peer has voted already."""
 
@@ -74,7 +83,9 @@ class Carrier(Protocol):
     def open_exchanges(self, round: int, effect: Exchange, peers: Mapping[int, float]) -> Sequence[PeerExchange]:
         """Open the exchanges of an effect with these peers, each with the weight for its vote."""
 
-    def open_carried(self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float) -> CarriedExchange:
+    def open_carried(
+        self, peer: int, round: int, vector: Tensor, buffer: Tensor, weight: float, header: SliceHeader | None
+    ) -> CarriedExchange:
         """Open an atomic exchange that outlives its round. It pairs with the neighbour's next such exchange on the link."""
 
     def offers(self) -> Mapping[int, int]:
@@ -166,14 +177,16 @@ class Exchanger:
                 self.pending[exchange.peer] = exchange
         return exchanges
 
-    def open_carried(self, peer: int, vector: Tensor, buffer: Tensor, weight: float) -> CarriedExchange | None:
+    def open_carried(
+        self, peer: int, vector: Tensor, buffer: Tensor, weight: float, header: SliceHeader | None
+    ) -> CarriedExchange | None:
         """Open an exchange that outlives its round. Return None if the neighbour does not participate in the round."""
         coordination = self._coordination
         if not (coordination.is_undisturbed or self._takes_part(peer, coordination.round)):
             return None
         if peer in coordination.new_links:
             self._use_new_link(peer)
-        return self._carrier.open_carried(peer, coordination.round, vector, buffer, weight)
+        return self._carrier.open_carried(peer, coordination.round, vector, buffer, weight, header)
 
     def offers(self) -> Mapping[int, int]:
         return self._carrier.offers()

@@ -1,26 +1,17 @@
 """The parts of a round of the gossip algorithms: an optimizer step of the peer, and the mixing with its neighbours, in either order.
 
-Start reading at `gossip_round`, the round of D-PSGD. It is a generator, and gossip/interpreter.py executes the effects that it yields.
-`Accumulate` computes a gradient until the round closes. `Exchange` swaps vectors with the neighbours, and `Mix` does so without waiting for
-slow links. `Both` overlaps the computation with either. With `--weighting samples`, the gradient sum is divided by the full batch size, so
-a straggler takes a smaller step. With `--mix-gradients`, a second exchange averages the gradients before the step (gradient_mixing.py).
+Start reading at `sliced_round`, the default round of D-PSGD and MATCHA. It is a generator, and gossip/interpreter.py executes the effects
+that it yields. `Accumulate` computes a gradient until the round closes. `Exchange` swaps vectors with the neighbours, and `Mix` does so
+without waiting for slow links. `Both` overlaps the computation with either. formats.py has the arithmetic of the mixing.
 
-The mixing depends on `--wire-dtype`. W are the weights of the round, and Q(x) is the vector x after encoding and decoding:
-
-    fp32         x_i <- W_ii x_i + sum_j W_ij x_j
-    bf16, fp16   x_i <- x_i + sum_j W_ij (Q(x_j) - Q(x_i)). One end of an edge adds what the other subtracts, so the mean is kept.
-    int8, top-k  only the changes of a vector are sent, as in CHOCO-SGD (replicas.py)
-
-Without a barrier, an exchange may complete in a later round (gossip/exchange/carrying.py). It then adds W_ij (x_j - x_i) of the models that
-were sent."""
+`adapt_then_combine` and `gossip_round` always exchange whole models, after and before the step. Plug-ins can use them too.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from types import MappingProxyType
+from collections.abc import Collection, Mapping
 from typing import Any, ClassVar
 
-import torch
 from torch import Tensor
 
 from grapevine.gossip.core.algorithm import (
@@ -31,8 +22,6 @@ from grapevine.gossip.core.algorithm import (
     apply_own,
     check_symmetric,
     lazy_buffers,
-    mix_,
-    mixing_weights,
 )
 from grapevine.gossip.core.effects import (
     Accumulate,
@@ -41,90 +30,21 @@ from grapevine.gossip.core.effects import (
     Effects,
     Exchange,
     Gather,
+    GetSeconds,
     Inbox,
     Mix,
     MixResult,
+    Seconds,
 )
-from grapevine.gossip.core.outliers import Outliers
 from grapevine.gossip.mixing.clipping import Clipping
+from grapevine.gossip.mixing.formats import Mixing, PlainMixing, RoundedMixing, agreed_plan
 from grapevine.gossip.mixing.gradient_mixing import GradientMixing
+from grapevine.gossip.mixing.moments import INT8, MomentMixing
 from grapevine.gossip.mixing.replicas import STAMP_BYTES, ReplicaMixing
-from grapevine.options.methods import RobustMixing
-from grapevine.wire.compression import PIECE, WireFormat, pieces
+from grapevine.gossip.mixing.slice_mixing import SliceMixing
+from grapevine.options.methods import DecentralizedSGD, RobustMixing
+from grapevine.wire.compression import WireFormat
 from grapevine_topology import RoundPlan
-from grapevine_topology.schedule import make_plan
-
-
-class PlainMixing:
-    """Mixing with the format fp32. The peers send their models without encoding."""
-
-    def __init__(self, state: PeerState, outliers: Outliers) -> None:
-        self._x = state.params
-        self._outliers = outliers
-
-    def exchange(self, plan: RoundPlan) -> Exchange:
-        """Return the exchange of the models with the neighbours of this round."""
-        return Exchange.swap(plan.neighbors, self._x)
-
-    def mix_(
-        self, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor] = MappingProxyType({})
-    ) -> Update:
-        """Average this peer's model with the received ones, in place, and return an `Update` that reports the work `done`.
-
-        Args:
-            late: For each exchange of an earlier round, the vector that this peer has sent.
-        """
-        x, accepted, lost = self._x, {}, dict(inbox.lost)
-        for j, theirs in sorted(inbox.vectors.items()):
-            if (why := self._outliers.refusal(j, late.get(j, x), theirs)) is None:
-                accepted[j] = theirs
-            else:
-                lost[j] = why
-        on_time = {j: theirs for j, theirs in accepted.items() if j not in late}
-        mix_(x, *mixing_weights(plan, on_time), on_time)
-        for j, weight in zip(plan.neighbors, plan.weights, strict=True):
-            if j in late and j in accepted:
-                for start, stop in pieces(x.numel()):
-                    x[start:stop].add_(accepted[j][start:stop] - late[j][start:stop], alpha=weight)
-        return Update(done, lost, len(accepted), self._outliers.distance())
-
-
-class RoundedMixing:
-    """Mixing with bf16 and fp16. This peer decodes its own payload too, so that both ends of an edge use the same rounded values."""
-
-    def __init__(self, state: PeerState, outliers: Outliers) -> None:
-        self._x = state.params
-        self._wire = state.wire
-        self._outliers = outliers
-        self._payload = state.wire.new_payload(state.params.numel())
-        self._scratch = torch.empty(2, min(PIECE, state.params.numel()))
-
-    def exchange(self, plan: RoundPlan) -> Exchange:
-        return Exchange.swap(plan.neighbors, self._wire.encode(self._x, self._payload))
-
-    def mix_(
-        self, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor] = MappingProxyType({})
-    ) -> Update:
-        lost, accepted = dict(inbox.lost), []
-        for j in sorted(inbox.vectors):
-            why = self._outliers.refusal_of_pieces(j, self._decoded(late.get(j, self._payload), inbox.vectors[j]))
-            if why is None:
-                accepted.append(j)
-            else:
-                lost[j] = why
-        _, weights = mixing_weights(plan, dict.fromkeys(accepted))
-        for j in accepted:
-            at = 0
-            for mine, theirs in self._decoded(late.get(j, self._payload), inbox.vectors[j]):
-                self._x[at : at + mine.numel()].add_(theirs.sub_(mine), alpha=weights[j])
-                at += mine.numel()
-        return Update(done, lost, len(accepted), self._outliers.distance())
-
-    def _decoded(self, sent: Tensor, payload: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the decoded pieces of (the own model, that of a neighbour). They are valid until the next two are requested."""
-        for start, stop in pieces(self._x.numel()):
-            mine, theirs = self._scratch[0, : stop - start], self._scratch[1, : stop - start]
-            yield self._wire.decode_piece(sent, start, mine), self._wire.decode_piece(payload, start, theirs)
 
 
 def payload_bytes(wire: WireFormat, d: int) -> int:
@@ -166,11 +86,16 @@ class GossipAlgorithm(Algorithm):
         super().__init__(state)
         wire = state.wire.name
         kind = PlainMixing if wire.kind == "fp32" else ReplicaMixing if wire.keeps_replicas else RoundedMixing
-        self.mixing = kind(state, self.outliers)
+        self.mixing = self._with_moments(kind(state, self.outliers))
         num_faulty = state.options.clipped_gossip if isinstance(state.options, RobustMixing) else None
         self._clipping = Clipping(state, num_faulty) if num_faulty else None
         self._last_mix: MixResult | None = None  # None if exchanges end with their round
         self._gradient_mixing: GradientMixing | None = None
+        self._slices: SliceMixing | None = None  # None if all exchanges have whole models
+
+    def _with_moments(self, mixing: Mixing) -> Mixing:
+        moments = self.state.second_moments
+        return mixing if moments is None else MomentMixing(self.state, self.outliers, mixing, moments)
 
     def waits_whole_round_for(self, peer: int) -> bool:
         gradients = self._gradient_mixing
@@ -179,21 +104,79 @@ class GossipAlgorithm(Algorithm):
     def enable_carrying(self) -> None:
         if self.tolerates_staleness:
             self._last_mix = MixResult({}, {}, frozenset(), frozenset())
+        if _mixing_order(self) == "auto" and self._clipping is None:  # clipping needs the distances of whole models
+            changes = ReplicaMixing(self.state, self.outliers, INT8) if self.state.may_quantize else None
+            self._slices = SliceMixing(self.state, self.mixing, changes, self._with_moments)
 
     def edges(self) -> Mapping[Any, Any]:
-        return self.mixing.edges() if isinstance(self.mixing, ReplicaMixing) else {}
+        return self.mixing.edges()
 
     def retain_neighbors(self, peers: Collection[int]) -> None:
-        if isinstance(self.mixing, ReplicaMixing):
-            self.mixing.retain_neighbors(peers)
+        self.mixing.retain_neighbors(peers)
+        if self._slices is not None:
+            self._slices.retain_neighbors(peers)
 
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:
-        if isinstance(self.mixing, ReplicaMixing):
-            self.mixing.restore_edges(edges)
+        self.mixing.restore_edges(edges)
+
+
+def _mixing_order(algorithm: Algorithm) -> str:
+    return algorithm.options.mixing_order if isinstance(algorithm.options, DecentralizedSGD) else "mix-first"
+
+
+def decentralized_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
+    """Return the round of D-PSGD or MATCHA that `--mixing-order` and the other options select."""
+    if algorithm._slices is not None:
+        return sliced_round(algorithm, algorithm._slices, plan)
+    if _mixing_order(algorithm) == "mix-first" or algorithm._gradient_mixing is not None:
+        return gossip_round(algorithm, plan)
+    return adapt_then_combine(algorithm, plan)
+
+
+def sliced_round(algorithm: GossipAlgorithm, slices: SliceMixing, plan: RoundPlan) -> RoundGenerator:
+    """Run a round in which slow edges exchange a slice of the model during the computation, and fast ones the whole model after the step.
+
+    With --mix-gradients, fast edges exchange their models during the computation too, and then their gradients. For SGD, that is the same.
+    """
+    state, gradients = algorithm.state, algorithm._gradient_mixing
+    accumulate = gradients.accumulate if gradients else Accumulate()
+    overlapped = plan.lazy() if state.local_steps > 1 else plan  # see `gossip_round`
+
+    # 1. Compute the gradient. Meanwhile, exchange slices, and finish the exchanges of earlier rounds.
+    exchange = slices.exchange(overlapped, slices=True, whole=gradients is not None)
+    if overlaps := bool(exchange.send or slices.has_open_exchanges or gradients):
+        exchange = exchange._replace(keeps_in_step=_keeps_in_step(algorithm))
+        done, answer = yield Both(accumulate, exchange, delays_others=True)
+        if gradients:
+            done = yield from gradients.mix(plan, answer, done)
+        update = slices.mix_(overlapped, answer, done, overlaps_whole=gradients is not None)
+        seconds: Seconds = yield GetSeconds()
+        slices.advance(answer, update, seconds.calculating)
+    else:
+        update = Update(done := (yield accumulate))
+
+    # 2. Take the optimizer step.
+    local_step(algorithm, plan, done)
+
+    # 3. Exchange whole models on the fast edges.
+    if not gradients and ((exchange := slices.exchange(plan, slices=False, whole=True)).send or not overlaps):
+        answer = yield exchange
+        later = slices.mix_(plan, answer, done)
+        seconds = yield GetSeconds()
+        slices.advance(answer, later, seconds.calculating)
+        update = update.merged(later)
+    slices.observe_step(seconds.accumulating)
+    state.bottleneck = slices.bottleneck()
+    return gradients.end_round(update) if gradients else update
+
+
+def _keeps_in_step(algorithm: GossipAlgorithm) -> bool:
+    # Gradients cross only edges that are on time. Unless it waits, a faster peer stays ahead after one late exchange, and gets none.
+    return algorithm._gradient_mixing is not None and algorithm.state.different_data
 
 
 def enable_gradient_mixing(algorithm: Algorithm, gradients: GradientMixing) -> None:
-    """Make `gossip_round` also average the gradients. Call this before the first round."""
+    """Make the rounds also average the gradients. Call this before the first round."""
     assert isinstance(algorithm, GossipAlgorithm)
     algorithm._gradient_mixing = gradients
 
@@ -206,9 +189,7 @@ def model_exchange(algorithm: GossipAlgorithm, plan: RoundPlan) -> Exchange | Mi
         return mixing.exchange(plan) if plan.neighbors else None
     peers = tuple(sorted(last.waiting.union(plan.neighbors) - last.busy))
     send = mixing.exchange(plan._replace(neighbors=peers)).send if peers else {}
-    # Gradients cross only edges that are on time. Unless it waits, a faster peer stays ahead after one late exchange, and gets none.
-    keeps_in_step = algorithm._gradient_mixing is not None and algorithm.state.different_data
-    return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)), keeps_in_step=keeps_in_step)
+    return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)), keeps_in_step=_keeps_in_step(algorithm))
 
 
 def mix_models(algorithm: GossipAlgorithm, plan: RoundPlan, answer: Inbox | MixResult, done: Accumulated) -> Update:
@@ -216,9 +197,7 @@ def mix_models(algorithm: GossipAlgorithm, plan: RoundPlan, answer: Inbox | MixR
     if isinstance(answer, Inbox):
         return _mix(algorithm, plan, answer, done, {})
     algorithm._last_mix, pairs = answer._replace(pairs={}), answer.pairs.items()
-    planned = dict(zip(plan.neighbors, plan.weights, strict=True))
-    if (agreed := {**planned, **{j: pair.weight for j, pair in pairs}}) != planned:
-        plan = make_plan(plan.round, plan.peer, agreed)
+    plan = agreed_plan(plan, answer)
     inbox = Inbox({j: pair.received for j, pair in pairs}, answer.lost)
     return _mix(algorithm, plan, inbox, done, {j: pair.sent for j, pair in pairs if pair.staleness})
 
@@ -232,7 +211,7 @@ def _mix(
 
 
 def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
-    """Run a round of D-PSGD: exchange models while computing the gradient, then average them and apply the gradient.
+    """Run a round of Lian et al.'s D-PSGD: exchange models while computing the gradient, then average them and apply the gradient.
 
     Many local steps can remove the whole difference between two models. Mixing the models from before these steps removes it again, so it
     changes its sign and can grow. With local steps, W is therefore replaced by (I + W) / 2, which has no negative eigenvalues.
@@ -251,7 +230,7 @@ def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
     if (exchange := model_exchange(algorithm, plan)) is None:
         done, models = (yield accumulate), Inbox({})
     else:
-        done, models = yield Both(accumulate, exchange, sends_again=gradients is not None)
+        done, models = yield Both(accumulate, exchange, delays_others=gradients is not None)
     if gradients:
         done = yield from gradients.mix(plan, models, done)
     with lazy_buffers(algorithm.state):
@@ -321,6 +300,4 @@ def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumu
         # Exchanges have ended during the computation. Mixing them first frees their edges for this round.
         earlier = mix_models(algorithm, plan, (yield Mix({}, {}, only_collects=True)), done)
     exchange = model_exchange(algorithm, plan)
-    update = mix_models(algorithm, plan, Inbox({}) if exchange is None else (yield exchange), done)
-    distance = earlier.neighbor_distance if update.neighbor_distance is None else update.neighbor_distance
-    return Update(done, {**earlier.lost, **update.lost}, earlier.num_received + update.num_received, distance)
+    return earlier.merged(mix_models(algorithm, plan, Inbox({}) if exchange is None else (yield exchange), done))

@@ -4,8 +4,8 @@
 
 Without it, an optimizer such as Adam normalizes each peer's own gradient, which is noisy, or biased with non-IID data.
 
-The gradients are sent when the round has closed, and the optimizer waits for them. So they cross only the edges whose models have arrived
-within the round, and a slow link carries none.
+The gradients are sent when the round has closed, and the optimizer waits for them. So they cross only the edges whose whole models have
+arrived within the round, and a slow link carries none.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections.abc import Collection
 
 from grapevine.allreduce.pending import PRESENT
 from grapevine.gossip.core.algorithm import PeerState, Update
-from grapevine.gossip.core.effects import Accumulate, Accumulated, Effects, Inbox, MixResult
+from grapevine.gossip.core.effects import Accumulate, Accumulated, Effects, Inbox, MixResult, ModelPair
 from grapevine.gossip.core.outliers import CORRUPT
 from grapevine.gossip.mixing.neighbor_gradients import NeighborGradients
 from grapevine_topology import RoundPlan
@@ -46,7 +46,7 @@ class GradientMixing(ABC):
         """Send the queued gradients to the neighbours whose `models` were on time, and store theirs."""
         edges = dict(zip(plan.neighbors, plan.weights, strict=True))
         if isinstance(models, MixResult):
-            self._arrived, on_time = set(models.pairs), {j for j, pair in models.pairs.items() if not pair.staleness}
+            self._arrived, on_time = set(models.pairs), {j for j, pair in models.pairs.items() if _is_fast(pair)}
         else:
             self._arrived = on_time = set(models.vectors)
         inbox = yield self._gradients.exchange(plan.round, on_time.intersection(edges))
@@ -60,6 +60,12 @@ class GradientMixing(ABC):
         """Record which models the round has refused, and return its result with the dropped exchanges of gradients."""
         self._refused = self._refused.difference(self._arrived) | (update.lost.keys() & self._arrived)
         return update._replace(lost={**self._lost, **update.lost})
+
+
+def _is_fast(pair: ModelPair) -> bool:
+    """Return whether both ends have sent their whole model, within the round."""
+    headers = (each for each in (pair.own, pair.remote) if each is not None)
+    return not pair.staleness and all(each.num_bytes == each.max_bytes for each in headers)
 
 
 class TaskGradientMixing(GradientMixing):

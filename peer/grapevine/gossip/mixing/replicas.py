@@ -25,16 +25,17 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from grapevine.gossip.core.algorithm import PeerState, Update
-from grapevine.gossip.core.effects import Accumulated, Exchange, Inbox
+from grapevine.gossip.core.effects import Accumulated, Inbox
 from grapevine.gossip.core.outliers import CORRUPT, Outliers
-from grapevine.wire.compression import PIECE, pieces
+from grapevine.gossip.mixing.formats import NOTHING, Mixing
+from grapevine.wire.compression import PIECE, WireFormat, pieces
+from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
 STAMP_BYTES: Final = 8
@@ -55,75 +56,90 @@ class _Edge:
         self.stamp = 0
 
 
-class ReplicaMixing:
+class ReplicaMixing(Mixing):
     """Mixing with int8 and top-k: x_i <- x_i + gamma sum_j W_ij (replica of x_j - replica of x_i), with gamma = --consensus-step.
 
-    The replicas of an edge are created when its two peers first exchange. They begin with the first model of each peer."""
+    The replicas of an edge are created when its two peers first exchange. They begin with the first model of each peer.
 
-    def __init__(self, state: PeerState, outliers: Outliers) -> None:
-        self._x = state.params
+    Args:
+        wire: A format that replaces `--wire-dtype` on some edges from some round on. Its replicas begin with zeros.
+    """
+
+    def __init__(self, state: PeerState, outliers: Outliers, wire: WireFormat | None = None) -> None:
+        super().__init__(state, outliers)
         self._gamma = state.consensus_step
-        self._wire = state.wire
-        self._outliers = outliers
-        self._start = state.params.clone()
-        digest = hashlib.blake2b(self._start.numpy().data, digest_size=STAMP_BYTES).digest()
-        self._first_stamp = int.from_bytes(digest, "little") | 1 << 63  # greater than all stamps after a reset
+        self._wire = wire or state.wire
+        self._start, self._first_stamp = torch.zeros(1).expand_as(self._x), 0
+        if wire is None:
+            self._start = state.params.clone()
+            digest = hashlib.blake2b(self._start.numpy().data, digest_size=STAMP_BYTES).digest()
+            self._first_stamp = int.from_bytes(digest, "little") | 1 << 63  # greater than all stamps after a reset
         self._edges: dict[int, _Edge] = {}
         self._scratch = torch.empty(min(PIECE, state.params.numel()))
 
-    def exchange(self, plan: RoundPlan) -> Exchange:
-        for j in plan.neighbors:
+    def num_bytes(self, num_elements: int) -> int:
+        return STAMP_BYTES + self._wire.num_bytes(num_elements)
+
+    def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
+        for j, (start, stop, _) in spans.items():
             edge = self._edges.get(j)
             if edge is None:
                 edge = self._edges[j] = self._new_edge()
             edge.payload[:STAMP_BYTES] = _bytes(edge.stamp)
-            self._wire.encode(self._x, edge.payload[STAMP_BYTES:], minus=edge.own_replica)
-        sends = {j: self._edges[j].payload for j in plan.neighbors}
-        sizes = {j: payload.numel() for j, payload in sends.items()}
-        return Exchange(phase=0, send=sends, receive=sizes, atomic=True, dtype=torch.uint8)
+            self._wire.encode(self._x[start:stop], edge.payload[STAMP_BYTES:], minus=edge.own_replica[start:stop])
+        return {j: self._edges[j].payload[: self.num_bytes(span.size)] for j, span in spans.items()}
 
     def mix_(
-        self, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor] = MappingProxyType({})
+        self,
+        plan: RoundPlan,
+        inbox: Inbox,
+        done: Accumulated,
+        late: Mapping[int, Tensor] = NOTHING,
+        spans: Mapping[int, Span] = NOTHING,
     ) -> Update:
         """Mix the received changes. A late one needs no special care, because an edge keeps its payload until its exchange ends."""
         lost = dict(inbox.lost)
         weights = dict(zip(plan.neighbors, plan.weights, strict=True))
         for j in sorted(inbox.vectors):
-            why = self._mix_with(j, inbox.vectors[j], self._gamma * weights[j])
+            why = self._mix_with(j, inbox.vectors[j], self._gamma * weights[j], spans.get(j, self._whole))
             if why is not None:
                 lost[j] = why
         num_received = len(inbox.vectors.keys() - lost.keys())
         return Update(done, lost, num_received, self._outliers.distance())
 
-    def _mix_with(self, j: int, theirs: Tensor, weight: float) -> str | None:
+    def _mix_with(self, j: int, theirs: Tensor, weight: float, span: Span) -> str | None:
         """Add both payloads to the replicas, and move the model towards that of neighbour j. Return None, or why it did not move.
 
         After `restarted` and `corrupt`, both ends reset their replicas. After `outlier`, the replicas stay valid."""
-        edge, x = self._edges[j], self._x
+        edge = self._edges[j]
+        x, mine, other = (each[span.start : span.stop] for each in (self._x, edge.own_replica, edge.neighbor_replica))
         if not torch.equal(edge.payload[:STAMP_BYTES], theirs[:STAMP_BYTES]):
             why: str | None = "restarted"
-        elif not self._wire.is_valid(theirs[STAMP_BYTES:], x.numel()):
+        elif not self._wire.is_valid(theirs[STAMP_BYTES:], span.size):
             why = CORRUPT
         else:
-            why = self._outliers.refusal_of_pieces(j, self._update(edge, theirs))
+            why = self._outliers.refusal_of_pieces(j, self._update(edge, theirs, mine, other), span=span)
         if why in ("restarted", CORRUPT):
             edge.restart()
             self._outliers.forget(j)  # after a reset, the replicas differ by more than before
         elif why is None:
-            for start, stop in pieces(x.numel()):
-                mine, other = edge.own_replica[start:stop], edge.neighbor_replica[start:stop]
-                x[start:stop].add_(torch.sub(other, mine, out=self._scratch[: stop - start]), alpha=weight)
+            for start, stop in pieces(span.size):
+                difference = torch.sub(other[start:stop], mine[start:stop], out=self._scratch[: stop - start])
+                x[start:stop].add_(difference, alpha=weight)
         return why
 
-    def _update(self, edge: _Edge, theirs: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Add both payloads to the replicas, piece by piece. Yield each new piece of (the own replica, that of the neighbour)."""
-        for start, stop in pieces(edge.own_replica.numel()):
-            scratch = self._scratch[: stop - start]
-            pair = edge.own_replica[start:stop], edge.neighbor_replica[start:stop]
+    def _update(self, edge: _Edge, theirs: Tensor, mine: Tensor, other: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Add both payloads to these parts of the two replicas, piece by piece. Yield each new pair of pieces."""
+        for start, stop in pieces(mine.numel()):
+            scratch, pair = self._scratch[: stop - start], (mine[start:stop], other[start:stop])
             for replica, payload in zip(pair, (edge.payload, theirs), strict=True):
                 replica.add_(self._wire.decode_piece(payload[STAMP_BYTES:], start, scratch))
             yield pair
         edge.stamp = (edge.stamp + 1) % (1 << 64)
+
+    def discard(self, peer: int) -> None:
+        """Free the replicas of an edge that continues in another format."""
+        self._edges.pop(peer, None)
 
     def edges(self) -> Mapping[Any, Any]:
         return {j: [edge.own_replica, edge.neighbor_replica, edge.stamp] for j, edge in self._edges.items()}
@@ -142,8 +158,7 @@ class ReplicaMixing:
             edge.stamp = int(stamp)
 
     def _new_edge(self) -> _Edge:
-        d = self._start.numel()
-        payload = torch.empty(STAMP_BYTES + self._wire.num_bytes(d), dtype=torch.uint8)
+        payload = torch.empty(self.num_bytes(self._x.numel()), dtype=torch.uint8)
         return _Edge(self._start.clone(), self._start.clone(), payload, self._first_stamp)
 
 

@@ -239,6 +239,15 @@ class PeerSummary:
         state="rounds_alone",
         metric="grapevine_rounds_alone",
     )
+    slices_per_model: float = figure(
+        "Number of exchanges that cover the model on this peer's slowest edge. 1 if it exchanges whole models",
+        lambda of: of.totals.bottleneck.exchanges if of.totals.bottleneck else 1.0,
+        metric="grapevine_slices_per_model",
+    )
+    slices_limited_by: str | None = figure(
+        "What limits the slices of that edge: `link`, `cpu`, or `neighbor` for the CPU of the other end",
+        lambda of: of.totals.bottleneck.cause if of.totals.bottleneck else None,
+    )
     gain: float = figure(
         "Speedup over the fastest single machine. 0 if the algorithm does not shard batches",
         lambda of: of.gain,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
+from grapevine.gossip.core.algorithm import Bottleneck
 from grapevine.gossip.core.round import RoundReport
 
 #: For this many rounds, a peer stores when each activity began. `grapevine compare` draws these times.
@@ -46,6 +47,7 @@ class Totals:
         neighbor_distance: Distance between its model and its neighbours' at the last exchange, or None before the first.
         rounds_alone: Consecutive rounds in which all exchanges were dropped. Rounds without exchanges, and neighbours that left the run,
             are ignored. So are unreachable neighbours, while a slow exchange with another one continues.
+        bottleneck: The edge with the smallest slices in the last round, if any.
         closed_by: For each peer, the number of rounds that it closed first.
         waited_for: For each peer, the seconds spent waiting for it to finish its batches.
         seconds_computing: Time spent computing gradients.
@@ -67,6 +69,7 @@ class Totals:
     max_staleness: int = 0
     neighbor_distance: float | None = None
     rounds_alone: int = 0
+    bottleneck: Bottleneck | None = None
     rounds_by_reason: Counter[str] = field(default_factory=Counter)
     edges_lost: Counter[str] = field(default_factory=Counter)
     lost_by_neighbor: Counter[int] = field(default_factory=Counter)
@@ -91,6 +94,7 @@ class Totals:
         self.chunks += report.num_chunks
         self.samples += report.num_samples
         self.weight += report.weight
+        self.bottleneck = report.bottleneck
         self.rounds_dropped += report.dropped > 0
         if any(report.staleness):
             self.max_staleness = max(self.max_staleness, *report.staleness)

@@ -259,6 +259,8 @@ def summary(report: Mapping[str, Any], target: float | None) -> Panel:
     return Panel.fit(shown, title="grapevine", title_align="left", border_style=style)
 
 
+#: Fewer slices per model cost little, and the delays of a busy host can cause them.
+MANY_SLICES = 8
 #: A row of the summary: a name, a value and an explanation.
 SummaryRow: TypeAlias = tuple[str, str | Text, str | Text]
 
@@ -337,6 +339,20 @@ def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         if traits_of(report["config"]["algorithm"]).has_rounds or report["max_staleness"]:
             yield "staleness", known(report["max_staleness"]), "updates at most, for a gradient"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
+        yield from _slices(report)
+
+
+def _slices(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    """Yield what limits the mixing, if an edge needs many slices for the model."""
+    limited = [row for row in report["peers"] if row.get("slices_limited_by") in ("link", "cpu")]
+    if (row := max(limited, key=lambda row: row["slices_per_model"], default=None)) and row[
+        "slices_per_model"
+    ] >= MANY_SLICES:
+        is_link = row["slices_limited_by"] == "link"
+        why = f"on the slowest edge, limited by {'the bandwidth' if is_link else 'the CPU'} of peer {row['peer']}"
+        if is_link and report["config"]["wire_dtype"] in ("fp32", "bf16", "fp16"):
+            why += "; leave out --wire-dtype to send int8"
+        yield "slices per model", f"{row['slices_per_model']:.0f}", why
 
 
 def gain_text(report: Mapping[str, Any]) -> str:

@@ -1,0 +1,121 @@
+"""Neighbours also average Adam's second moments, for the same elements as their models (option --mix-moments).
+
+Adam divides each element of a step by the root of its second moment. With non-IID data, the peers' moments differ. The mean of their steps
+then no longer follows the mean gradient: a peer with large gradients, such as the only one with a rare class, is outvoted. With a common
+moment, the mean step is again linear in the gradients. Unlike the gradients, the moments are sent with the model, so they need no second
+wait.
+
+A payload has the moments, padded to a multiple of 8 bytes, and then the payload of the model. The moments are sent after their bias
+correction, because a straggler has taken fewer steps. Their fourth roots are quantized to int8, which covers ten orders of magnitude in
+a block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from grapevine.gossip.core.algorithm import PeerState, SecondMoment, Update
+from grapevine.gossip.core.effects import Accumulated, Inbox
+from grapevine.gossip.core.outliers import Outliers
+from grapevine.gossip.mixing.formats import NOTHING, Mixing
+from grapevine.wire.compression import PIECE, pieces, wire_format
+from grapevine.wire.slice_header import Span
+from grapevine.wire.wire_dtype import WireDtype
+from grapevine_topology import RoundPlan
+
+INT8: Final = wire_format(WireDtype("int8"))
+#: A received moment counts with at most this multiple of the largest own one in its piece. Otherwise a corrupt value would stop the
+#: training of its elements. A healthy value that is larger needs one more exchange for each such factor.
+MAX_RATIO: Final = 1e4
+LARGEST: Final = 1e30
+
+
+class MomentMixing(Mixing):
+    """Adds the second moments to the payloads of another format."""
+
+    def __init__(
+        self, state: PeerState, outliers: Outliers, models: Mixing, moments: Callable[[], Iterable[SecondMoment]]
+    ) -> None:
+        super().__init__(state, outliers)
+        self._models, self._moments = models, moments
+        self._scratch = torch.empty(min(PIECE, self._x.numel()))
+        self._dtype = torch.float32  # of the model's payloads
+
+    def num_bytes(self, num_elements: int) -> int:
+        return _padded_bytes(num_elements) + self._models.num_bytes(num_elements)
+
+    def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
+        codes, payloads = {span: self._encode(span) for span in set(spans.values())}, {}
+        for j, model in self._models.encode(spans).items():
+            self._dtype = model.dtype
+            payloads[j] = torch.cat([codes[spans[j]], model.view(torch.uint8)])
+        return payloads
+
+    def _encode(self, span: Span) -> Tensor:
+        code, at = torch.zeros(_padded_bytes(span.size), dtype=torch.uint8), 0
+        for _, values, parts in self._pieces(span):
+            values.zero_()
+            for part, moment, correction in parts:
+                torch.div(moment, correction, out=part)
+            INT8.encode(values.sqrt_().sqrt_(), code[at:])
+            at += INT8.num_bytes(values.numel())
+        return code
+
+    def mix_(
+        self,
+        plan: RoundPlan,
+        inbox: Inbox,
+        done: Accumulated,
+        late: Mapping[int, Tensor] = NOTHING,
+        spans: Mapping[int, Span] = NOTHING,
+    ) -> Update:
+        spans = {j: spans.get(j, self._whole) for j in inbox.vectors}
+
+        def models(payloads: Mapping[int, Tensor]) -> dict[int, Tensor]:
+            return {j: payloads[j][_padded_bytes(spans[j].size) :].view(self._dtype) for j in payloads if j in spans}
+
+        update = self._models.mix_(plan, Inbox(models(inbox.vectors), inbox.lost), done, models(late), spans)
+        for j, weight in zip(plan.neighbors, plan.weights, strict=True):
+            if j in spans and j not in update.lost and INT8.is_valid(inbox.vectors[j], spans[j].size):
+                self._average_(inbox.vectors[j], spans[j], min(max(weight, 0.0), 0.5))
+        return update
+
+    def _average_(self, code: Tensor, span: Span, weight: float) -> None:
+        """Move the moments towards a neighbour's. Each result lies between the two, so it is never negative, even with MATCHA's weights."""
+        for start, values, parts in self._pieces(span):
+            largest = max((float(moment.max()) / correction for _, moment, correction in parts), default=0.0)
+            INT8.decode_piece(code, start, values).square_().square_().clamp_(max=min(MAX_RATIO * largest, LARGEST))
+            for part, moment, correction in parts:
+                # A neighbour that has taken no step sends zeros. Mixing them in each round would make this peer's steps grow.
+                moment.lerp_(torch.where(part > 0, part.mul_(correction), moment), weight)
+
+    def _pieces(self, span: Span) -> Iterator[tuple[int, Tensor, list[tuple[Tensor, Tensor, float]]]]:
+        """Yield each piece of a span as (its start in the span, scratch memory, its moments).
+
+        Each moment is given as (its part of the scratch memory, its values, its bias correction).
+        """
+        moments = [each for each in self._moments() if each.start < span.stop and each.stop > span.start]
+        for start, stop in pieces(span.size):
+            first, last, values, parts = span.start + start, span.start + stop, self._scratch[: stop - start], []
+            for each in moments:
+                if (low := max(first, each.start)) < (high := min(last, each.stop)):
+                    moment = each.values[low - each.start : high - each.start]
+                    parts.append((values[low - first : high - first], moment, each.correction))
+            yield start, values, parts
+
+    def edges(self) -> Mapping[Any, Any]:
+        return self._models.edges()
+
+    def restore_edges(self, edges: Mapping[Any, Any]) -> None:
+        self._models.restore_edges(edges)
+
+    def retain_neighbors(self, peers: Collection[int]) -> None:
+        self._models.retain_neighbors(peers)
+
+
+def _padded_bytes(num_elements: int) -> int:
+    return -(-INT8.num_bytes(num_elements) // 8) * 8
