@@ -302,6 +302,7 @@ def collector() -> Iterator[tuple[str, list[ExportTraceServiceRequest]]]:
 @pytest.mark.processes
 def test_a_cluster_of_processes_sends_its_spans_to_a_collector() -> None:
     arguments = ["up", "--peers", "2", "--algorithm", "dpsgd", "--tracing", "--max-rounds", "4", "--metrics-port", "-1"]
+    arguments += ["--closing", "barrier", "--preset", "wan"]  # otherwise the number of exchanges depends on the load
     with collector() as (endpoint, requests):
         process = ForkedCommand(arguments, OTEL_EXPORTER_OTLP_ENDPOINT=endpoint)
         out, err = process.communicate(timeout=150)
