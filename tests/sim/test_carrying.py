@@ -136,6 +136,7 @@ def test_an_edge_is_on_time_again_after_its_link_recovers(algorithm: str) -> Non
 CLUSTERS = [
     {"topology": "ring"},
     {"topology": "star"},
+    {"topology": "star", **MIX_FIRST},
     {"topology": "complete", "wire_dtype": "bf16"},
     {"topology": "torus", "peers": 16},
     {"topology": "exponential", "wire_dtype": "int8", "closing": "quorum"},
@@ -154,7 +155,9 @@ def test_random_delays_keep_the_mean_and_reach_consensus(options: dict[str, Any]
     run = SlowEdges(random_delays(seed), **{"peers": 8, "max_rounds": 80, "seed": seed, **options})
     assert any(staleness for reports in run.reports for report in reports for staleness in report.mixed.values())
     torch.testing.assert_close(run.after.mean(0), run.before.mean(0), rtol=0, atol=1e-5)
-    assert run.distance_left() < (0.5 if options["topology"] in ("ring", "star") else 0.1)
+    # These delays do not depend on the size. So an edge mixes less while it tries slices.
+    is_sliced = "mixing_order" not in options
+    assert run.distance_left() < ((0.6 if is_sliced else 0.5) if options["topology"] in ("ring", "star") else 0.1)
 
 
 @pytest.mark.slow
