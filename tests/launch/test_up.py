@@ -288,6 +288,7 @@ def test_a_run_continues_without_killed_or_stopped_peers(tmp_path: Path) -> None
     remaining two peers must complete all rounds, and lose only their exchanges with these three."""
     report = tmp_path / "report.json"
     words = ["--peers", "5", "--topology", "complete", "--chunk-seconds", "0.003", "--trainer", "process"]
+    words += ["--partition", "iid-fixed"]  # with common data, peer 2 could go idle, and never miss its trainer
     words += [*HELD_TASK, "--max-rounds", str(ROUNDS), "--report", str(report)]
     with start_command("up", *words, HOLD_FOLDER=str(tmp_path)) as process:
         with held(tmp_path):
@@ -310,9 +311,7 @@ def test_a_run_continues_without_killed_or_stopped_peers(tmp_path: Path) -> None
     assert result["rounds"] == ROUNDS
     last = {peer["peer"]: peer["round"] for peer in result["peers"]}
     assert last.pop(1) < ROUNDS
-    assert last == {0: ROUNDS, 3: ROUNDS}, (
-        "both have the final model, even if one of them has rested while the steps were short"
-    )
+    assert last == {0: ROUNDS, 3: ROUNDS}, "both have the final model"
 
 
 @pytest.mark.parametrize("algorithm", ["sync-sgd", "async-sgd"])
