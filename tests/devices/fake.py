@@ -595,6 +595,11 @@ def device(selected: torch.device | str | int) -> AbstractContextManager[None]:
     return nullcontext()
 
 
+def mem_get_info(device: object = None) -> tuple[int, int]:
+    total = int(min(settings.max_bytes, 1 << 40))
+    return total - counts["bytes"], total
+
+
 def empty_cache() -> None:
     """The device caches no memory."""
 

@@ -44,9 +44,10 @@ def second_round(device: str, **options: object) -> tuple[Tensor, Counter[str]]:
     return done.grad_sum if done.displacement is None else done.displacement, fake.counts - before
 
 
-def check_a_round_copies_the_vector_once_in_each_direction() -> None:
-    """Besides these two copies, a pass synchronizes once for its loss, and a local step once for its unused parameters."""
-    for options, syncs in (({}, 3), ({"chunks": 8}, 10), ({"local_steps": 3}, 9)):
+def check_a_model_on_the_host_is_copied_once_in_each_direction() -> None:
+    """Besides these two copies and the close, a pass synchronizes once for its loss, and a local step once for its unused parameters."""
+    other = {"algorithm": "ad-psgd"}
+    for options, syncs in ((other, 4), ({**other, "chunks": 8}, 11), ({"local_steps": 3}, 10)):
         result, counts = second_round(str(DEVICE), **options)
         expected, _ = second_round("cpu", **options)
         assert (result - expected).norm() < 1e-2 * expected.norm()

@@ -15,7 +15,7 @@ from tests.scripts.machines import Start
     [
         "state_checks.py",
         *(["fake_checks.py", "rounding_checks.py", "task_pass_checks.py"] if IS_FAKE else []),
-        *(["task_round_checks.py"] if IS_FAKE else []),
+        *(["task_round_checks.py", "task_gossip_checks.py"] if IS_FAKE else []),
     ],
 )
 def test_all_checks_pass(name: str, machine: Start) -> None:

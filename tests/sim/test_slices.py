@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import random
 import re
+from collections import Counter
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -17,6 +19,9 @@ from torch.utils.data import Dataset, TensorDataset
 
 from grapevine import Task
 from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.exchange.carrying import CarriedExchanges
+from grapevine.gossip.mixing.gossip_round import NO_WORK
+from grapevine.gossip.mixing.slice_mixing import SliceMixing
 from grapevine.monitoring.terminal.live import summary
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
@@ -108,6 +113,27 @@ def test_a_slice_has_the_full_weight() -> None:
     run = Links(lambda i, j: 4.0, peers=2, max_rounds=15, wire_dtype="fp32")
     torch.testing.assert_close(run.after, run.before.mean(0).expand(2, -1))
     assert Links(lambda i, j: 4.0, peers=2, max_rounds=15, mixing_order="mix-first").distance_left() > 0.05
+
+
+@pytest.mark.parametrize("wire_dtype", [None, "fp32"])
+def test_slices_are_mixed_during_the_computation_with_the_same_result(
+    wire_dtype: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mixed, mix = Counter[bool](), SliceMixing.mix
+
+    def counting(self: SliceMixing, plan: Any, answer: Any, done: Any, **options: Any) -> Any:
+        mixed[done is NO_WORK] += len(answer.pairs)
+        return mix(self, plan, answer, done, **options)
+
+    monkeypatch.setattr(SliceMixing, "mix", counting)
+    options: dict[str, Any] = {"peers": 4, "max_rounds": 40, "lr": 0.02, "wire_dtype": wire_dtype}
+    early = Links(lambda i, j: 5.0, "Bowl", **options)
+    assert mixed[True] > 5 * mixed[False]
+    monkeypatch.setattr(CarriedExchanges, "mixable_at", lambda self: math.inf)
+    mixed.clear()
+    late = Links(lambda i, j: 5.0, "Bowl", **options)
+    assert not mixed[True]
+    assert torch.equal(early.after, late.after)
 
 
 def test_int8_is_the_default_on_a_slow_link_but_never_replaces_a_chosen_format() -> None:

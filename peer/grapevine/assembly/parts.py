@@ -183,6 +183,16 @@ def _mixes_moments(config: Config) -> bool:
     return method.mix_moments and not config.is_iid and method.local_steps == 1 and wire_dtype(config).kind != "top-k"
 
 
+def mixes_on_device(config: Config) -> bool:
+    """Return whether the rounds support a model on an accelerator, of which they copy only the exchanged elements.
+
+    With local steps, the optimizer is on the device anyway. Mixed gradients and ClippedGossip need whole vectors on the host.
+    """
+    method = config.method
+    is_plain = isinstance(method, DecentralizedSGD) and not (method.mix_gradients or method.clipped_gossip)
+    return is_plain and config.algorithm in ("dpsgd", "matcha") and not steps_locally(config)
+
+
 def _check_degrees(config: Config, topology: Topology) -> None:
     """Raise ConfigError if all neighbours of a peer may be faulty according to --clipped-gossip."""
     if num_faulty := _num_faulty(config):
@@ -405,6 +415,7 @@ def make_algorithm(
         has_script=config.task == SCRIPT,
         quarantines=config.quarantine,
         may_quantize=config.wire_dtype is None,
+        staging=None if params.is_cpu else torch.empty(params.shape, pin_memory=True),
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
@@ -493,6 +504,7 @@ def make_accumulator(
         replaces_failed=not config.method.shares_batches,
         single_buffer=owns_worker and config.algorithm in ("dpsgd", "matcha"),  # they apply the sum within its round
         device=device,
+        result_device=start.device,
         spreader=Spreader(num_params or start.numel()) if spreads else None,
     )
 

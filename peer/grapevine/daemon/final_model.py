@@ -113,6 +113,6 @@ class FinalModel(ABC):
 
         def copy() -> Tensor:
             with master.lock:
-                return master.params[place].clone()
+                return master.params[place].to("cpu", copy=True)
 
         return await self._runner.off_loop(copy)

@@ -487,7 +487,7 @@ class Peer(BasePeer):
 
     def final_model(self) -> tuple[Tensor, Mapping[str, Tensor]]:
         """Return (the parameters [d], the integer buffers by name) of the run's final model, or else of this peer's replica."""
-        return (self.end.model() if self.end else None) or (self.runner.master.params, self.parts.integers)
+        return (self.end.model() if self.end else None) or (self.runner.master.params.cpu(), self.parts.integers)
 
     async def snapshot(self) -> tuple[int, Tensor]:
         return await self.runner.snapshot()

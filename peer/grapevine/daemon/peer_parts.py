@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ from grapevine.assembly.parts import (
     make_shares,
     make_stragglers,
     make_stream,
+    mixes_on_device,
     nominal_chunk_seconds,
     project_schedule,
 )
@@ -41,12 +42,17 @@ from grapevine.training.chunks.accumulator import Samples
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
 from grapevine.training.data import with_shards
-from grapevine.training.devices import CPU, device_of_peer
+from grapevine.training.devices import CPU, device_of_peer, free_bytes, has_streams
 from grapevine.training.flat import FlatModel, Layout
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.task import Task, build_model, check_task, load_task
 from grapevine.transport.base import Identity
 from grapevine_topology import Schedule
+
+#: On an accelerator, the peer's model, the round's gradient and Adam's moments need this many more vectors.
+DEVICE_VECTORS: Final = 4
+#: They stay on the host if they would take more than this fraction of the free memory, which the activations need.
+DEVICE_FRACTION: Final = 0.25
 
 
 class RoundTrainer(Protocol):
@@ -164,14 +170,18 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     try:
         master = master or make_model(config, task)
         fingerprint = master.layout.fingerprint()
-        algorithm = make_algorithm(config, peer, master.vector, make_optimizer(config, task, master, master.vector))
+        device = device if trainer_kind == "thread" else CPU
+        vector, optimizer = master.vector, make_optimizer(config, task, master, master.vector)
+        if mixes_on_device(config) and optimizer.supports_any_device and _has_room(device, vector):
+            optimizer = make_optimizer(config, task, master, vector := vector.to(device))
+        algorithm = make_algorithm(config, peer, vector, optimizer)
         accumulator = make_accumulator(
             config,
-            master.vector,
+            vector,
             partial(make_optimizer, config, task, master),
             owns_worker=True,
             num_params=algorithm.state.num_parameters,
-            device=device if trainer_kind == "thread" else CPU,
+            device=device,
         )
         stragglers, chunk_seconds = (
             make_stragglers(config, scenario, peer + 1)[peer],
@@ -202,6 +212,11 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         raise
 
 
+def _has_room(device: torch.device, vector: Tensor) -> bool:
+    """Return whether an accelerator can hold the peer's model and optimizer, and run their operations beside the trainer's."""
+    return has_streams(device) and DEVICE_VECTORS * vector.nbytes <= DEVICE_FRACTION * free_bytes(device)
+
+
 def warm_up(config: Config, parts: Parts) -> None:
     """Compute the gradient of one chunk and one step of the optimizer, and discard the results. The peer does not change.
 
@@ -219,8 +234,6 @@ def warm_up(config: Config, parts: Parts) -> None:
             device = device_of_peer(config.device, parts.identity.peer)
             model = FlatModel(build_model(parts.task, config.seed).to(device))
             worker = LocalGradientWorker(parts.task, model, parts.data)
-            vector, gradient = (
-                model.vector.cpu(),
-                worker.compute(first_chunk(config, parts.identity.peer, parts.data)).gradient.cpu(),
-            )
+            gradient = worker.compute(first_chunk(config, parts.identity.peer, parts.data)).gradient
+            vector, gradient = (each.to(parts.algorithm.state.params.device) for each in (model.vector, gradient))
         MasterOptimizer(parts.task, parts.layout, vector, config.optimizer, config.lr).step(gradient, 0)

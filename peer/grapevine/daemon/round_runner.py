@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -54,6 +53,7 @@ from grapevine.monitoring.report.totals import Totals
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import version_of
 from grapevine.training.chunks.trainer import Trainer
+from grapevine.training.devices import CPU, ModelLock
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.transport.base import ExchangeKey
 
@@ -65,6 +65,8 @@ T = TypeVar("T")
 INLINE: Final = 1 << 18
 #: Shorter waits for other peers are not shown on the web page, because every round has some.
 SHOWN_WAIT_SECONDS: Final = 1.0
+#: An algorithm that overlaps with the trainer waits at most this long until the trainer has copied the model.
+START_SECONDS: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -77,7 +79,7 @@ class Master:
     """
 
     params: Tensor
-    lock: threading.Lock
+    lock: ModelLock
     rounds: int = 0
 
 
@@ -118,7 +120,7 @@ class RoundRunner:
         self.totals = Totals(parts.trainer.quota_chunks)
         self.exchanges = self.carrier.totals
         self.exchanges.waited = self.interpreter.waits.waited
-        self.master = Master(state.params, threading.Lock())
+        self.master = Master(state.params, ModelLock(state.params.device))
         self.num_parameters = state.num_parameters
         self.task_steps: BatchSharing | None = None
         self._algorithm = algorithm
@@ -128,7 +130,7 @@ class RoundRunner:
         self._catch_up = catch_up
         self._loop = asyncio.get_running_loop()
         self._exchanges_changed = Change()
-        self._is_small = state.params.numel() <= INLINE // state.wire.work
+        self._is_small = state.params.is_cpu and state.params.numel() <= INLINE // state.wire.work
         self._math_thread = ThreadPoolExecutor(1, thread_name_prefix="grapevine-math")
         self._math_calls, self._is_in_math = 0, False
         self._view_timer: asyncio.TimerHandle | None = None
@@ -182,18 +184,18 @@ class RoundRunner:
 
     def free_memory(self) -> None:
         """Let the algorithm free the memory of received broadcast messages, unless another thread uses the algorithm."""
-        if self.master.lock.acquire(blocking=False):
+        if self.master.lock.mutex.acquire(blocking=False):
             try:
                 self._algorithm.free_memory()
             finally:
-                self.master.lock.release()
+                self.master.lock.mutex.release()
 
     async def snapshot(self) -> tuple[int, Tensor]:
         """Return the number of finished rounds, and a copy [d] of the model after them."""
 
         def copy() -> tuple[int, Tensor]:
             with self.master.lock:
-                return self.master.rounds, self.master.params.clone()
+                return self.master.rounds, self.master.params.to(CPU, copy=True)
 
         return await self.off_loop(copy)
 
@@ -316,9 +318,8 @@ class RoundRunner:
                 return not self.interpreter.exchanger.pending
             case WaitForChange():
                 await control.state_changed.next(action.until - time.monotonic())
-            case OpenBatch():
-                x, samples_clock = self.master, self._algorithm.state.samples_clock
-                await self.off_loop(lambda: trainer.open(round, x.params, x.lock, samples_clock))
+            case OpenBatch(overlaps):
+                await self.off_loop(lambda: self._open_batch(round, overlaps))
             case CloseBatch(reason):
                 return await self.off_loop(lambda: trainer.close(round, reason))
             case FinishChunk(until):
@@ -344,6 +345,11 @@ class RoundRunner:
                     action, self.interpreter.gradients, self.interpreter.accumulating
                 )
         return None
+
+    def _open_batch(self, round: int, overlaps: bool) -> None:
+        self._trainer.open(round, self.master.params, self.master.lock, self._algorithm.state.samples_clock)
+        if overlaps and not self._is_small and isinstance(self._trainer, Trainer):
+            self._trainer.wait_for_pass(START_SECONDS)  # otherwise the algorithm may take the lock first, and delay it
 
     def _locked(self, work: Callable[[], T]) -> T:
         with self.master.lock:

@@ -32,8 +32,15 @@ class Advance:
     answer: Answer | None
 
 
+@dataclass(slots=True)
 class OpenBatch:
-    """Action: let the trainer begin to compute the gradients of this round."""
+    """Action: let the trainer begin to compute the gradients of this round.
+
+    Attributes:
+        overlaps: Whether the algorithm uses and changes the model meanwhile.
+    """
+
+    overlaps: bool = False
 
 
 @dataclass(slots=True)

@@ -12,16 +12,16 @@ driver executes. The drivers are grapevine/daemon/round_runner.py and grapevine/
 If `resume` or an action raises an exception, the driver calls `cancel_round`. Meanwhile, the driver passes control messages and changes of
 links to `Coordination`, and changes of exchanges to `Exchanger`.
 
-A round of Non-blocking D-PSGD yields `Both(Accumulate, Mix)` for the slices of its slow edges, and passes through these methods:
+A round of Non-blocking D-PSGD passes through these methods:
 
-1. `_round` takes the neighbours and their weights from the schedule, and runs the algorithm up to its effect (`Advance`).
-2. `_begin_mix` starts to swap the slices with the neighbours, in the background.
-3. `_accumulate` starts the trainer (`OpenBatch`), and calls `Coordination.decide` after each event. That sends a CLOSED message if this
-   peer has finished its batch, and applies the closing policy (round_closing/policies.py).
-4. `_close_batch` takes the gradient sum of the finished chunks (`CloseBatch`), and limits it if it is an outlier.
-5. `_finish_mix` waits briefly for the slices, and carries unfinished exchanges into the next round (exchange/carrying.py).
-6. `_round` passes the gradient and the slices to the algorithm, which mixes and steps.
-7. The algorithm yields a `Mix` with the whole model for its fast edges, which repeats 2 and 5. `_round` then returns a `RoundReport`.
+1. `_round` takes the neighbours and their weights from the schedule, and runs the algorithm up to each of its effects (`Advance`).
+2. `_open_batch` starts the trainer (`OpenBatch`).
+3. `_begin_mix` starts to swap slices on the slow edges. If they arrive before the round closes, the algorithm mixes them at once.
+4. `_wait_for_close` calls `Coordination.decide` after each event. That sends a CLOSED message if this peer has finished its batch, and
+   applies the closing policy (round_closing/policies.py).
+5. `_close_batch` takes the gradient sum of the finished chunks (`CloseBatch`), and limits it if it is an outlier.
+6. `_finish_mix` waits briefly for the other slices, and carries unfinished exchanges into the next round (exchange/carrying.py).
+7. The algorithm steps, and yields a `Mix` with the whole model for its fast edges. `_round` then returns a `RoundReport`.
 
 With a barrier, `Exchange` replaces `Mix`, and `_finish_exchanges` waits for each neighbour until its deadline. Only other algorithms need
 the agreement on a ring (allreduce/agreement.py) and the requests to a parameter server (exchange/requests.py).
@@ -30,7 +30,7 @@ the agreement on a ring (allreduce/agreement.py) and the requests to a parameter
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -73,6 +73,7 @@ from grapevine.gossip.core.effects import (
     MixResult,
     Reply,
     Seconds,
+    StartTrainer,
 )
 from grapevine.gossip.core.round import RoundReport, Timing
 from grapevine.gossip.core.sample_clock import SampleClock
@@ -138,6 +139,21 @@ class RoundSettings:
         return max(self.start_timeout, self.round_timeout)
 
 
+@dataclass(slots=True)
+class _Batch:
+    """The computation of a round, from its start until the algorithm gets the gradients.
+
+    Attributes:
+        is_in_time: Whether no peer was known to have closed the round at the start.
+        reason: Why the round has closed. None while it is open.
+    """
+
+    opened_at: float
+    computes: bool
+    is_in_time: bool
+    reason: CloseReason | None = None
+
+
 class RoundInterpreter:
     """Runs the rounds of one peer. The number of the round is `Coordination.round`.
 
@@ -150,7 +166,7 @@ class RoundInterpreter:
         began: When this round began.
         computing: Seconds of this round spent computing gradients.
         accumulating: Seconds from the start of the first gradient until the round closed.
-        mixing: Seconds of this round spent in the algorithm's own calculations.
+        mixing: Seconds of this round spent in the algorithm's own calculations, except during the computation.
     """
 
     def __init__(
@@ -192,6 +208,7 @@ class RoundInterpreter:
         self._grace = Grace(algorithm.state.local_steps)
         self._actions: Actions[RoundReport]
         self._plan: RoundPlan
+        self._started: _Batch | None = None  # from `StartTrainer` until `Accumulate`
         self._opened_at: float | None = None  # when the trainer began its batch, minus `mixing` at that time
         self._close_reason = ""  # of a round whose batch is still open
 
@@ -216,7 +233,7 @@ class RoundInterpreter:
         """End the round without an update, because of this exception. Cancel its exchanges, and count its samples as lost."""
         if self.gradients is not None:
             self._driver.revoke(self.gradients.num_samples, "dropped" if isinstance(error, Superseded) else "abandoned")
-        self.gradients = self.waits.current = None
+        self.gradients = self.waits.current = self._started = None
         self.cancel_exchanges()
 
     def cancel_exchanges(self) -> None:
@@ -255,7 +272,7 @@ class RoundInterpreter:
         while True:
             started = self.waits.now
             step = yield Advance(generator, answer)
-            self.mixing += self.waits.now - started
+            self.mixing += 0.0 if self._started else self.waits.now - started
             if isinstance(step, Update):
                 break
             if isinstance(step, GetSeconds):
@@ -293,9 +310,11 @@ class RoundInterpreter:
         if isinstance(effect, Exchange):
             return self._finish_exchanges(self.exchanger.open(effect, self._plan))
         if isinstance(effect, Mix):
-            return self._begin_mix(effect)
+            return self._mix_early(effect, self._started) if self._started else self._begin_mix(effect)
         if isinstance(effect, Accumulate):
             return self._accumulate(effect)
+        if isinstance(effect, StartTrainer):
+            return self._start_trainer()
         if isinstance(effect, Both):
             return self._accumulate_and_exchange(effect)
         if isinstance(effect, Gather):
@@ -330,29 +349,42 @@ class RoundInterpreter:
 
     # gradients
 
+    def _start_trainer(self) -> Actions[None]:
+        self._started = yield from self._open_batch(overlaps=True)
+        self.waits.check_stop()
+
+    def _open_batch(self, *, computes: bool = True, overlaps: bool = False) -> Actions[_Batch]:
+        batch = _Batch(self.waits.now, computes, is_in_time=self._coordination.ahead < 0)
+        self._coordination.open(batch.opened_at)
+        if computes:
+            yield OpenBatch(overlaps)
+        return batch
+
+    def _wait_for_close(self, batch: _Batch, until: Callable[[], float] = lambda: math.inf) -> Actions[None]:
+        """Wait until the closing policy ends the round, or until the time that `until` returns."""
+        coordination = self._coordination
+        while batch.reason is None:
+            self.waits.check_stop()
+            if self._ring is not None and self._ring.is_left_out:  # close at once, so that the others need not wait
+                batch.reason = CloseReason.PEER_CLOSED
+                return
+            own_done = self._driver.is_batch_done() if batch.computes else None
+            if own_done is not False and self.waits.current is None:
+                self.waits.current = self.waits.now, coordination.silent
+            batch.reason, again_at = coordination.decide(own_done, self.waits.now)
+            if batch.reason is not None or self.waits.now >= (limit := until()):
+                return
+            yield WaitForChange(min(again_at, limit))
+
     def _accumulate(self, effect: Accumulate, *, has_sent: bool = False) -> Actions[Accumulated]:
         """Let the trainer compute gradients until the closing policy ends the round, and return their sum.
 
         Args:
             has_sent: Whether the neighbours get this round's vector during the computation.
         """
-        coordination, opened_at = self._coordination, self.waits.now
-        is_in_time = coordination.ahead < 0  # no peer is known to have closed this round yet
-        coordination.open(opened_at)
-        if effect.computes:
-            yield OpenBatch()
-        while True:
-            self.waits.check_stop()
-            if self._ring is not None and self._ring.is_left_out:  # close at once, so that the others need not wait
-                reason: CloseReason | None = CloseReason.PEER_CLOSED
-                break
-            own_done = self._driver.is_batch_done() if effect.computes else None
-            if own_done is not False and self.waits.current is None:
-                self.waits.current = self.waits.now, coordination.silent
-            reason, until = coordination.decide(own_done, self.waits.now)
-            if reason is not None:
-                break
-            yield WaitForChange(until)
+        batch, self._started = self._started or (yield from self._open_batch(computes=effect.computes)), None
+        yield from self._wait_for_close(batch)
+        coordination, opened_at, reason = self._coordination, batch.opened_at, batch.reason
         computed_until = self.waits.now if self.waits.current is None else self.waits.current[0]
         self.waits.current = None
         if self.clock is not None:
@@ -368,7 +400,7 @@ class RoundInterpreter:
             coordination.allowance.batch_seconds(coordination.round) or self.waits.now - opened_at
         )
         is_cut = reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and not self.settings.drains
-        if is_cut and is_in_time and self._driver.computes_whole_batch():
+        if is_cut and batch.is_in_time and self._driver.computes_whole_batch():
             seconds = min(self._grace.seconds(delays_others=not has_sent), self.settings.round_timeout / 2)
             if seconds and (yield FinishChunk(self.waits.now + seconds)):
                 computed_until = self.waits.now
@@ -476,10 +508,23 @@ class RoundInterpreter:
 
     def _begin_mix(self, effect: Mix) -> Actions[MixResult]:
         """Open the exchanges of a `Mix` now. Return the actions that follow the computation."""
+        self._open_mix(effect)
+        return self._finish_mix(effect)
+
+    def _open_mix(self, effect: Mix) -> None:
         round, peer = self._plan.round, self._plan.peer
         num_links = max(len(self._schedule.links(round, peer)), len(effect.weights))
         self.carried.open(effect, round, num_links, self.waits.now)
-        return self._finish_mix(effect)
+
+    def _mix_early(self, effect: Mix, batch: _Batch) -> Actions[MixResult]:
+        """Open the exchanges of a `Mix`, and return their results if they can be mixed while the trainer still computes."""
+        self._open_mix(effect)
+        self.exchanger.is_watching = True
+        yield from self._wait_for_close(batch, self.carried.mixable_at)
+        self.exchanger.is_watching = False
+        if batch.reason is not None:
+            return MixResult({}, {}, frozenset(self.carried.neighbors), frozenset())
+        return self.carried.collect(self._plan.round, self.waits.deadlines.observe)
 
     def _finish_mix(self, effect: Mix) -> Actions[MixResult]:
         """Return the exchanges that have ended after a short wait, and carry the others into the next round."""

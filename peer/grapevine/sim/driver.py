@@ -193,7 +193,8 @@ class SimPeer:
             self._set_timer(action.until)
         elif isinstance(action, OpenBatch):
             self._is_batch_done = False
-            self._params = state.params.clone() if self.algorithm.moves_while_computing else state.params
+            moves = action.overlaps or self.algorithm.moves_while_computing
+            self._params = state.params.clone() if moves else state.params
             quota_at = self.device.open(round, now, self._params, state.samples_clock)
             self._events.call_at(max(quota_at, now), self._finish_batch, round)
             return True

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import cache
 from typing import Any, Final
 
@@ -89,6 +90,19 @@ def has_pinned_memory(device: torch.device) -> bool:
     return device.type not in ("cpu", "mps")
 
 
+def free_bytes(device: torch.device) -> int:
+    """Return the free memory of an accelerator, or 0 if its backend does not tell."""
+    try:
+        return int(torch.get_device_module(device).mem_get_info(device)[0])
+    except (AttributeError, RuntimeError):
+        return 0
+
+
+def current_stream(device: torch.device) -> Any:
+    """Return this thread's stream, or None on a device without streams."""
+    return torch.get_device_module(device).current_stream(device) if has_streams(device) else None
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an allocation has failed. Only some backends raise a specific exception."""
     phrases = "out of memory", "can't allocate memory", "ALLOC_FAILED"
@@ -96,28 +110,52 @@ def is_out_of_memory(error: BaseException) -> bool:
     return has_phrase or isinstance(error, torch.OutOfMemoryError | MemoryError)
 
 
-class HostCopy:
-    """Copies a vector from an accelerator to the host, without waiting for work that was queued after the vector's last change.
+class SideStream:
+    """A context whose operations do not queue behind those of the trainer. They are finished when it ends.
 
-    Attributes:
-        host: The target of the copies.
+    It has no effect on a device without streams. Only one thread may be inside at a time.
     """
 
-    def __init__(self, vector: Tensor) -> None:
-        self._vector = vector
-        self._backend = torch.get_device_module(vector.device)
-        self._stream = self._backend.Stream(vector.device) if has_streams(vector.device) else None
-        self._changed: Any = None
-        self.host = torch.empty(vector.shape, pin_memory=self._stream is not None)
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._backend: Any = torch.get_device_module(device) if has_streams(device) else None
+        self._stream = self._backend and self._backend.Stream(device)
+        self._ready: Any = None
+        self._exit = ExitStack()
 
-    def record_change(self) -> None:
-        """Mark the end of the operations that the next copy must wait for."""
+    def record_input(self) -> None:
+        """Make the next context wait for the operations that this thread has queued so far."""
         if self._stream is not None:
-            self._changed = self._backend.current_stream(self._vector.device).record_event()
+            self._ready = current_stream(self._device).record_event()
 
-    def fetch(self) -> None:
-        """Copy the vector to `host`, and wait for the copy."""
+    def __enter__(self) -> None:
         if self._stream is not None:
-            self._stream.wait_event(self._changed)
-        with nullcontext() if self._stream is None else self._backend.stream(self._stream):
-            self.host.copy_(self._vector)
+            if self._ready is not None:
+                self._stream.wait_event(self._ready)
+            self._exit.enter_context(self._backend.stream(self._stream))
+            self._exit.callback(self._stream.synchronize)
+
+    def __exit__(self, *error: object) -> None:
+        self._exit.close()
+
+
+class ModelLock:
+    """The lock of a peer's model. On an accelerator, its holder works on a `SideStream`, so a straggler mixes during a long pass.
+
+    Attributes:
+        mutex: The lock without the stream.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self.mutex = threading.Lock()
+        self._stream = SideStream(device)
+
+    def __enter__(self) -> None:
+        self.mutex.acquire()
+        self._stream.__enter__()
+
+    def __exit__(self, *error: object) -> None:
+        try:
+            self._stream.__exit__(*error)
+        finally:
+            self.mutex.release()

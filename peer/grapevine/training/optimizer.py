@@ -100,6 +100,11 @@ class MasterOptimizer:
     def is_adam(self) -> bool:
         return not self.is_plain_sgd and type(self._optimizer) in (torch.optim.Adam, torch.optim.AdamW)
 
+    @property
+    def supports_any_device(self) -> bool:
+        """Whether the optimizer is one of torch. Another one may keep its state on the host."""
+        return self.is_builtin or type(self._optimizer).__module__.startswith("torch.optim")
+
     def second_moments(self) -> Iterator[SecondMoment]:
         """Yield Adam's second moment of each parameter that has had a step."""
         starts = {id(param): self._slices[name].start for name, param in self._named.items()} | {id(self._whole): 0}

@@ -99,6 +99,7 @@ class PeerState:
         may_quantize: Whether the user has left ``--wire-dtype`` to Grapevine.
         second_moments: Returns the optimizer's second moments if neighbours average them; otherwise None.
         bottleneck: The edge with the smallest slices, for the report. None if all edges exchange whole models.
+        staging: Host memory [d] for the exchanged elements if `params` is on an accelerator, which it never is for a plug-in.
     """
 
     peer: int
@@ -126,6 +127,7 @@ class PeerState:
     may_quantize: bool = False
     second_moments: Callable[[], Iterable[SecondMoment]] | None = None
     bottleneck: Bottleneck | None = None
+    staging: Tensor | None = None
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
 

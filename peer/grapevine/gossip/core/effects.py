@@ -5,6 +5,7 @@ answer back into the generator. So an algorithm needs no clock, socket or thread
 
     effect                    answer
     Accumulate, FinishStep    Accumulated
+    StartTrainer              None
     ComputeShard              Accumulated
     AllReduceGradient         BatchGradient, or ExtraSamples
     Exchange, Gather, Reply   Inbox
@@ -41,6 +42,13 @@ class Accumulate:
 
     computes: bool = True
     keeps_open: bool = False
+
+
+class StartTrainer:
+    """Effect: let the trainer of a task begin its batch, and answer at once. The next `Accumulate` waits for that batch.
+
+    The trainer has its own copy of the model, so the algorithm may encode and mix meanwhile. Local steps do not support this.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +170,9 @@ class Mix(NamedTuple):
 
     The answer has the exchanges that have completed, also those of earlier rounds.
 
+    Between `StartTrainer` and `Accumulate`, it comes as soon as all new exchanges have ended, or is empty if the round closes before.
+    Another `Mix` must then follow the computation.
+
     Attributes:
         send: The encoded model for each neighbour. It must not change until the answer.
         weights: The mixing weight of each neighbour in this round's plan.
@@ -262,6 +273,7 @@ class GetSeconds:
 
 Effect: TypeAlias = (
     Accumulate
+    | StartTrainer
     | FinishStep
     | ComputeShard
     | AllReduceGradient

@@ -138,6 +138,11 @@ class CarriedExchanges:
         new = (each for each in self._transfers.values() if each.is_open and not each.times_carried)
         return any(each.exchange.progress_at == -math.inf for each in new)
 
+    def mixable_at(self) -> float:
+        """Return from when on the algorithm can mix a result, because no open exchange reads its model. Infinity means not yet."""
+        new = [each.exchange.ended_at for each in self._transfers.values() if not each.times_carried]
+        return max(new) if new else min((each.exchange.ended_at for each in self._transfers.values()), default=math.inf)
+
     def close_round(self, now: float, seconds: float) -> tuple[list[PeerExchange], float]:
         """Handle the end of a computation that took `seconds`. Return the exchanges that are worth a short wait, and until when."""
         due_at = now + max(GRACE_FRACTION * seconds, GRACE_SECONDS)

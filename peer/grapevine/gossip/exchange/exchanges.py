@@ -111,6 +111,7 @@ class Exchanger:
         expected: The requests that have not arrived yet, by neighbour.
         arrivals: (neighbour, time) for the requests that have arrived since the last call of `inbox`.
         completed: The staleness of the exchanges that have brought a vector in this round, by neighbour.
+        is_watching: Whether the round waits for the trainer and for the end of any exchange.
     """
 
     def __init__(self, algorithm: Algorithm, coordination: Coordination, carrier: Carrier) -> None:
@@ -118,6 +119,7 @@ class Exchanger:
         self.expected: dict[int, Request] = {}
         self.arrivals: list[tuple[int, float]] = []
         self.completed: dict[int, int] = {}
+        self.is_watching = False
         self._algorithm = algorithm
         self._coordination = coordination
         self._carrier = carrier
@@ -126,14 +128,14 @@ class Exchanger:
         self._outgoing: list[PeerExchange] = []  # the exchanges that receive only a placeholder
 
     def update(self, exchange: PeerExchange, now: float) -> bool:
-        """Handle an exchange whose vector has arrived, or that has ended. Return whether it is a request without a reply."""
+        """Handle an exchange whose vector has arrived, or that has ended. Return whether that ends a `WaitForChange`."""
         peer = exchange.peer
         if self.pending.get(peer) is exchange:
             if exchange.ended_at < math.inf:
                 del self.pending[peer]
             return False
         if exchange is not (self.expected.get(peer) or self._arrived.get(peer)):
-            return False
+            return self.is_watching
         if exchange.lost:
             self.expected.pop(peer, None)
             self._arrived.pop(peer, None)
@@ -145,6 +147,7 @@ class Exchanger:
 
     def cancel_all(self) -> None:
         """Cancel all exchanges that have not ended, because this peer ends its round without an update, or stops."""
+        self.is_watching = False
         for exchanges in (self.pending, self.expected, self._arrived):
             while exchanges:
                 exchanges.popitem()[1].cancel("left")

@@ -43,7 +43,7 @@ class Mixing(ABC):
     """The base class of the formats. It encodes a peer's model for its neighbours, and mixes their payloads into it."""
 
     def __init__(self, state: PeerState, outliers: Outliers) -> None:
-        self._x = state.params
+        self._x = state.params if state.staging is None else state.staging
         self._wire = state.wire
         self._outliers = outliers
         self._whole = Span.whole(state.params.numel())
@@ -87,6 +87,26 @@ class Mixing(ABC):
 
     def retain_neighbors(self, peers: Collection[int]) -> None:  # noqa: B027, most formats have no state
         """Free the state of all other edges."""
+
+
+class MixingWrapper(Mixing):
+    """The base class of those that add something to another format, which keeps the state of the edges."""
+
+    def __init__(self, state: PeerState, outliers: Outliers, inner: Mixing) -> None:
+        super().__init__(state, outliers)
+        self._inner = inner
+
+    def num_bytes(self, num_elements: int) -> int:
+        return self._inner.num_bytes(num_elements)
+
+    def edges(self) -> Mapping[Any, Any]:
+        return self._inner.edges()
+
+    def restore_edges(self, edges: Mapping[Any, Any]) -> None:
+        self._inner.restore_edges(edges)
+
+    def retain_neighbors(self, peers: Collection[int]) -> None:
+        self._inner.retain_neighbors(peers)
 
 
 class PlainMixing(Mixing):

@@ -10,7 +10,7 @@ without waiting for slow links. `Both` overlaps the computation with either. for
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final
 
 from torch import Tensor
 
@@ -22,6 +22,7 @@ from grapevine.gossip.core.algorithm import (
     apply_own,
     check_symmetric,
     lazy_buffers,
+    zeros,
 )
 from grapevine.gossip.core.effects import (
     Accumulate,
@@ -30,13 +31,13 @@ from grapevine.gossip.core.effects import (
     Effects,
     Exchange,
     Gather,
-    GetSeconds,
     Inbox,
     Mix,
     MixResult,
-    Seconds,
+    StartTrainer,
 )
 from grapevine.gossip.mixing.clipping import Clipping
+from grapevine.gossip.mixing.device_mixing import DeviceMixing
 from grapevine.gossip.mixing.formats import Mixing, PlainMixing, RoundedMixing, agreed_plan
 from grapevine.gossip.mixing.gradient_mixing import GradientMixing
 from grapevine.gossip.mixing.moments import INT8, MomentMixing
@@ -45,6 +46,8 @@ from grapevine.gossip.mixing.slice_mixing import SliceMixing
 from grapevine.options.methods import DecentralizedSGD, RobustMixing
 from grapevine.wire.compression import WireFormat
 from grapevine_topology import RoundPlan
+
+NO_WORK: Final = Accumulated(zeros(0), 0, 0, 0.0, (), "")
 
 
 def payload_bytes(wire: WireFormat, d: int) -> int:
@@ -86,14 +89,17 @@ class GossipAlgorithm(Algorithm):
         super().__init__(state)
         wire = state.wire.name
         kind = PlainMixing if wire.kind == "fp32" else ReplicaMixing if wire.keeps_replicas else RoundedMixing
-        self.mixing = self._with_moments(kind(state, self.outliers))
+        self.mixing = self._wrapped(kind(state, self.outliers))
         num_faulty = state.options.clipped_gossip if isinstance(state.options, RobustMixing) else None
         self._clipping = Clipping(state, num_faulty) if num_faulty else None
         self._last_mix: MixResult | None = None  # None if exchanges end with their round
         self._gradient_mixing: GradientMixing | None = None
         self._slices: SliceMixing | None = None  # None if all exchanges have whole models
 
-    def _with_moments(self, mixing: Mixing) -> Mixing:
+    def _wrapped(self, mixing: Mixing) -> Mixing:
+        """Add the copies from and to the device, and the second moments, if this peer needs them."""
+        if self.state.staging is not None:
+            mixing = DeviceMixing(self.state, self.outliers, mixing)
         moments = self.state.second_moments
         return mixing if moments is None else MomentMixing(self.state, self.outliers, mixing, moments)
 
@@ -106,7 +112,7 @@ class GossipAlgorithm(Algorithm):
             self._last_mix = MixResult({}, {}, frozenset(), frozenset())
         if _mixing_order(self) == "auto" and self._clipping is None:  # clipping needs the distances of whole models
             changes = ReplicaMixing(self.state, self.outliers, INT8) if self.state.may_quantize else None
-            self._slices = SliceMixing(self.state, self.mixing, changes, self._with_moments)
+            self._slices = SliceMixing(self.state, self.mixing, changes, self._wrapped)
 
     def edges(self) -> Mapping[Any, Any]:
         return self.mixing.edges()
@@ -143,15 +149,19 @@ def sliced_round(algorithm: GossipAlgorithm, slices: SliceMixing, plan: RoundPla
     overlapped = plan.lazy() if state.local_steps > 1 else plan  # see `gossip_round`
 
     # 1. Compute the gradient. Meanwhile, exchange slices, and finish the exchanges of earlier rounds.
-    exchange = slices.exchange(overlapped, slices=True, whole=gradients is not None)
-    if overlaps := bool(exchange.send or slices.has_open_exchanges or gradients):
+    if overlaps := bool(slices.has_work(plan) or gradients):
+        if is_early := not (gradients or state.steps_locally or state.has_script):  # see `StartTrainer`
+            yield StartTrainer()
+        exchange = slices.exchange(overlapped, slices=True, whole=gradients is not None)
+        update = Update(NO_WORK)
+        if is_early:
+            update = yield from slices.mix(overlapped, (yield exchange), NO_WORK)
+            exchange = Mix({}, {})
         exchange = exchange._replace(keeps_in_step=_keeps_in_step(algorithm))
         done, answer = yield Both(accumulate, exchange, delays_others=True)
         if gradients:
             done = yield from gradients.mix(plan, answer, done)
-        update = slices.mix_(overlapped, answer, done, overlaps_whole=gradients is not None)
-        seconds: Seconds = yield GetSeconds()
-        slices.advance(answer, update, seconds.calculating)
+        update = update.merged((yield from slices.mix(overlapped, answer, done, overlaps_whole=gradients is not None)))
     else:
         update = Update(done := (yield accumulate))
 
@@ -160,12 +170,8 @@ def sliced_round(algorithm: GossipAlgorithm, slices: SliceMixing, plan: RoundPla
 
     # 3. Exchange whole models on the fast edges.
     if not gradients and ((exchange := slices.exchange(plan, slices=False, whole=True)).send or not overlaps):
-        answer = yield exchange
-        later = slices.mix_(plan, answer, done)
-        seconds = yield GetSeconds()
-        slices.advance(answer, later, seconds.calculating)
-        update = update.merged(later)
-    slices.observe_step(seconds.accumulating)
+        update = update.merged((yield from slices.mix(plan, (yield exchange), done)))
+    slices.end_round()
     state.bottleneck = slices.bottleneck()
     return gradients.end_round(update) if gradients else update
 

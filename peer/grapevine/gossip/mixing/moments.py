@@ -12,8 +12,8 @@ a block.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -21,7 +21,7 @@ from torch import Tensor
 from grapevine.gossip.core.algorithm import PeerState, SecondMoment, Update
 from grapevine.gossip.core.effects import Accumulated, Inbox
 from grapevine.gossip.core.outliers import Outliers
-from grapevine.gossip.mixing.formats import NOTHING, Mixing
+from grapevine.gossip.mixing.formats import NOTHING, Mixing, MixingWrapper
 from grapevine.wire.compression import PIECE, pieces, wire_format
 from grapevine.wire.slice_header import Span
 from grapevine.wire.wire_dtype import WireDtype
@@ -34,30 +34,30 @@ MAX_RATIO: Final = 1e4
 LARGEST: Final = 1e30
 
 
-class MomentMixing(Mixing):
+class MomentMixing(MixingWrapper):
     """Adds the second moments to the payloads of another format."""
 
     def __init__(
         self, state: PeerState, outliers: Outliers, models: Mixing, moments: Callable[[], Iterable[SecondMoment]]
     ) -> None:
-        super().__init__(state, outliers)
-        self._models, self._moments = models, moments
+        super().__init__(state, outliers, models)
+        self._moments = moments
         self._scratch = torch.empty(min(PIECE, self._x.numel()))
         self._dtype = torch.float32  # of the model's payloads
 
     def num_bytes(self, num_elements: int) -> int:
-        return _padded_bytes(num_elements) + self._models.num_bytes(num_elements)
+        return _padded_bytes(num_elements) + self._inner.num_bytes(num_elements)
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
         codes, payloads = {span: self._encode(span) for span in set(spans.values())}, {}
-        for j, model in self._models.encode(spans).items():
+        for j, model in self._inner.encode(spans).items():
             self._dtype = model.dtype
             payloads[j] = torch.cat([codes[spans[j]], model.view(torch.uint8)])
         return payloads
 
     def _encode(self, span: Span) -> Tensor:
         code, at = torch.zeros(_padded_bytes(span.size), dtype=torch.uint8), 0
-        for _, values, parts in self._pieces(span):
+        for _, values, parts in self._pieces(span, [_on_host(each) for each in self._moments_in(span)]):
             values.zero_()
             for part, moment, correction in parts:
                 torch.div(moment, correction, out=part)
@@ -78,7 +78,7 @@ class MomentMixing(Mixing):
         def models(payloads: Mapping[int, Tensor]) -> dict[int, Tensor]:
             return {j: payloads[j][_padded_bytes(spans[j].size) :].view(self._dtype) for j in payloads if j in spans}
 
-        update = self._models.mix_(plan, Inbox(models(inbox.vectors), inbox.lost), done, models(late), spans)
+        update = self._inner.mix_(plan, Inbox(models(inbox.vectors), inbox.lost), done, models(late), spans)
         for j, weight in zip(plan.neighbors, plan.weights, strict=True):
             if j in spans and j not in update.lost and INT8.is_valid(inbox.vectors[j], spans[j].size):
                 self._average_(inbox.vectors[j], spans[j], min(max(weight, 0.0), 0.5))
@@ -86,19 +86,33 @@ class MomentMixing(Mixing):
 
     def _average_(self, code: Tensor, span: Span, weight: float) -> None:
         """Move the moments towards a neighbour's. Each result lies between the two, so it is never negative, even with MATCHA's weights."""
-        for start, values, parts in self._pieces(span):
+        moments = self._moments_in(span)
+        copies = [_on_host(each) for each in moments]
+        for start, values, parts in self._pieces(span, copies):
             largest = max((float(moment.max()) / correction for _, moment, correction in parts), default=0.0)
             INT8.decode_piece(code, start, values).square_().square_().clamp_(max=min(MAX_RATIO * largest, LARGEST))
             for part, moment, correction in parts:
                 # A neighbour that has taken no step sends zeros. Mixing them in each round would make this peer's steps grow.
                 moment.lerp_(torch.where(part > 0, part.mul_(correction), moment), weight)
+        for each, copy in zip(moments, copies, strict=True):
+            if not each.values.is_cpu:
+                each.values.copy_(copy.values)
 
-    def _pieces(self, span: Span) -> Iterator[tuple[int, Tensor, list[tuple[Tensor, Tensor, float]]]]:
+    def _moments_in(self, span: Span) -> list[SecondMoment]:
+        """Return the parts of the moments that lie in a span."""
+        return [
+            SecondMoment(low, high, each.values[low - each.start : high - each.start], each.correction)
+            for each in self._moments()
+            if (low := max(span.start, each.start)) < (high := min(span.stop, each.stop))
+        ]
+
+    def _pieces(
+        self, span: Span, moments: list[SecondMoment]
+    ) -> Iterator[tuple[int, Tensor, list[tuple[Tensor, Tensor, float]]]]:
         """Yield each piece of a span as (its start in the span, scratch memory, its moments).
 
         Each moment is given as (its part of the scratch memory, its values, its bias correction).
         """
-        moments = [each for each in self._moments() if each.start < span.stop and each.stop > span.start]
         for start, stop in pieces(span.size):
             first, last, values, parts = span.start + start, span.start + stop, self._scratch[: stop - start], []
             for each in moments:
@@ -107,14 +121,9 @@ class MomentMixing(Mixing):
                     parts.append((values[low - first : high - first], moment, each.correction))
             yield start, values, parts
 
-    def edges(self) -> Mapping[Any, Any]:
-        return self._models.edges()
 
-    def restore_edges(self, edges: Mapping[Any, Any]) -> None:
-        self._models.restore_edges(edges)
-
-    def retain_neighbors(self, peers: Collection[int]) -> None:
-        self._models.retain_neighbors(peers)
+def _on_host(moment: SecondMoment) -> SecondMoment:
+    return moment._replace(values=moment.values.cpu())
 
 
 def _padded_bytes(num_elements: int) -> int:

@@ -71,7 +71,7 @@ class ReplicaMixing(Mixing):
         self._wire = wire or state.wire
         self._start, self._first_stamp = torch.zeros(1).expand_as(self._x), 0
         if wire is None:
-            self._start = state.params.clone()
+            self._start = state.params.to("cpu", copy=True)
             digest = hashlib.blake2b(self._start.numpy().data, digest_size=STAMP_BYTES).digest()
             self._first_stamp = int.from_bytes(digest, "little") | 1 << 63  # greater than all stamps after a reset
         self._edges: dict[int, _Edge] = {}

@@ -11,7 +11,7 @@ from typing import Final
 import torch
 
 from grapevine.gossip.core.algorithm import Bottleneck, PeerState, Update, check_symmetric, lazy_buffers
-from grapevine.gossip.core.effects import Accumulated, Inbox, Mix, MixResult
+from grapevine.gossip.core.effects import Accumulated, Effects, GetSeconds, Inbox, Mix, MixResult, Seconds
 from grapevine.gossip.core.outliers import CORRUPT
 from grapevine.gossip.exchange.slices import PayloadCosts, SlicedEdge, are_equal
 from grapevine.gossip.mixing.formats import Mixing, agreed_plan
@@ -28,12 +28,12 @@ STEP_WINDOW: Final = 8
 
 
 class SliceMixing:
-    """The exchanges of one peer with `--mixing-order auto`. Call `exchange`, `mix_` with its answer, and then `advance`.
+    """The exchanges of one peer with `--mixing-order auto`. Call `exchange`, then `mix` with its answer, and at last `end_round`.
 
     Args:
         mixing: The format of `--wire-dtype`.
         changes: The format with int8 changes, or None if the user has chosen a format.
-        wrap: Adds to `changes` whatever `mixing` sends besides the model.
+        wrap: Adds to `changes` whatever `mixing` does besides the format.
     """
 
     def __init__(
@@ -49,11 +49,13 @@ class SliceMixing:
         self._edges: dict[int, SlicedEdge] = {}  # also those of former neighbours, which a random graph brings back
         self._neighbors: Collection[int] | None = None  # None if the graph never loses an edge
         self._steps: deque[float] = deque(maxlen=STEP_WINDOW)
+        self._step_seconds = 0.0  # of this round
         self._last = MixResult({}, {}, frozenset(), frozenset())
 
-    @property
-    def has_open_exchanges(self) -> bool:
-        return bool(self._last.busy)
+    def has_work(self, plan: RoundPlan) -> bool:
+        """Return whether there is anything to exchange during the computation of this round."""
+        has_slices = any(j in self._edges and not self._edges[j].span.is_whole for j in plan.neighbors)
+        return bool(has_slices or self._last.busy or self._last.waiting)
 
     def exchange(self, plan: RoundPlan, *, whole: bool, slices: bool) -> Mix:
         """Return the effect for the planned edges that carry whole models, slices, or both. It also answers waiting neighbours."""
@@ -76,12 +78,21 @@ class SliceMixing:
         send |= {j: torch.empty(0) for j in headers if j not in send}
         return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)), headers=headers)
 
-    def mix_(self, plan: RoundPlan, answer: MixResult, done: Accumulated, *, overlaps_whole: bool = False) -> Update:
-        """Mix the received slices into the model, and return an `Update` that reports the work `done`.
+    def mix(
+        self, plan: RoundPlan, answer: MixResult, done: Accumulated, *, overlaps_whole: bool = False
+    ) -> Effects[Update]:
+        """Mix the received slices into the model, and choose the next ones. Return an `Update` that reports the work `done`.
 
         Args:
             overlaps_whole: Whether whole models are sent during the computation too, as with mixed gradients.
         """
+        update = self._mix_(plan, answer, done, overlaps_whole)
+        seconds: Seconds = yield GetSeconds()
+        self._step_seconds = seconds.accumulating
+        self._advance(answer, update, seconds.calculating)
+        return update
+
+    def _mix_(self, plan: RoundPlan, answer: MixResult, done: Accumulated, overlaps_whole: bool) -> Update:
         update, spans = Update(done, answer.lost), {}
         for j, pair in answer.pairs.items():
             assert pair.own is not None
@@ -107,8 +118,8 @@ class SliceMixing:
                     update = update.merged(mixing.mix_(plan, inbox, done, late, chosen))
         return update
 
-    def advance(self, answer: MixResult, update: Update, seconds: float) -> None:
-        """Choose the next slice of each completed exchange, given the result of `mix_` and its duration."""
+    def _advance(self, answer: MixResult, update: Update, seconds: float) -> None:
+        """Choose the next slice of each completed exchange, given the result of `_mix_` and its duration."""
         self._last = answer._replace(pairs={})
         for j, pair in answer.pairs.items():
             edge, own, remote = self._edges[j], pair.own, pair.remote
@@ -119,9 +130,9 @@ class SliceMixing:
             if self._changes is not None and not edge.is_int8:
                 self._changes.discard(j)
 
-    def observe_step(self, seconds: float) -> None:
-        """Record for how long a round has computed."""
-        self._steps.append(seconds)
+    def end_round(self) -> None:
+        """Record for how long the round has computed."""
+        self._steps.append(self._step_seconds)
 
     def bottleneck(self) -> Bottleneck | None:
         """Return the edge with the smallest slices, or None if all edges exchange whole models."""

@@ -38,7 +38,7 @@ from grapevine.gossip.core.algorithm import Optimizer
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.training.chunks.chunk import Chunk
 from grapevine.training.chunks.spreading import Spreader
-from grapevine.training.devices import CPU, HostCopy, is_accelerator
+from grapevine.training.devices import CPU, SideStream, has_streams, is_accelerator
 
 
 class InFlight(StrEnum):
@@ -170,7 +170,7 @@ class Accumulator:
     """Sums the gradients of finished chunks for each round.
 
     It has two buffers [d] and swaps them when a round closes. So the sum that `close` returns stays unchanged while the next round begins.
-    On an accelerator, the sum stays on the device, and `close` copies it to the second buffer, which is on the host.
+    On an accelerator, the sum stays on the device, and `close` copies it to the second buffer without waiting for a running pass.
 
     Args:
         quota_chunks: The number of chunks in a full round, in all its local steps together.
@@ -182,6 +182,7 @@ class Accumulator:
         single_buffer: Whether to save the second buffer. The result of `close` is then valid only until the next `open`. The gradient of a
             chunk that finishes between two rounds must stay unchanged until then.
         device: The device of the gradients.
+        result_device: Where the algorithm uses them: the CPU, or `device`.
         spreader: Spreads a carried whole batch over several rounds. Local steps do not support it.
     """
 
@@ -196,6 +197,7 @@ class Accumulator:
         replaces_failed: bool = True,
         single_buffer: bool = False,
         device: torch.device = CPU,
+        result_device: torch.device = CPU,
         spreader: Spreader | None = None,
     ) -> None:
         if quota_chunks < 1:
@@ -210,8 +212,11 @@ class Accumulator:
         self._spreader = spreader
         self._nothing = torch.zeros(0)
         self._front = torch.empty(dim, device=device)
-        self._to_host = HostCopy(self._front) if is_accelerator(device) else None
-        self._back = self._to_host.host if self._to_host else self._front if single_buffer else torch.empty(dim)
+        self._stream, self._copies = SideStream(device), is_accelerator(device)
+        self._back = self._front
+        if self._copies or not single_buffer:
+            is_pinned = has_streams(device) and result_device == CPU
+            self._back = torch.empty(dim, device=result_device, pin_memory=is_pinned)
         self._carried: Tensor | None = None  # a finished gradient that waits for the single buffer
         self._round = -1
         self.is_open = False
@@ -377,8 +382,7 @@ class Accumulator:
                 self._carried = chunk.gradient
             else:
                 self._front.copy_(chunk.gradient)
-            if self._to_host is not None:
-                self._to_host.record_change()
+            self._stream.record_input()
         pending.batch_chunks += len(read_rounds)
         pending.batch_samples += chunk.num_samples
         pending.num_samples += chunk.num_samples
@@ -418,29 +422,31 @@ class Accumulator:
         local = self._local
         self._step(local, closes=True)
         done, self._pending = self._pending, _Pending()
-        self._publish(is_empty=not done.read_rounds)
+        if local is not None and done.read_rounds:
+            local.displacement(out=self._front)
+            self._stream.record_input()
         self.is_open = False
-        num_chunks = len(done.read_rounds)
-        fresh = done.read_rounds.count(round) == num_chunks
-        staleness = (0,) * num_chunks if fresh else tuple([round - read for read in done.read_rounds])
-        grad_sum, displacement = (self._back, None) if local is None else (self._nothing, self._back)
-        work = done.num_samples, num_chunks, done.loss_sum, staleness
-        result = Accumulated(grad_sum, *work, reason, displacement, gradient_norm=done.gradient_norm)
-        if self._spreader is not None:
-            result = self._spreader.portion(result, has_late_batch=done.num_extra > 0)
+        with self._stream:
+            self._publish(is_empty=not done.read_rounds)
+            result = self._result(done, round, reason)
         self._samples["applied"] += result.num_samples
         return result
 
+    def _result(self, done: _Pending, round: int, reason: str) -> Accumulated:
+        num_chunks = len(done.read_rounds)
+        fresh = done.read_rounds.count(round) == num_chunks
+        staleness = (0,) * num_chunks if fresh else tuple([round - read for read in done.read_rounds])
+        grad_sum, displacement = (self._back, None) if self._local is None else (self._nothing, self._back)
+        work = done.num_samples, num_chunks, done.loss_sum, staleness
+        result = Accumulated(grad_sum, *work, reason, displacement, gradient_norm=done.gradient_norm)
+        return result if self._spreader is None else self._spreader.portion(result, has_late_batch=done.num_extra > 0)
+
     def _publish(self, *, is_empty: bool) -> None:
         """Make `_back` the result of the round."""
-        if self._local is not None and not is_empty:
-            self._local.displacement(out=self._front)
-            if self._to_host is not None:
-                self._to_host.record_change()
-        if self._to_host is None:
+        if not self._copies:
             self._front, self._back = self._back, self._front
         elif not is_empty:
-            self._to_host.fetch()
+            self._back.copy_(self._front)
         if is_empty:
             self._back.zero_()
 

@@ -20,7 +20,7 @@ from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.system.logs import event
 from grapevine.training.chunks.split_check import SplitCheck, quick_check
 from grapevine.training.data import Indices, SampleStream
-from grapevine.training.devices import is_out_of_memory, selected
+from grapevine.training.devices import current_stream, is_out_of_memory, selected
 from grapevine.training.flat import FlatModel
 from grapevine.training.reading import batch_reader, some_samples
 from grapevine.training.task import Batch, Task, seeded
@@ -80,6 +80,7 @@ class LocalGradientWorker:
         self._buffers = model.buffers.clone()
         self._device = model.vector.device
         self._backward = _Backward(model)
+        self._stream = current_stream(self._device)
 
     @property
     def dim(self) -> int:
@@ -87,6 +88,8 @@ class LocalGradientWorker:
 
     def load(self, params: Tensor) -> None:
         """Copy these parameters and buffers [d] into the model. The following gradients are computed with them."""
+        if self._stream is not None:  # the caller may have selected another stream
+            current_stream(self._device).wait_stream(self._stream)
         self._model.load(params)
         self._buffers.copy_(self._model.buffers)
 

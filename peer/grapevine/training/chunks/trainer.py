@@ -252,6 +252,11 @@ class Trainer:
                 self._stream.take_part(*self._part)
             self._condition.notify_all()
 
+    def wait_for_pass(self, timeout: float) -> None:
+        """Wait until the thread computes, or has nothing to do."""
+        with self._condition:
+            self._condition.wait_for(lambda: self.in_flight or not self._has_work(), timeout)
+
     def close(self, round: int, reason: str) -> Accumulated:
         """Close the round and return the gradients that count in it. With --in-flight drain, call `hold` before, and wait until `in_flight`
         is False."""
@@ -357,6 +362,7 @@ class Trainer:
         seed, position, indices = self._stream.seed, self._stream.position, self._stream.next(num_chunks)
         accumulator.start_chunk(len(indices), num_chunks)
         self._num_started += num_chunks
+        self._condition.notify_all()
         batch = accumulator.batch(accumulator.pending_chunks)
         return _Work(number, num_chunks, accumulator.round, batch, indices, seed, position, begin, self._clock.now())
 
