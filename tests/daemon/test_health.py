@@ -87,6 +87,21 @@ async def test_a_stopped_peer_with_a_hung_trainer_saves_its_last_round(options: 
     assert max(read(file).round for file in files_of(tmp_path, 2)) == rig.peers[2].runner.master.rounds
 
 
+@in_virtual_time
+async def test_a_stop_does_not_wait_for_a_long_step_during_which_the_peer_has_mixed(tmp_path: Path) -> None:
+    with (
+        mock.patch("grapevine.daemon.checkpointing.is_due", return_value=False),
+        mock.patch("grapevine.gossip.exchange.slices.SlicedEdge._proposal", return_value=(0.5, 0.5)),
+    ):
+        rig, tasks = await start(checkpoint=tmp_path, chunk_seconds=40.0)
+        await asyncio.sleep(10)
+        assert rig.peers[2].runner.interpreter.exchanger.completed
+        rig.peers[2].request_stop("a test")
+        await asyncio.wait_for(tasks[2], 10)
+        await stop(rig, tasks)
+    assert [read(file).round for file in files_of(tmp_path, 2)] == [2]
+
+
 @pytest.mark.parametrize("options", [{"algorithm": "matcha"}, {"algorithm": "relay"}, {"in_flight": "drain"}], ids=str)
 @in_virtual_time
 async def test_a_peer_with_a_hung_trainer_is_reported_and_ends_with_the_run(options: dict[str, Any]) -> None:

@@ -142,6 +142,19 @@ def test_int8_is_the_default_on_a_slow_link_but_never_replaces_a_chosen_format()
     assert chosen.distance_left() > 0.4, "the first pass has not ended"
 
 
+class Buffered(Flat):
+    def model(self) -> nn.Module:
+        model = nn.Embedding(1, D // 2)
+        model.register_buffer("statistics", torch.zeros(D // 2))
+        return model
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_unequal_edges_keep_the_mean_of_the_buffers(seed: int) -> None:
+    run = Links(unequal_edges(seed), "Buffered", peers=4, max_rounds=40)
+    torch.testing.assert_close(run.after.mean(0), run.before.mean(0))
+
+
 class Masked(Flat):
     def model(self) -> nn.Module:
         model = super().model()

@@ -30,7 +30,7 @@ from grapevine.assembly.parts import (
     project_schedule,
 )
 from grapevine.assembly.splitting import make_planner
-from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, make_gradient_worker
+from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, local_peers, make_gradient_worker
 from grapevine.gossip.core.algorithm import Algorithm, Optimizer
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.gossip.round_closing.policies import ClosingPolicy
@@ -172,7 +172,7 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         fingerprint = master.layout.fingerprint()
         device = device if trainer_kind == "thread" else CPU
         vector, optimizer = master.vector, make_optimizer(config, task, master, master.vector)
-        if mixes_on_device(config) and optimizer.supports_any_device and _has_room(device, vector):
+        if mixes_on_device(config) and optimizer.supports_any_device and _has_room(config, peer, device, vector):
             optimizer = make_optimizer(config, task, master, vector := vector.to(device))
         algorithm = make_algorithm(config, peer, vector, optimizer)
         accumulator = make_accumulator(
@@ -212,9 +212,12 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         raise
 
 
-def _has_room(device: torch.device, vector: Tensor) -> bool:
+def _has_room(config: Config, peer: int, device: torch.device, vector: Tensor) -> bool:
     """Return whether an accelerator can hold the peer's model and optimizer, and run their operations beside the trainer's."""
-    return has_streams(device) and DEVICE_VECTORS * vector.nbytes <= DEVICE_FRACTION * free_bytes(device)
+    if not has_streams(device):
+        return False
+    num_sharing = sum(device_of_peer(config.device, j) == device for j in local_peers(config, peer))
+    return num_sharing * DEVICE_VECTORS * vector.nbytes <= DEVICE_FRACTION * free_bytes(device)
 
 
 def warm_up(config: Config, parts: Parts) -> None:

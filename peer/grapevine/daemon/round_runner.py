@@ -141,7 +141,7 @@ class RoundRunner:
 
     @property
     def is_state_whole(self) -> bool:
-        """Whether the algorithm has the state of a finished round, so that a snapshot is valid even if the current round is cancelled."""
+        """Whether the algorithm has not begun its update, so that a snapshot is valid even if the current round is cancelled."""
         if self.interpreter.views or self._algorithm.broadcast or self._algorithm.shares_batches:
             return True
         return not self._num_advances or (self._num_advances == 1 and self._versions() == self._versions_before)
@@ -361,11 +361,14 @@ class RoundRunner:
                 step = advance(action.generator, action.answer)
                 self.master.rounds += isinstance(step, Update)
                 self._num_advances *= not isinstance(step, Update)
+                if only_mixes:
+                    self._versions_before = self._versions()
                 return step
 
         spans = self._control.spans
         began = spans.now() if spans is not None else 0
-        self._num_advances += 1
+        only_mixes = self.interpreter.is_overlapping
+        self._num_advances += not only_mixes
         step = await self.off_loop(work)
         if spans is not None:
             spans.mixed(began)

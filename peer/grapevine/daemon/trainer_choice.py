@@ -96,10 +96,16 @@ def num_cores(config: Config, peer: int) -> int:
     """Return how many cores a peer uses for its gradients: its share of this host's cores, or OMP_NUM_THREADS."""
     if (given := os.environ.get("OMP_NUM_THREADS", "")).isdecimal():
         return max(int(given), 1)
+    return max(available_cores() // len(local_peers(config, peer)), 1)
+
+
+def local_peers(config: Config, peer: int) -> list[int]:
+    """Return the peers on the host of this one."""
     hosts = [address.rpartition(":")[0] for address in config.addresses]
     # `grapevine up` gives no addresses, and runs all peers on this host.
-    num_peers = hosts.count(hosts[peer]) if hosts else config.peers
-    return max(available_cores() // num_peers, 1)
+    if not hosts:
+        return [*range(config.peers)]
+    return [j for j, host in enumerate(hosts) if host == hosts[peer]] if peer < len(hosts) else [peer]
 
 
 def available_cores() -> int:

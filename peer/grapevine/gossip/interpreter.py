@@ -212,6 +212,11 @@ class RoundInterpreter:
         self._opened_at: float | None = None  # when the trainer began its batch, minus `mixing` at that time
         self._close_reason = ""  # of a round whose batch is still open
 
+    @property
+    def is_overlapping(self) -> bool:
+        """Whether the trainer computes while the algorithm runs. The algorithm then only mixes, so its state stays valid."""
+        return self._started is not None
+
     # events
 
     def begin(self) -> None:
@@ -272,7 +277,7 @@ class RoundInterpreter:
         while True:
             started = self.waits.now
             step = yield Advance(generator, answer)
-            self.mixing += 0.0 if self._started else self.waits.now - started
+            self.mixing += 0.0 if self.is_overlapping else self.waits.now - started
             if isinstance(step, Update):
                 break
             if isinstance(step, GetSeconds):

@@ -132,6 +132,7 @@ class SideStream:
         if self._stream is not None:
             if self._ready is not None:
                 self._stream.wait_event(self._ready)
+            self._exit.enter_context(selected(self._device))  # otherwise a new thread initializes the first GPU too
             self._exit.enter_context(self._backend.stream(self._stream))
             self._exit.callback(self._stream.synchronize)
 
@@ -152,7 +153,11 @@ class ModelLock:
 
     def __enter__(self) -> None:
         self.mutex.acquire()
-        self._stream.__enter__()
+        try:
+            self._stream.__enter__()
+        except BaseException:
+            self.mutex.release()
+            raise
 
     def __exit__(self, *error: object) -> None:
         try:

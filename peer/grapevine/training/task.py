@@ -230,8 +230,8 @@ class Task(ABC):
         DDP. It must then compute the same result on all peers.
 
         Args:
-            params: The trainable parameters by name, in float32. They are on the CPU, or with local steps on `--device`. `.grad` is None
-                if the batch did not use the parameter.
+            params: The trainable parameters by name, in float32. They are on the CPU or on `--device`, so create new tensors on
+                their device. `.grad` is None if the batch did not use the parameter.
         """
 
     def accuracy(self, outputs: Any, targets: Any) -> float | None:

@@ -154,14 +154,14 @@ def sliced_round(algorithm: GossipAlgorithm, slices: SliceMixing, plan: RoundPla
             yield StartTrainer()
         exchange = slices.exchange(overlapped, slices=True, whole=gradients is not None)
         update = Update(NO_WORK)
-        if is_early:
+        if is_early:  # mix the slices that arrive before the round closes; the next `Mix` only finishes the others
             update = yield from slices.mix(overlapped, (yield exchange), NO_WORK)
             exchange = Mix({}, {})
         exchange = exchange._replace(keeps_in_step=_keeps_in_step(algorithm))
         done, answer = yield Both(accumulate, exchange, delays_others=True)
         if gradients:
             done = yield from gradients.mix(plan, answer, done)
-        update = update.merged((yield from slices.mix(overlapped, answer, done, overlaps_whole=gradients is not None)))
+        update = update.merged((yield from slices.mix(overlapped, answer, done)))
     else:
         update = Update(done := (yield accumulate))
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection
-from contextlib import nullcontext
 from statistics import median_high
 from typing import Final
 
@@ -78,21 +77,15 @@ class SliceMixing:
         send |= {j: torch.empty(0) for j in headers if j not in send}
         return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)), headers=headers)
 
-    def mix(
-        self, plan: RoundPlan, answer: MixResult, done: Accumulated, *, overlaps_whole: bool = False
-    ) -> Effects[Update]:
-        """Mix the received slices into the model, and choose the next ones. Return an `Update` that reports the work `done`.
-
-        Args:
-            overlaps_whole: Whether whole models are sent during the computation too, as with mixed gradients.
-        """
-        update = self._mix_(plan, answer, done, overlaps_whole)
+    def mix(self, plan: RoundPlan, answer: MixResult, done: Accumulated) -> Effects[Update]:
+        """Mix the received slices into the model, and choose the next ones. Return an `Update` that reports the work `done`."""
+        update = self._mix_(plan, answer, done)
         seconds: Seconds = yield GetSeconds()
         self._step_seconds = seconds.accumulating
         self._advance(answer, update, seconds.calculating)
         return update
 
-    def _mix_(self, plan: RoundPlan, answer: MixResult, done: Accumulated, overlaps_whole: bool) -> Update:
+    def _mix_(self, plan: RoundPlan, answer: MixResult, done: Accumulated) -> Update:
         update, spans = Update(done, answer.lost), {}
         for j, pair in answer.pairs.items():
             assert pair.own is not None
@@ -106,11 +99,10 @@ class SliceMixing:
                 update = update.merged(Update(done, {j: CORRUPT}))
             else:
                 spans[j] = pair.own.is_int8, Span(pair.own.start, pair.own.stop, self._costs.total)
-        if not self._has_model:
+        if not (self._has_model and spans):
             return update.merged(Update(done, num_received=len(spans), neighbor_distance=0.0 if spans else None))
         plan, pairs = agreed_plan(plan, answer), answer.pairs
-        is_before_step = overlaps_whole or not all(span.is_whole for _, span in spans.values())
-        with lazy_buffers(self._state) if is_before_step else nullcontext():
+        with lazy_buffers(self._state):  # also after the step, because the other end may mix before its own
             for is_int8, mixing in self._mixings.items():  # fp32 first, because it needs the model as it was sent
                 if chosen := {j: span for j, (each, span) in spans.items() if each == is_int8}:
                     inbox = Inbox({j: pairs[j].received for j in chosen})

@@ -228,8 +228,8 @@ class Trainer:
     ) -> None:
         """Open a round, and compute its gradients at these params [d].
 
-        They must not change until the round is closed. If a gradient of the round before is still being computed, its computation
-        continues.
+        If a gradient of the round before is still being computed, its computation continues. The thread copies the params before its
+        next pass, so it sees the changes until then. With local steps, they must not change until the round is closed.
 
         Args:
             lock: The thread holds it while it copies the parameters, before the next computation. With local steps, they are copied at
