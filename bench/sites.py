@@ -44,6 +44,14 @@ WORKLOAD = f"--epochs {EPOCHS} --sample-ms 0.1 --slowness 1 4 1 1"
 KILLED_SITE, KILLED_EPOCH = 2, 1
 MAX_SECONDS = 300.0
 ONE_THREAD = Run("", "")
+ACCUMULATING_LOOP = """\
+    for number, (x, y) in enumerate(loader, epoch * len(loader) + 1):
+        (criterion(model(x), y) / {0}).backward()
+        if number % {0} == 0:
+            optimizer.step()
+            schedule.step()
+            optimizer.zero_grad()
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +63,8 @@ class Row:
         options: Options for `grapevine run`, or None to run without Grapevine.
         rounds: FedAvg rounds per epoch, or 0 to run without Flower.
         weight: A Python expression for a site's weight in FedAvg.
+        accumulates: The number of batches for each optimizer step.
+        batch_sizes: Those of the sites, if they differ.
     """
 
     name: str
@@ -63,6 +73,8 @@ class Row:
     restarts: bool = False
     rounds: int = 0
     weight: str = "len(train)"
+    accumulates: int = 1
+    batch_sizes: tuple[int, ...] = ()
 
     def key(self, seed: object) -> str:
         return f"{self.name} | {WORKLOAD} | {seed}"
@@ -75,6 +87,8 @@ ROWS = [
     Row("Grapevine, `--compress`", options="--compress"),
     Row("Grapevine, a site is killed and restarted", options="", restarts=True),
     Row("Grapevine, `--local-steps 8`", options="--local-steps 8"),
+    Row("Grapevine, the script accumulates 8 batches", options="", accumulates=8),
+    Row("Grapevine, batches of 256 to 25, in proportion to the sites", options="", batch_sizes=(256, 119, 55, 25)),
     Row("Grapevine, `dpsgd`", options="--algorithm dpsgd"),
     Row("Grapevine, `matcha`", options="--algorithm matcha"),
     Row("Flower, a round in each epoch", rounds=1),
@@ -120,10 +134,25 @@ def bytes_sent(port: str, token: str) -> float:
     return 0.0
 
 
+def accumulating(example: str, num_batches: int) -> str:
+    """Return the example with gradient accumulation, which continues across epochs."""
+    first = example.index("    for x, y in loader:\n")
+    loop = example[first : example.index(flower_port.STEP) + len(flower_port.STEP)]
+    changed = example.replace(loop, ACCUMULATING_LOOP.format(num_batches))
+    return changed.replace("given.epochs * len(loader))", f"given.epochs * len(loader) // {num_batches})")
+
+
 def with_grapevine(row: Row, script: Sequence[str], folder: Path, count: int = SITES) -> Result:
     keyring, ports = new_keyring(), [free_address().rpartition(":")[2] for _ in range(count)]
     (folder / "secret").touch(0o600)
     (folder / "secret").write_text(keyring.secrets[0])
+    lines = 0
+    if row.accumulates > 1:
+        (folder / "accumulating.py").write_text(changed := accumulating(EXAMPLE.read_text(), row.accumulates))
+        script, lines = (
+            [*script, "--script", "accumulating.py"],
+            flower_port.changed_lines(EXAMPLE.read_text(), changed),
+        )
     words = (
         f"-m grapevine run --partition own {row.options} --join {free_address()} --peers {count} --secret-file secret"
     )
@@ -131,6 +160,8 @@ def with_grapevine(row: Row, script: Sequence[str], folder: Path, count: int = S
         [sys.executable, *words.split(), "--metrics-port", port, *script, "--site", str(site)]
         for site, port in enumerate(ports)
     ]
+    for command, size in zip(commands, row.batch_sizes, strict=False):
+        command += ["--batch", str(size)]
     sent, must_kill = 0.0, row.restarts
     with started(commands, ONE_THREAD, folder) as processes:
         for tick in while_running(processes):
@@ -145,7 +176,7 @@ def with_grapevine(row: Row, script: Sequence[str], folder: Path, count: int = S
         if found := re.search(r".*quarantine.*", (folder / f"{site}.err").read_text()):
             raise RunFailed(f"an honest site was quarantined: {found[0]}")
     missing = re.findall(r"were missing .*", (folder / "0.err").read_text())
-    return {**printed(folder, count), "bytes": sent, "lines": 0, "missing": missing}
+    return {**printed(folder, count), "bytes": sent, "lines": lines, "missing": missing}
 
 
 def with_flower(row: Row, script: Sequence[str], folder: Path) -> Result:
