@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import random
-import re
 from collections.abc import Callable
 from functools import cache
-from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
 import torch
-from rich.console import Console
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from grapevine import Task
 from grapevine.gossip.core.round import RoundReport
-from grapevine.monitoring.terminal.live import summary
-from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
 
@@ -204,28 +199,3 @@ def test_gradients_cross_only_the_edges_with_whole_models() -> None:
     assert run.reports[0][40].timing.began < 41
     assert run.peers[2].bytes_sent == 41 * 2 * (4 * D + 4 * D + 8)
     assert run.peers[0].bytes_sent < 0.55 * run.peers[2].bytes_sent
-
-
-@pytest.mark.parametrize(
-    ("wire_dtype", "slices", "advice"), [(None, 13, ""), ("fp32", 50, "; leave out --wire-dtype to send int8")]
-)
-def test_the_summary_shows_that_the_link_limits_the_mixing(
-    tmp_path: Path, wire_dtype: str | None, slices: int, advice: str
-) -> None:
-    """A model of 1 MB takes 40 steps. The task `timing` exchanges only the headers of its slices."""
-    (scenario := tmp_path / "link.toml").write_text("[network]\nlatency = 0\nbandwidth = '25kB/s'\n")
-    options = {
-        "task": "timing",
-        "peers": 2,
-        "chunks": 1,
-        "chunk_seconds": 1.0,
-        "max_rounds": 60,
-        "scenario": str(scenario),
-    }
-    report = simulate(config(**options, wire_dtype=wire_dtype), num_parameters=250_000)
-    assert [peer["slices_per_model"] for peer in report["peers"]] == pytest.approx([slices] * 2, abs=1)
-    (console := Console(width=200, record=True)).print(summary(report, None))
-    assert re.search(
-        rf"slices per model +\d+ +on the slowest edge, limited by the bandwidth of peer 0{advice} *│",
-        console.export_text(),
-    )

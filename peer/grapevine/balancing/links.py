@@ -14,10 +14,12 @@ SENDING: Final = 0.1
 MIN_ROUND_TRIP: Final = 0.003
 #: A step needs about this many round trips: one to the leader, and two for the all-reduce.
 ROUND_TRIPS: Final = 3
-LATENCY: Final = (
-    "network latency is the bottleneck ({round_trip:.0f} ms per round trip); "
-    "communicate less often, with larger batches, gradient accumulation or --local-steps"
+_LESS_OFTEN: Final = (
+    "network latency is the bottleneck ({round_trip:.0f} ms per round trip); communicate less often, with "
 )
+LATENCY: Final = _LESS_OFTEN + "larger batches, gradient accumulation or --local-steps"
+#: Local steps cost much more accuracy on non-IID data.
+LATENCY_OF_SITES: Final = _LESS_OFTEN + "gradient accumulation"
 
 
 def is_bottleneck(sending_seconds: float, step_seconds: float) -> bool:

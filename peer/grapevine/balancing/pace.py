@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from numpy import median
 
-from grapevine.balancing.links import LATENCY, ROUND_TRIPS, is_latency_bound
+from grapevine.balancing.links import LATENCY, LATENCY_OF_SITES, ROUND_TRIPS, is_latency_bound
 from grapevine.balancing.shards import ShardAssignment
 from grapevine.balancing.summary import ADVICE_SECONDS, GOOD_EFFICIENCY, is_poor, speedup_messages, steps_message
 
@@ -62,6 +62,7 @@ class SpeedupMeter:
         is_whole: Whether every peer computes full batches instead of shards.
         fix: The fix to suggest if communication is the bottleneck.
         counts_samples: Whether additional peers add samples instead of shortening the steps.
+        is_site: Whether each peer has its own dataset.
 
     Attributes:
         num_steps: The number of steps that this peer made, with the cluster or alone.
@@ -72,11 +73,22 @@ class SpeedupMeter:
         has_unequal_sites: Whether the sites of a federated run have different amounts of data.
         has_copied: Whether this peer loaded the state of another peer.
         round_trip: The round-trip time to the farthest peer in seconds, or 0 if it is unknown.
+        has_slow_edge: Whether a gossip edge carries slices or is late. The steps do not wait for such an edge.
+        edge_advice: The message about that edge, or "" if it costs little.
+        rate_advice: The message about the learning rate for the global batch, or "".
         whole_seconds: This peer's measured compute times for full batches, scaled to the size of the first step.
     """
 
-    def __init__(self, *, is_whole: bool = False, fix: str = FIX_UNCOMPRESSED, counts_samples: bool = False) -> None:
+    def __init__(
+        self,
+        *,
+        is_whole: bool = False,
+        fix: str = FIX_UNCOMPRESSED,
+        counts_samples: bool = False,
+        is_site: bool = False,
+    ) -> None:
         self.fix = fix
+        self._latency_message = LATENCY_OF_SITES if is_site else LATENCY
         self._counts_samples = counts_samples
         self.num_steps = 0
         self.num_gone = 0
@@ -96,6 +108,8 @@ class SpeedupMeter:
         )
         self._num_bytes = 0
         self.round_trip = 0.0
+        self.has_slow_edge = False
+        self.edge_advice = self.rate_advice = ""
         self._steps_per_exchange = 1
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
         self.whole_seconds: deque[float] = deque(maxlen=MAX_STEPS)
@@ -241,6 +255,8 @@ class SpeedupMeter:
                 "that of one machine"
             )
         yield from self._speedup_messages(self.overall_speedup)
+        if self.rate_advice:
+            yield self.rate_advice
 
     def news(self) -> Iterator[str]:
         """Yield the speedup messages once after peers joined, as soon as the measurement is reliable."""
@@ -253,6 +269,8 @@ class SpeedupMeter:
         if self.num_peers > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
             counts_samples = self.is_whole or self._counts_samples
             yield from speedup_messages(gain, self.num_peers, self.reason(), counts_samples=counts_samples)
+        if self.edge_advice:
+            yield self.edge_advice
 
     def reason(self) -> str:
         """Return a message with the bottleneck, or an empty string if the speedup is good."""
@@ -278,8 +296,10 @@ class SpeedupMeter:
             )
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
         num_idle = self.num_peers - self.num_making_steps
+        if self.has_slow_edge:
+            return self._remaining_bottleneck(computing, waiting)
         if self._is_latency_bound(computing, waiting):
-            return "latency", LATENCY.format(round_trip=1000 * self.round_trip)
+            return "latency", self._latency_message.format(round_trip=1000 * self.round_trip)
         if waiting > WAITING * (computing + waiting) and self._num_bytes > LARGE_BYTES:
             size = f"{self._num_bytes / 1e6:.0f} MB"
             return (

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from rich.console import Console
 
+from grapevine.balancing.gossip_advice import rate_advice
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.launch.addresses import page_address
 from grapevine.launch.slots.process import open_peer
@@ -132,10 +133,20 @@ async def _run(
         if has_diverged and slot.config.checkpoint is not None:
             advice = "the checkpoints may hold the diverged model; to start from scratch, add --run with a new name"
             reporter.emit(advice, "said", style="yellow")
+        if results.fatal is None:
+            _advise(peer, reporter)
         for message in peer.fault_watch.summary():
             reporter.emit(message, "said", style="red")
         await asyncio.to_thread(results.write_report, report)
     return report, bool(peer.resumed)
+
+
+def _advise(peer: Peer, reporter: Reporter) -> None:
+    """Print what limits the speedup of gossip."""
+    config, outcome = peer.config, peer.outcome
+    num_batches = outcome.samples / (outcome.rounds * config.batch_size) if outcome and outcome.rounds else 1.0
+    for message in filter(None, (peer.edge_advice(), rate_advice(num_batches, config.model_dump()))):
+        reporter.emit(message, "said")
 
 
 def _describe_model(peer: Peer, report: Mapping[str, Any], reporter: Reporter) -> dict[str, object]:

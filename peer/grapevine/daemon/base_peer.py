@@ -16,6 +16,7 @@ from torch import Tensor
 
 from grapevine.assembly.elasticity import growth_obstacle
 from grapevine.assembly.parts import parameter_server_of
+from grapevine.balancing.gossip_advice import edge_advice
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.fault_watch import FaultWatch
 from grapevine.daemon.healing import keep_healing
@@ -475,7 +476,11 @@ class BasePeer(ABC):
         )
 
     def _reason(self) -> str:
-        return self.control.progress().limit()[1]
+        return self.control.progress().limit()[1] or self.edge_advice()
+
+    def edge_advice(self) -> str:
+        """Return a message about this peer's slowest gossip edge, or "" if it costs little."""
+        return edge_advice(edge, self.config.model_dump()) if (edge := self.totals.slow_edge(self.peer)) else ""
 
     def _shown_state(self) -> str:
         return "resting" if self.state == "training" and self.monitor.rests(self.peer) else self.state

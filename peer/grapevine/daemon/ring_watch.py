@@ -27,6 +27,8 @@ _KEY: Final = struct.Struct("<QQ")
 SAMPLE_EVERY: Final = 16
 #: A link limits the ring if its transfers take this fraction of each measured round, for this many of them and this many seconds.
 MIN_FRACTION, MIN_ROUNDS, MIN_SECONDS = 0.4, 3, 10.0
+FIX: Final = "Use --algorithm dpsgd, which trains on during slow transfers, or send less with more --local-steps or --wire-dtype int8"
+FIX_NON_IID: Final = "Send less often, with gradient accumulation or larger batches"
 
 
 @dataclass(slots=True)
@@ -60,10 +62,12 @@ class RingWatch:
 
     Args:
         is_script: Whether to also print the warning, because scripts hide the log.
+        is_iid: Whether the data of all peers is alike. Otherwise local steps cost much more accuracy than larger batches.
     """
 
-    def __init__(self, transport: Transport, *, is_script: bool) -> None:
+    def __init__(self, transport: Transport, *, is_script: bool, is_iid: bool = True) -> None:
         self._transport, self._is_script = transport, is_script
+        self._fix = FIX if is_iid else FIX_NON_IID
         self._incoming: defaultdict[int, _Incoming] = defaultdict(_Incoming)
 
     def watch(self, peer: int, handle: ExchangeHandle, *, sends: bool, receives: bool) -> None:
@@ -113,8 +117,7 @@ class RingWatch:
     def _warn(self, peer: int, transfer_seconds: float, round_seconds: float) -> None:
         message = (
             f"the link from peer {peer} to peer {self._transport.identity.peer} limits the ring all-reduce: its transfers take "
-            f"{transfer_seconds:.3g} s of a round of {round_seconds:.3g} s. Use --algorithm dpsgd, which trains on during slow transfers, "
-            "or send less with more --local-steps or --wire-dtype int8"
+            f"{transfer_seconds:.3g} s of a round of {round_seconds:.3g} s. {self._fix}"
         )
         log.warning("%s", message, extra=event("slow-link", neighbor=peer, seconds=transfer_seconds))
         if self._is_script:

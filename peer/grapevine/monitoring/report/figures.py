@@ -248,6 +248,17 @@ class PeerSummary:
         "What limits the slices of that edge: `link`, `cpu`, or `neighbor` for the CPU of the other end",
         lambda of: of.totals.bottleneck.cause if of.totals.bottleneck else None,
     )
+    slow_edge_rounds: float = figure(
+        "Rounds that its slowest edge needs to exchange a model, in slices or late. 1 if all edges exchange whole models on time",
+        lambda of: edge.rounds if (edge := of.totals.slow_edge(of.peer)) else 1.0,
+    )
+    slow_edge_neighbor: int | None = figure(
+        "The other end of that edge", lambda of: edge.neighbor if (edge := of.totals.slow_edge(of.peer)) else None
+    )
+    slow_edge_cause: str | None = figure(
+        "What limits that edge: as in `slices_limited_by`, or `late` if each exchange takes that many rounds",
+        lambda of: edge.cause if (edge := of.totals.slow_edge(of.peer)) else None,
+    )
     gain: float = figure(
         "Speedup over the fastest single machine. 0 if the algorithm does not shard batches",
         lambda of: of.gain,

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
+from statistics import median_low
 
+from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.gossip.core.algorithm import Bottleneck
 from grapevine.gossip.core.round import RoundReport
 
@@ -12,6 +14,8 @@ from grapevine.gossip.core.round import RoundReport
 TIMELINE_ROUNDS = 300
 #: The training loss is the mean of this many rounds.
 LOSS_ROUNDS = 32
+#: The usual staleness of an edge is the median of this many exchanges.
+RECENT_EXCHANGES = 5
 
 
 @dataclass(slots=True)
@@ -86,6 +90,8 @@ class Totals:
     round_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=32))
     _losses: deque[tuple[int, float, int]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     _rounds_cut_off: int = 0
+    #: The staleness of the recent exchanges, for each neighbour with a late one among them.
+    _late: dict[int, deque[int]] = field(default_factory=dict)
     #: (number of rounds, the value of `typical_round_seconds` for them).
     _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)
 
@@ -118,6 +124,24 @@ class Totals:
             self._losses.popleft()
         self._losses.append((report.round, report.loss_sum, report.num_samples))
         self._add_times(report)
+        self._add_staleness(report)
+
+    def _add_staleness(self, report: RoundReport) -> None:
+        for neighbor, staleness in report.mixed.items():
+            if staleness or neighbor in self._late:
+                # It begins with one exchange on time, because a single late one may be due to a pause.
+                recent = self._late.setdefault(neighbor, deque([0], RECENT_EXCHANGES))
+                recent.append(staleness)
+                if not any(recent):
+                    del self._late[neighbor]
+        for neighbor in report.lost:
+            self._late.pop(neighbor, None)
+
+    def slow_edge(self, peer: int) -> SlowEdge | None:
+        """Return the edge of this peer with the most slices or the latest exchanges, or None if all get whole models on time."""
+        edges = [SlowEdge(peer, each.neighbor, each.exchanges, each.cause)] if (each := self.bottleneck) else []
+        edges += (SlowEdge(peer, j, 1.0 + median_low(recent), "late") for j, recent in self._late.items())
+        return max((edge for edge in edges if edge.rounds > 1), key=lambda edge: edge.rounds, default=None)
 
     def count_alone(self, is_alone: bool) -> None:
         """Record whether a peer that shards batches ran the last round alone, because it lost all other peers."""

@@ -11,11 +11,13 @@ from typing import Any, Self, TypeAlias
 
 from rich.console import Console, Group
 from rich.live import Live
+from rich.padding import Padding
 from rich.panel import Panel
 from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
+from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice
 from grapevine.gossip.algorithms import traits_of
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import Reporter
@@ -115,6 +117,8 @@ class ProgressView(Reporter):
         facts: dict[str, Any] = {
             name: value for name, value in report.items() if isinstance(value, bool | int | float | str | None)
         }
+        for message in advice(report):
+            self.note(message)
         ended = report["error"] or report["stop_reason"]
         self.emit(f"the run ended after {report['wall_seconds']:.1f} s: {ended}", "summary", **facts)
 
@@ -255,12 +259,11 @@ def summary(report: Mapping[str, Any], target: float | None) -> Panel:
         table.add_row(*row)
     is_clean = not faults and (target is None or seconds is not None)
     style = "red" if error is not None else "green" if is_clean else "yellow"
-    shown = Group(table, Text(f"\n {gain}", style="bold")) if (gain := gain_text(report)) else table
+    gain = [Text(f"\n {text}", style="bold")] if (text := gain_text(report)) else []
+    shown = Group(table, *gain, *(Padding(Text(message), (0, 1), expand=False) for message in advice(report)))
     return Panel.fit(shown, title="grapevine", title_align="left", border_style=style)
 
 
-#: Fewer slices per model cost little, and the delays of a busy host can cause them.
-MANY_SLICES = 8
 #: A row of the summary: a name, a value and an explanation.
 SummaryRow: TypeAlias = tuple[str, str | Text, str | Text]
 
@@ -339,20 +342,22 @@ def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         if traits_of(report["config"]["algorithm"]).has_rounds or report["max_staleness"]:
             yield "staleness", known(report["max_staleness"]), "updates at most, for a gradient"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
-        yield from _slices(report)
 
 
-def _slices(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
-    """Yield what limits the mixing, if an edge needs many slices for the model."""
-    limited = [row for row in report["peers"] if row.get("slices_limited_by") in ("link", "cpu")]
-    if (row := max(limited, key=lambda row: row["slices_per_model"], default=None)) and row[
-        "slices_per_model"
-    ] >= MANY_SLICES:
-        is_link = row["slices_limited_by"] == "link"
-        why = f"on the slowest edge, limited by {'the bandwidth' if is_link else 'the CPU'} of peer {row['peer']}"
-        if is_link and report["config"]["wire_dtype"] in ("fp32", "bf16", "fp16"):
-            why += "; leave out --wire-dtype to send int8"
-        yield "slices per model", f"{row['slices_per_model']:.0f}", why
+def advice(report: Mapping[str, Any]) -> list[str]:
+    """Return the messages about what limits the speedup of gossip: the slowest edge, and the learning rate."""
+    config = report["config"]
+    if report["error"] is not None or not report["rounds"]:
+        return []
+    edges = (
+        SlowEdge(row["peer"], row["slow_edge_neighbor"], row["slow_edge_rounds"], row["slow_edge_cause"])
+        for row in report["peers"]
+        if row.get("slow_edge_cause")
+    )
+    messages = [edge_advice(max(edges, key=lambda edge: edge.rounds, default=None), config)]
+    if report["train_loss"] is not None:  # the task `timing` has no model
+        messages.append(rate_advice(report["samples"] / (report["rounds"] * config["batch_size"]), config))
+    return [message for message in messages if message]
 
 
 def gain_text(report: Mapping[str, Any]) -> str:

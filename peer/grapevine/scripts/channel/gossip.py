@@ -9,6 +9,7 @@ import math
 from typing import Final, NamedTuple, TypeAlias
 
 from grapevine.allreduce.contribution import AllReduceResult, Shapes
+from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.balancing.shards import ShardAssignment
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
@@ -255,6 +256,7 @@ class MixedModel(NamedTuple):
         has_drifted: Whether this peer ever had to copy a state because its weights diverged.
         frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
         num_resets: How often this peer has returned from quarantine. Each time, the script resets the optimizers of its local steps.
+        slow_edge: None if all edges of this peer exchange whole models on time.
     """
 
     round_id: int = 0
@@ -277,6 +279,7 @@ class MixedModel(NamedTuple):
     has_drifted: bool = False
     frozen_at: int = 0
     num_resets: int = 0
+    slow_edge: SlowEdge | None = None
 
 
 class MeanRequest(NamedTuple):

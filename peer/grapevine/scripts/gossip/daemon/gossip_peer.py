@@ -250,7 +250,7 @@ class GossipPeer(Peer):
             part=link.last.fraction if state in ("training", "cut_off") else 0.0,
             gain=gain.gain,
             limit=gain.limit,
-            reason=gain.reason[:MAX_TEXT],
+            reason=self._reason()[:MAX_TEXT],
             counter=advanced.counter,
             progress=1.0 if is_complete else advanced.fraction,
             seconds_left=0.0 if is_complete else self._time_left.seconds(time.monotonic()),
@@ -258,7 +258,7 @@ class GossipPeer(Peer):
         )
 
     def _reason(self) -> str:
-        return self._link_to_script.last.gain.reason
+        return self._link_to_script.last.gain.reason or self.edge_advice()
 
     def _measure(self) -> Measured:
         return replace(super()._measure(), gain=self._link_to_script.last.gain.gain)

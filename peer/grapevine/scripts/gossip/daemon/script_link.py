@@ -210,6 +210,7 @@ class ScriptLink:
             reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
             self._publish_dissent()
         work, num_resets = self._divide(others), self._trainer.local_optimizer.num_resets
+        reply = reply._replace(slow_edge=self._peer.totals.slow_edge(self._peer.peer))
         return reply._replace(share=self.share, work=work, averaged=self.end.averaged, num_resets=num_resets)
 
     def _publish_dissent(self) -> None:

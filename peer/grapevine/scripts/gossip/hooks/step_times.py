@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
+from grapevine.balancing.gossip_advice import edge_advice, rate_advice
 from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
 from grapevine.balancing.shards import ShardRange
 from grapevine.members.site_lengths import SitePlan
@@ -17,6 +18,7 @@ from grapevine.system.own_process import print_notice
 #: The interval at which the speedup is recomputed, in seconds.
 GAIN_SECONDS: Final = 1.0
 FIX: Final = "a faster link, more --local-steps, or --wire-dtype int8"
+FIX_OF_SITES: Final = "gradient accumulation or a faster link"
 
 
 @dataclass(slots=True)
@@ -44,8 +46,10 @@ class StepTimes:
 
     def __init__(self, request: ClusterRequest, batches: Batches) -> None:
         self._has_own_batches = request.whole_batches or request.has_own_data
-        fix = slow_link_fix(request.compress_ratio) if request.sums_gradients else FIX
-        self.pace = SpeedupMeter(fix=fix, counts_samples=self._has_own_batches)
+        fix = FIX_OF_SITES if request.has_own_data else FIX
+        fix = slow_link_fix(request.compress_ratio) if request.sums_gradients else fix
+        self.pace = SpeedupMeter(fix=fix, counts_samples=self._has_own_batches, is_site=request.has_own_data)
+        self._options = {**request.options, "full_precision": request.full_precision}
         self.loss: float | None = None
         self._batches, self._new, self._gain = batches, _Unreported(), SpeedupReport()
         self._stepped_at = self._gain_at = 0.0
@@ -62,7 +66,18 @@ class StepTimes:
             self.pace.use(reply.share._replace(part=ShardRange(0.0, min(samples / total, 1.0))))
             self.pace.round_trip = reply.share.round_trip or self.pace.round_trip
             self.pace.add(0.0, samples, total)
+            self._advise(reply)
         self._stepped_at = now
+
+    def _advise(self, reply: MixedModel) -> None:
+        pace, share = self.pace, reply.share
+        if (
+            share.num_peers < pace.num_peers
+        ):  # the summary is about the whole cluster, whose scripts end at different times
+            return
+        pace.has_slow_edge, pace.edge_advice = reply.slow_edge is not None, edge_advice(reply.slow_edge, self._options)
+        if self._has_own_batches:  # otherwise the script's batch is the global one
+            pace.rate_advice = rate_advice(share.num_peers - share.lacking, self._options)
 
     def add_wait(self, seconds: float, num_steps: int, num_bytes: int) -> None:
         self._stepped_at += seconds

@@ -1,0 +1,79 @@
+"""Explains why D-PSGD and MATCHA learn more slowly than their throughput suggests, for tasks and scripts alike.
+
+Their peers do not wait for a slow edge, so no idle time shows it. Neither does it show a learning rate that is too small for the global
+batch. bench/gossip_advice.py measures the fixes. Larger batches are none: they give an edge fewer rounds per model, but not fewer seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from grapevine.options.request import MIXING_GRADIENTS
+
+#: An edge that exchanges a model in fewer rounds costs little, and the delays of a busy host can cause them.
+MANY_ROUNDS: Final = 8
+#: A smaller factor for the learning rate is not worth a message, and a larger one is not measured.
+MIN_FACTOR, MAX_FACTOR = 1.5, 4.0
+
+
+class SlowEdge(NamedTuple):
+    """The edge of a peer that needs the most rounds to exchange a model.
+
+    Attributes:
+        cause: What limits its slices: "link", "cpu" for that of this peer, or "neighbor" for the CPU of the other end. "late" if its
+            exchanges take many rounds each.
+    """
+
+    peer: int
+    neighbor: int
+    rounds: float
+    cause: str
+
+
+def edge_advice(edge: SlowEdge | None, options: Mapping[str, Any]) -> str:
+    """Return a message with the bottleneck of an edge and its fix, or "" if the edge costs little.
+
+    Args:
+        options: The options of the run, by name. Missing ones have their defaults.
+    """
+    if edge is None or edge.rounds < MANY_ROUNDS or options.get("algorithm") not in MIXING_GRADIENTS:
+        return ""
+    cause, fix = "the bandwidth", "use a faster link"
+    if edge.cause in ("cpu", "neighbor"):
+        cause = f"the CPU of peer {edge.peer if edge.cause == 'cpu' else edge.neighbor}"
+        fix = "keep a core free for its daemon"
+    elif edge.cause == "late":
+        cause = "the link"
+        if options.get("mixing_order", "auto") != "auto" and not options.get("clipped_gossip"):
+            fix = "leave out --mixing-order to send slices"
+    elif options.get("wire_dtype") in ("fp32", "bf16", "fp16"):
+        fix = f"leave out {'--full-precision' if options.get('full_precision') else '--wire-dtype'} to send int8"
+    first, second = sorted((edge.peer, edge.neighbor))
+    return f"peers {first} and {second} need {edge.rounds:.0f} rounds to exchange a model, limited by {cause}; {fix}"
+
+
+def rate_factor(num_batches: float) -> float:
+    """Return the factor for one machine's learning rate, if a step of the mean model has this many batches of IID data."""
+    return round(min(math.sqrt(num_batches), MAX_FACTOR), 1)
+
+
+def rate_advice(num_batches: float, options: Mapping[str, Any]) -> str:
+    """Return a message with the learning rate to try, or "" if one machine's rate is about right.
+
+    A run does not show for which batch size its rate was tuned. So the message is the same for every rate. With non-IID data, a larger
+    rate makes the models drift apart.
+
+    Args:
+        num_batches: How many batches all peers compute in a round.
+        options: The options of the run, by name. Missing ones have their defaults.
+    """
+    is_measured = options.get("algorithm") in MIXING_GRADIENTS and options.get("local_steps", 1) == 1
+    is_iid = options.get("partition", "iid") in ("iid", "iid-fixed")
+    if not (is_measured and is_iid) or (factor := rate_factor(num_batches)) < MIN_FACTOR:
+        return ""
+    return (
+        f"the global batch is {num_batches:.1f} times that of a peer; "
+        f"if the learning rate was tuned on one machine, try {factor:g} times that rate"
+    )

@@ -1,0 +1,78 @@
+"""Tests the messages about slow edges and the learning rate, and when a gossip script prints them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from grapevine.balancing import pace
+from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice
+from grapevine.balancing.shards import ShardAssignment
+from grapevine.options.request import ClusterRequest
+from grapevine.scripts.channel.gossip import MixedModel
+from grapevine.scripts.gossip.hooks.step_times import StepTimes
+
+DPSGD = {"algorithm": "dpsgd"}
+THIN = SlowEdge(3, 2, 20.0, "link")
+
+
+@pytest.mark.parametrize(("cause", "peer"), [("cpu", 3), ("neighbor", 2)])
+def test_the_message_names_the_peer_whose_cpu_is_the_limit(cause: str, peer: int) -> None:
+    assert f"limited by the CPU of peer {peer};" in edge_advice(THIN._replace(cause=cause), DPSGD)
+
+
+def test_a_few_slices_get_no_message() -> None:
+    assert not edge_advice(THIN._replace(rounds=3.0), DPSGD)
+
+
+@pytest.mark.parametrize(("num_batches", "factor"), [(4, "2"), (8, "2.8"), (256, "4")])
+def test_the_rate_grows_with_the_square_root_up_to_a_limit(num_batches: int, factor: str) -> None:
+    assert rate_advice(num_batches, DPSGD).endswith(f"try {factor} times that rate")
+
+
+@pytest.mark.parametrize(
+    ("num_batches", "options"),
+    [
+        (2, {}),
+        (8, {"partition": "dirichlet"}),
+        (8, {"partition": "own"}),
+        (8, {"local_steps": 4}),
+        (8, {"algorithm": "relay"}),
+    ],
+)
+def test_no_rate_is_suggested_where_it_is_not_known_to_help(num_batches: int, options: dict[str, Any]) -> None:
+    assert not rate_advice(num_batches, DPSGD | options)
+
+
+def summary_of_script(monkeypatch: pytest.MonkeyPatch, edge: SlowEdge | None, **request: Any) -> str:
+    """Return the summary of one of four scripts that compute for 0.2 s and wait for 0.2 s, with a round trip of 50 ms."""
+    now = 0.0
+    monkeypatch.setattr(pace, "time", SimpleNamespace(monotonic=lambda: now))
+    times = StepTimes(ClusterRequest([], **{"options": DPSGD} | request), cast(Any, SimpleNamespace(num_whole=32)))
+    reply = MixedModel(share=ShardAssignment(speed=1.0, num_peers=4, round_trip=0.05), work=0.25, slow_edge=edge)
+    for _ in range(10):
+        now += 0.2
+        times.add_step(8, reply)
+        now += 0.2
+        times.add_wait(0.2, 1, 1000)
+    return "\n".join(times.pace.summary())
+
+
+def test_a_script_with_slices_blames_the_bandwidth_and_not_the_latency(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "latency" in summary_of_script(monkeypatch, None)
+    text = summary_of_script(monkeypatch, THIN)
+    assert "latency" not in text
+    assert text.count(edge_advice(THIN, DPSGD)) == 1
+
+
+def test_a_script_gets_a_rate_only_if_its_global_batch_grows(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "learning rate" not in summary_of_script(monkeypatch, None)
+    assert "try 2 times that rate" in summary_of_script(monkeypatch, None, whole_batches=True)
+
+
+def test_a_site_is_advised_to_accumulate(monkeypatch: pytest.MonkeyPatch) -> None:
+    text = summary_of_script(monkeypatch, None, options={"algorithm": "ring-all-reduce", "partition": "own"})
+    assert "gradient accumulation" in text
+    assert "--local-steps" not in text

@@ -1,0 +1,67 @@
+"""Tests what the summary of a simulated gossip run names as the limit of its speedup."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from grapevine.monitoring.terminal.live import advice, summary
+from grapevine.sim.simulate import simulate
+from tests.daemon.rig import config
+
+#: A model of 1 MB takes 40 steps.
+THIN = "latency = 0\nbandwidth = '25kB/s'"
+
+
+def timed(folder: Path, network: str, **options: Any) -> dict[str, Any]:
+    """Return the report of two peers with steps of one second. The task `timing` has no model, and exchanges only headers."""
+    (scenario := folder / "link.toml").write_text(f"[network]\n{network}\n")
+    base = {"task": "timing", "peers": 2, "chunks": 1, "chunk_seconds": 1.0, "max_rounds": 130}
+    return simulate(config(**base | options, scenario=str(scenario)), num_parameters=250_000)
+
+
+@pytest.mark.parametrize(
+    ("network", "options", "rounds", "ending"),
+    [
+        (THIN, {}, 13, "the bandwidth; use a faster link"),
+        (THIN, {"wire_dtype": "fp32"}, 50, "the bandwidth; leave out --wire-dtype to send int8"),
+        (THIN, {"mixing_order": "mix-first"}, 40, "the link; leave out --mixing-order to send slices"),
+        ("latency = 5", {}, 10, "the link; use a faster link"),
+    ],
+    ids=["int8", "fp32", "whole models", "latency"],
+)
+def test_the_summary_names_a_slow_link_and_its_fix(
+    tmp_path: Path, network: str, options: dict[str, Any], rounds: int, ending: str
+) -> None:
+    report = timed(tmp_path, network, **options)
+    assert [peer["slow_edge_rounds"] for peer in report["peers"]] == pytest.approx([rounds] * 2, abs=2)
+    if "bandwidth" in ending:
+        assert [peer["slices_per_model"] for peer in report["peers"]] == pytest.approx([rounds] * 2, abs=1)
+    (message,) = advice(report)
+    assert message.startswith("peers 0 and 1 need ")
+    assert message.endswith(f"rounds to exchange a model, limited by {ending}")
+    (console := Console(width=200, record=True)).print(summary(report, None))
+    assert message in console.export_text()
+
+
+def test_the_summary_is_silent_about_a_fast_link(tmp_path: Path) -> None:
+    report = timed(tmp_path, "latency = 0.001", peers=4, max_rounds=10)
+    assert [peer["slow_edge_cause"] for peer in report["peers"]] == [None] * 4
+    assert advice(report) == []
+
+
+def test_the_suggested_rate_follows_the_batches_that_the_peers_have_computed() -> None:
+    equal, uneven = (simulate(config(max_rounds=8, straggler=each)) for each in ((), ("0=4x", "1=4x")))
+    assert advice(equal)[0].endswith("try 2 times that rate")
+    assert advice(uneven)[0].endswith("try 1.6 times that rate")
+    assert advice(equal | {"error": "the loss is NaN"}) == []
+
+
+@pytest.mark.parametrize("algorithm", ["ring-all-reduce", "dpsgd"])
+def test_a_batch_of_four_times_the_size_sends_a_quarter_for_the_same_samples(algorithm: str) -> None:
+    small, large = (simulate(config(algorithm=algorithm, batch_size=size, max_rounds=64 // size)) for size in (8, 32))
+    assert small["samples"] == large["samples"]
+    assert small["bytes_sent"] == pytest.approx(4 * large["bytes_sent"], rel=0.05)
