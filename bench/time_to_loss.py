@@ -118,7 +118,10 @@ ROWS = {
     "cnn-32": Row("CNN", 32, 80),
 }
 #: These rows run only if --only names them.
-EXTRA_ROWS = {"transformer-4-slow-non-iid": Row("transformer", 4, 600, SLOW, is_iid=False)}
+EXTRA_ROWS = {
+    "transformer-4-slow-long": Row("transformer", 4, 2000, SLOW),
+    "transformer-4-slow-non-iid": Row("transformer", 4, 600, SLOW, is_iid=False),
+}
 
 
 @dataclass(frozen=True, slots=True)
