@@ -6,7 +6,7 @@ Real and simulated peers call the same functions, so both refuse the same invali
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -17,7 +17,14 @@ from grapevine.assembly.algorithm_class import algorithm_class, configured_class
 from grapevine.assembly.plug_in_options import canonical, option_values
 from grapevine.assembly.plug_ins import load_class, load_topology
 from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.gossip.core.algorithm import MAX_FLOAT32_INTEGER, Algorithm, Optimizer, PeerState, ScheduleOptions
+from grapevine.gossip.core.algorithm import (
+    MAX_FLOAT32_INTEGER,
+    Algorithm,
+    Optimizer,
+    PeerState,
+    ScheduleOptions,
+    SecondMoment,
+)
 from grapevine.gossip.interpreter import RoundSettings
 from grapevine.gossip.mixing.gossip_round import enable_gradient_mixing
 from grapevine.gossip.mixing.gradient_mixing import TaskGradientMixing
@@ -374,6 +381,7 @@ def make_algorithm(
     optimizer: Optimizer,
     num_elements: int | None = None,
     num_params: int | None = None,
+    second_moments: Callable[[], Iterable[SecondMoment]] | None = None,
 ) -> Algorithm:
     """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
 
@@ -384,6 +392,7 @@ def make_algorithm(
         optimizer: Applies gradients to `params`.
         num_elements: The size of the simulated model if `params` is empty, as with the task `timing`.
         num_params: For a script, how many elements of `params` are parameters rather than buffers.
+        second_moments: For a script, returns the second moments of its Adam if neighbours average them.
     """
     state = PeerState(
         peer=peer,
@@ -405,6 +414,7 @@ def make_algorithm(
         has_script=config.task == SCRIPT,
         quarantines=config.quarantine,
         may_quantize=config.wire_dtype is None,
+        second_moments=second_moments,
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor

@@ -9,11 +9,15 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     import torch
     from torch import Tensor
+
+MEMORY_FOLDER: Final = "/dev/shm"
+#: A vector leaves at least this many bytes of that folder free, because the workers of a DataLoader need it. Docker gives it only 64 MB.
+SPARE_BYTES: Final = 1 << 30
 
 
 def make_file(num_bytes: int = 0) -> Path:
@@ -25,9 +29,21 @@ def make_file(num_bytes: int = 0) -> Path:
         return _make_file(None, num_bytes)
     except OSError as error:
         with contextlib.suppress(OSError):
-            return _make_file("/dev/shm", num_bytes)
+            return _make_file(MEMORY_FOLDER, num_bytes)
         why = f"{error.strerror}: the folder for temporary files needs {num_bytes / 1e6:,.0f} MB; set TMPDIR to another folder"
         raise OSError(error.errno, why) from None
+
+
+def make_vector_file(num_elements: int) -> Path:
+    """Create a temporary file for a float32 vector that changes in each step. Raises OSError.
+
+    It is in main memory if /dev/shm has ample room. A file on a disk is written back regularly, and each page then faults again.
+    """
+    num_bytes = 4 * num_elements
+    with contextlib.suppress(OSError):
+        if shutil.disk_usage(MEMORY_FOLDER).free - num_bytes >= max(SPARE_BYTES, num_bytes):
+            return _make_file(MEMORY_FOLDER, num_bytes)
+    return make_file(num_bytes)
 
 
 def _make_file(folder: str | None, num_bytes: int) -> Path:

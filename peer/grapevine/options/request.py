@@ -38,6 +38,7 @@ class ClusterRequest(NamedTuple):
             late peer from skipping steps.
         words: The script and its arguments, for checkpoints of shared-batch.
         run_seed: The seed for these checkpoints, if this host starts the run.
+        mix_moments: Whether the options let neighbours average Adam's second moments.
         run: The value of `--run`.
         script: The path or module of the script, which names the run if `--run` is not set.
         seed_file: The file in which a site that can restart stores its secret seed.
@@ -67,6 +68,7 @@ class ClusterRequest(NamedTuple):
     trusts_optimizer: bool = False
     freeze_batch_norm: int | None = None
     mix_gradients: bool | None = None
+    mix_moments: bool = False
     run: str | None = None
     script: str = ""
     seed_file: str | None = None

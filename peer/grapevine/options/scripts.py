@@ -51,7 +51,16 @@ OF_ALL: Final = (
 OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
     *("start_timeout", "local_steps", "budget", "random_graph_every", "consensus_step", "max_staleness"),
-    *("outer_lr", "outer_momentum", "head", "clipped_gossip", "quarantine", "mixing_order", *OPTION_TABLES),
+    *(
+        "outer_lr",
+        "outer_momentum",
+        "head",
+        "clipped_gossip",
+        "quarantine",
+        "mixing_order",
+        "mix_moments",
+        *OPTION_TABLES,
+    ),
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
@@ -62,6 +71,7 @@ _OF_GRAPHS: Final = {
     "max_staleness",
     "clipped_gossip",
     "mixing_order",
+    "mix_moments",
 }
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
@@ -79,7 +89,6 @@ _REASONS: Final = {
     ("report", "save"): "a script saves its results itself",
     ("scenario", "straggler", "chunk_seconds"): "only a task can run on emulated devices",
     ("peer", "addresses"): "scripts find their cluster with --join",
-    ("mix_moments",): "a script's peers average their gradients instead, with --mix-gradients",
     ("resume",): "a script always continues from the folder of --checkpoint",
     ("head_computes",): "each peer runs the script, so the parameter server computes too",
     (
@@ -168,6 +177,7 @@ class ScriptOptions:
             torchrun=given.get("torchrun", False),
             site_steps=given.get("site_steps", 0),
             mix_gradients=False if mixes_only_models else given.get("mix_gradients"),
+            mix_moments="mix_gradients" not in given and _allows_moments(options),
             keeps_training=given.get("keep_training", False),
             trusts_optimizer=given.get("trust_optimizer", False),
             freeze_batch_norm=given.get("freeze_batch_norm"),
@@ -276,6 +286,17 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     if has_own_data and (has_local_steps or implied["algorithm"] == "ring-all-reduce"):
         implied["closing"] = "barrier"
     return implied
+
+
+def _allows_moments(options: Mapping[str, Any]) -> bool:
+    """Return whether the options of a script's config allow mixed moments. ClippedGossip limits only models, and top-k saves traffic."""
+    if (
+        options["algorithm"] not in MIXING_GRADIENTS
+        or options.get("local_steps", 1) > 1
+        or options.get("clipped_gossip")
+    ):
+        return False
+    return bool(options.get("mix_moments", True)) and not str(options.get("wire_dtype")).startswith("top-k")
 
 
 def _has_only_local_steps(given: Mapping[str, Any], algorithm: str) -> bool:

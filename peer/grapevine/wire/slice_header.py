@@ -24,6 +24,12 @@ class Span(NamedTuple):
     def is_whole(self) -> bool:
         return self.size == self.total
 
+    def part(self, index: int, count: int) -> Span:
+        """Return one of `count` parts of equal size that cover these elements. The index wraps around, and the last parts can overlap."""
+        size = -(-self.size // count)
+        start = min(self.start + index % count * size, self.stop - size)
+        return Span(start, start + size, self.total)
+
 
 class SliceHeader(NamedTuple):
     """What one end of an edge sends, and what it proposes for the next exchange. The message `Slice` of the schema explains the fields."""

@@ -98,6 +98,7 @@ class PeerState:
         mean_samples: For a task, the samples of an average peer in a round. 0 means unknown.
         may_quantize: Whether the user has left ``--wire-dtype`` to Grapevine.
         second_moments: Returns the optimizer's second moments if neighbours average them; otherwise None.
+        moment_part: Returns (i, n) if an exchange has only the i-th of n parts of these moments. n is constant, and equal on all peers.
         bottleneck: The edge with the smallest slices, for the report. None if all edges exchange whole models.
     """
 
@@ -126,6 +127,7 @@ class PeerState:
     may_quantize: bool = False
     second_moments: Callable[[], Iterable[SecondMoment]] | None = None
     bottleneck: Bottleneck | None = None
+    moment_part: Callable[[], tuple[int, int]] = lambda: (0, 1)
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
 

@@ -291,7 +291,8 @@ class Accumulated(NamedTuple):
         displacement: With a script or local steps, the change of the model [d] by the trainer's optimizer steps. Otherwise None.
         closed_at: When the trainer stopped, in seconds on the peer's clock.
         weight: The factor by which a script's `displacement` is already scaled for its share of the data.
-        gradient_norm: With a task's local steps, the norm of the first step's gradient sum, divided by the batch size. Otherwise 0.
+        gradient_norm: With a task's local steps, the norm of the first step's gradient sum, divided by the batch size. For a script
+            that mixes Adam's second moments, the norm of the first moments. Otherwise 0.
         learning_rate: The largest learning rate with which a script has made the `displacement`. Otherwise 0.
     """
 

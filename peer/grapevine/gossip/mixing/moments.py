@@ -8,6 +8,8 @@ wait.
 A payload has the moments, padded to a multiple of 8 bytes, and then the payload of the model. The moments are sent after their bias
 correction, because a straggler has taken fewer steps. Their fourth roots are quantized to int8, which covers ten orders of magnitude in
 a block.
+
+With `PeerState.moment_part`, a payload has only one part of these moments, followed by 8 bytes that end with the index of the part.
 """
 
 from __future__ import annotations
@@ -44,9 +46,15 @@ class MomentMixing(Mixing):
         self._models, self._moments = models, moments
         self._scratch = torch.empty(min(PIECE, self._x.numel()))
         self._dtype = torch.float32  # of the model's payloads
+        self._state = state
 
     def num_bytes(self, num_elements: int) -> int:
-        return _padded_bytes(num_elements) + self._models.num_bytes(num_elements)
+        return self._head_bytes(num_elements) + self._models.num_bytes(num_elements)
+
+    def _head_bytes(self, num_elements: int) -> int:
+        """Return how many bytes of a payload precede the model."""
+        _, count = self._state.moment_part()
+        return _padded_bytes(Span.whole(num_elements).part(0, count).size) + 8 * (count > 1)
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
         codes, payloads = {span: self._encode(span) for span in set(spans.values())}, {}
@@ -56,7 +64,10 @@ class MomentMixing(Mixing):
         return payloads
 
     def _encode(self, span: Span) -> Tensor:
-        code, at = torch.zeros(_padded_bytes(span.size), dtype=torch.uint8), 0
+        code, at = torch.zeros(self._head_bytes(span.size), dtype=torch.uint8), 0
+        index, count = self._state.moment_part()
+        if count > 1:
+            code[-1], span = index, span.part(index, count)
         for _, values, parts in self._pieces(span):
             values.zero_()
             for part, moment, correction in parts:
@@ -76,12 +87,15 @@ class MomentMixing(Mixing):
         spans = {j: spans.get(j, self._whole) for j in inbox.vectors}
 
         def models(payloads: Mapping[int, Tensor]) -> dict[int, Tensor]:
-            return {j: payloads[j][_padded_bytes(spans[j].size) :].view(self._dtype) for j in payloads if j in spans}
+            return {j: payloads[j][self._head_bytes(spans[j].size) :].view(self._dtype) for j in payloads if j in spans}
 
         update = self._models.mix_(plan, Inbox(models(inbox.vectors), inbox.lost), done, models(late), spans)
         for j, weight in zip(plan.neighbors, plan.weights, strict=True):
-            if j in spans and j not in update.lost and INT8.is_valid(inbox.vectors[j], spans[j].size):
-                self._average_(inbox.vectors[j], spans[j], min(max(weight, 0.0), 0.5))
+            if j in spans and j not in update.lost:
+                code = inbox.vectors[j][: self._head_bytes(spans[j].size)]
+                span = spans[j].part(int(code[-1]), self._state.moment_part()[1])
+                if INT8.is_valid(code, span.size):
+                    self._average_(code, span, min(max(weight, 0.0), 0.5))
         return update
 
     def _average_(self, code: Tensor, span: Span, weight: float) -> None:

@@ -131,6 +131,12 @@ class Screening:
             return True
         return all(size < judge.limit for size, judge in zip(self._sizes_of(done)[0], self._judges, strict=False))
 
+    def is_usual_gradient(self, norm: float) -> bool:
+        """Return whether a local gradient is within a known limit, and this peer is under no suspicion."""
+        judge = self._judges[2]
+        is_trusted = self.verdict is None and not judge.is_suspect(self._state.peer)
+        return not self.is_enabled or (is_trusted and norm < judge.limit < math.inf)
+
     def _sizes_of(self, done: Accumulated) -> tuple[Sizes, list[int]]:
         """Return the sizes of an update as if it had one full batch, and the kinds of sizes that are large and have no limit yet."""
         state = self._state

@@ -68,6 +68,8 @@ class PhaseModel(NamedTuple):
         shapes: The shapes of those slots.
         freeze_batch_norm: The value of `--freeze-batch-norm`, if given.
         sources: The name and the hash of each file of the script, for the checkpoint folder. None if another process reports them.
+        moments_path: The file for a part of Adam's second moments, if neighbours average them.
+        moment_parts: The number of these parts. The step count of a report selects one (`Span.part`).
     """
 
     path: str
@@ -81,6 +83,8 @@ class PhaseModel(NamedTuple):
     shapes: Shapes = ()
     freeze_batch_norm: int | None = None
     sources: tuple[tuple[str, str], ...] | None = None
+    moments_path: str = ""
+    moment_parts: int = 1
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
@@ -186,6 +190,7 @@ class StepsReport(NamedTuple):
         keeps_training: Whether its steps still count after another site finishes (`--keep-training`).
         step_seconds: The typical duration of these steps. The longest is excluded, because it can include a validation.
         num_ahead: How many batches its loaders have requested in advance.
+        gradient_norm: If it wrote a part of Adam's second moments, the norm of the first moments. Otherwise 0.
     """
 
     steps: int = 0
@@ -208,6 +213,7 @@ class StepsReport(NamedTuple):
     keeps_training: bool = False
     step_seconds: float = 0.0
     num_ahead: int = 0
+    gradient_norm: float = 0.0
 
 
 class MeanReport(NamedTuple):
@@ -255,6 +261,7 @@ class MixedModel(NamedTuple):
         has_drifted: Whether this peer ever had to copy a state because its weights diverged.
         frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
         num_resets: How often this peer has returned from quarantine. Each time, the script resets the optimizers of its local steps.
+        has_second_moments: Whether the daemon has replaced the reported part of the second moments by their mixed values.
     """
 
     round_id: int = 0
@@ -277,6 +284,7 @@ class MixedModel(NamedTuple):
     has_drifted: bool = False
     frozen_at: int = 0
     num_resets: int = 0
+    has_second_moments: bool = False
 
 
 class MeanRequest(NamedTuple):

@@ -38,6 +38,7 @@ from grapevine.scripts.gossip.daemon.phase_end import PhaseEnd
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_link import ScriptLink
 from grapevine.scripts.gossip.daemon.script_trainer import ScriptTrainer
+from grapevine.scripts.gossip.daemon.shared_moments import SharedMoments
 from grapevine.scripts.gossip.daemon.site_watch import SiteWatch
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.transport.base import Transport
@@ -85,6 +86,8 @@ class GossipPeer(Peer):
                 script, self, self._trainer, is_stopped
             )
         )
+        if self._trainer.moments is not None:
+            self._trainer.moments.admits = self.runner.interpreter.screening.is_usual_gradient
         self._advanced, self._time_left = ProgressReport(), TimeLeft()
         self._has_started = asyncio.Event()
         self._num_to_save: int | None = None  # how many rounds still get a checkpoint, after `save_soon`
@@ -122,7 +125,17 @@ class GossipPeer(Peer):
             self._trainer = GradientTrainer(vector, model, notify)
         trainer, closing = self._trainer, make_policy(config, peer)
         schedule = schedule_of_peer(config, make_schedule(config), peer)
-        algorithm = make_algorithm(config, peer, vector.clone(), trainer.local_optimizer, num_params=model.num_params)
+        moments = trainer.moments = SharedMoments(model) if model.moments_path else None
+        algorithm = make_algorithm(
+            config,
+            peer,
+            vector.clone(),
+            trainer.local_optimizer,
+            num_params=model.num_params,
+            second_moments=None if moments is None else moments.second_moments,
+        )
+        if moments is not None:
+            algorithm.state.moment_part = moments.part
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
         if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
@@ -132,6 +145,7 @@ class GossipPeer(Peer):
             if config.partition == "own":
                 closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
         mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}
+        mixing["mixed moments (they depend on the optimizer and on --no-mix-gradients)"] = str(moments is not None)
         if model.freeze_batch_norm is not None:
             mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
         return Parts(

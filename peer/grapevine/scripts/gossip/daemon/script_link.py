@@ -200,6 +200,8 @@ class ScriptLink:
     async def _reply(self, report: StepsReport) -> MixedModel:
         self.last = report
         reply, others = await self._answer(report), other_loops(self._peer.control)
+        if (moments := self._trainer.moments) is not None:
+            reply = reply._replace(has_second_moments=moments.end_request())
         if report.leaves:
             return reply
         if self._is_site:
@@ -247,6 +249,8 @@ class ScriptLink:
             weight = num_peers * (report.fraction if report.fraction < 1 else 1 / self.share.num_peers)
             # A global average allows any weights. If a peer applies its own update, a weight above 1 would raise its learning rate.
             weight = weight if self._peer.parts.algorithm.sums_gradients else min(weight, 1.0)
+            # The gradient of a small shard is noisier.
+            report = report._replace(gradient_norm=report.gradient_norm * math.sqrt(weight))
 
         def add() -> bool:
             is_full = report.is_full and trainer.is_open and report.round_id == trainer.round_id

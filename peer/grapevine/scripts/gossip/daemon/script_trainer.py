@@ -21,6 +21,7 @@ from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.gossip.core.algorithm import is_finite, scaled, zeros
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.scripts.channel.gossip import StepsReport
+from grapevine.scripts.gossip.daemon.shared_moments import SharedMoments
 from grapevine.training.chunks.accumulator import Samples, Verdict
 from grapevine.training.chunks.trainer import ChunkEvent
 
@@ -33,6 +34,7 @@ class _Pending:
         is_full: Whether they are all steps of the open round.
         weight: The largest weight of their reports.
         rate: Their largest learning rate.
+        gradient_norm: The largest one of their reports.
     """
 
     samples: int = 0
@@ -41,11 +43,13 @@ class _Pending:
     is_full: bool = False
     weight: float = 0.0
     rate: float = 0.0
+    gradient_norm: float = 0.0
     reached: tuple[int, int] = (0, 0)
 
     def as_update(self, displacement: Tensor, reason: str) -> Accumulated:
         work = self.samples, len(self.staleness), self.loss_sum, tuple(self.staleness)
-        return Accumulated(zeros(0), *work, reason, displacement, weight=self.weight or 1.0, learning_rate=self.rate)
+        done = Accumulated(zeros(0), *work, reason, displacement, weight=self.weight or 1.0, learning_rate=self.rate)
+        return done._replace(gradient_norm=self.gradient_norm)
 
 
 class ScriptTrainer:
@@ -62,6 +66,7 @@ class ScriptTrainer:
         is_idle: Returns whether the round need not wait for the script.
         on_change: Called from any thread when a round opens, or starts waiting for the script's current step.
         last_step: The step at which another site finished, if any. Later steps are discarded.
+        moments: Adam's second moments, if neighbours average them.
     """
 
     def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
@@ -70,6 +75,7 @@ class ScriptTrainer:
         self.round_id = self.steps = self._position = 0
         self.is_open = self.wants_model = self.in_flight = self.is_computing = False
         self.last_step: int | None = None
+        self.moments: SharedMoments | None = None
         self.is_idle: Callable[[], bool] = lambda: False
         self.on_change: Callable[[], object] = lambda: None
         self._vector, self._notify = vector, notify
@@ -96,6 +102,8 @@ class ScriptTrainer:
                 self._front.add_(change, alpha=weight)
             else:
                 self._front, self._base = scaled(change, weight), self._front
+            if self.moments is not None:
+                self.moments.take(report, min(weight, 1.0))
         if not report.is_full:  # otherwise the script waits for `give`, which sets the base
             self._base.copy_(self._vector)
         self.count(report, is_valid=is_valid, is_last=is_last)
@@ -113,6 +121,7 @@ class ScriptTrainer:
             pending.loss_sum += report.loss * report.samples
             pending.staleness += [max(self.round_id + (not self.is_open) - report.round_id, 0)] * num_steps
             pending.rate = max((pending.rate, *report.rates))
+            pending.gradient_norm = max(pending.gradient_norm, report.gradient_norm)
             pending.is_full |= is_last
             pending.reached = report.steps, report.num_stepped
         else:
@@ -158,6 +167,8 @@ class ScriptTrainer:
                     torch.add(params, self._front, out=self._vector)
                 else:
                     self._vector.copy_(params)
+            if self.moments is not None:
+                self.moments.give()
         self._base.copy_(self._vector)
         return self.round_id if self.is_open or model is not None else 0
 

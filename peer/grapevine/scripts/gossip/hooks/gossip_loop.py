@@ -20,7 +20,7 @@ from grapevine.channel.shared_memory import remove_file
 from grapevine.scripts.channel.gossip import LATER_PHASE
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.first_statistics import FirstStatistics
-from grapevine.scripts.gossip.hooks.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients
+from grapevine.scripts.gossip.hooks.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients, mixes_moments
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle
 from grapevine.scripts.gossip.hooks.loop_end import LoopEnd
@@ -30,6 +30,7 @@ from grapevine.scripts.gossip.hooks.own_steps import OwnSteps
 from grapevine.scripts.gossip.hooks.participant import Participant, trained_ids
 from grapevine.scripts.gossip.hooks.pauses import Pauses
 from grapevine.scripts.gossip.hooks.phases import Phases
+from grapevine.scripts.gossip.hooks.second_moments import IID_PARTS, SecondMoments
 from grapevine.scripts.gossip.hooks.site_rules import SiteRules
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import Moment
@@ -348,7 +349,7 @@ class GossipLoop(Engine):
         if script.count.is_following:
             return False
         model = script.model
-        needs_own = self.gradients.is_opaque and script.slots is not None
+        needs_own = self.gradients.is_opaque and (script.slots is not None or script.moments is not None)
         if not (
             needs_own or model.lacks(self.gradients.optimizers) or (script.life_cycle in WITH_MEAN and not model.fits)
         ):
@@ -393,7 +394,9 @@ class GossipLoop(Engine):
 
     def _join(self) -> Participant:
         request, optimizers = self._request, self.gradients.optimizers
-        exchanges = exchanges_gradients(request, optimizers, self.gradients.find_opaque())
+        opaque = self.gradients.find_opaque()
+        has_moments = opaque is None and mixes_moments(request, optimizers)
+        exchanges = not has_moments and exchanges_gradients(request, optimizers, opaque)
         self.gradients.losses.is_local = not exchanges
         if exchanges and not (request.sums_gradients or request.has_own_data):
             self._times.pace.fix = GRADIENT_MIXING_FIX
@@ -406,10 +409,15 @@ class GossipLoop(Engine):
                 if slots := GradientSlots(model) if exchanges else None:
                     files.callback(remove_file, slots.path)
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
+                if moments := SecondMoments(model, 1 if request.has_own_data else IID_PARTS) if has_moments else None:
+                    files.callback(remove_file, moments.path)
+                    message = message._replace(moments_path=str(moments.path), moment_parts=moments.num_parts)
             except OSError as error:
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
             parts = self._daemon, request, self.gradients, self._times, model, self._reads, self._context.inventory
-            self._script = CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, *parts)
+            self._script = (
+                CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, moments, *parts)
+            )
             self._script.provenance.means.extend(means)
             may_freeze = isinstance(self._script, CommonSteps) and self._script.may_freeze
             if self._context.sources is not None:

@@ -1,4 +1,4 @@
-"""Decides whether a script exchanges gradients, or only models. bench/mixed_gradients.py measures the cases for graphs."""
+"""Decides whether a script exchanges gradients, Adam's second moments, or only models. bench/mixed_gradients.py compares them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Final
 from torch.optim import ASGD, LBFGS, SGD, Optimizer
 
 from grapevine.options.request import MIXING_GRADIENTS, ClusterRequest
+from grapevine.scripts.gossip.hooks.second_moments import has_second_moments
 from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.scripts.runtime.state.optimizer_state import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 
@@ -24,8 +26,17 @@ ONLY_MODELS: Final = (
 )
 
 
+def mixes_moments(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether neighbours average Adam's second moments. If so, they exchange no gradients."""
+    adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
+    if not (request.mix_moments and adaptive and all(map(has_second_moments, adaptive))):
+        return False
+    ids = [key for each in adaptive for key in {*map(id, parameters_of(each))}]
+    return len(ids) == len({*ids})  # an element has room for one moment
+
+
 def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
-    """Return whether this peer sends its gradients.
+    """Return whether a peer that mixes no moments sends its gradients.
 
     Args:
         opaque: The name of an optimizer that must step with local gradients, or None.

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from grapevine.channel.shared_memory import make_file, map_vector
+from grapevine.channel.shared_memory import make_vector_file, map_vector
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
 from grapevine.scripts.runtime.patching import unpatched
@@ -66,6 +66,7 @@ class ModelVector:
 
     Attributes:
         message: Describes the vector to the daemon.
+        starts: The offset of each parameter in the vector, by its id.
 
     Raises:
         OSError: There is no room for the vector's file.
@@ -81,13 +82,14 @@ class ModelVector:
         self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
         tensors = self.tensors()
         self._shapes = [each.shape for each in tensors]
-        starts = [*accumulate((_real(each).numel() for each in tensors), initial=0)]
+        starts = [*accumulate((as_real(each).numel() for each in tensors), initial=0)]
+        self.starts = dict(zip(found, starts, strict=False))
         places = {
             id(each): [start, [*each.shape], str(each.dtype)] for each, start in zip(tensors, starts, strict=False)
         }
         names = {name: places.get(id(each)) for name, each in named_weights(self.parameters).items()}
         fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
-        path = make_file(4 * starts[-1])
+        path = make_vector_file(starts[-1])
         self.vector = map_vector(path, starts[-1])
         self.message = PhaseModel(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
         self.read()
@@ -119,7 +121,7 @@ class ModelVector:
     @property
     def has_changed(self) -> bool:
         """Whether the parameters differ from the vector."""
-        pairs = zip(self._pairs(), map(_real, self.parameters), strict=False)
+        pairs = zip(self._pairs(), map(as_real, self.parameters), strict=False)
         return not all(are_equal(pair.on_host.to(each.dtype).view(each.shape), each) for pair, each in pairs)
 
     def holds(self, parameter: Tensor) -> bool:
@@ -132,11 +134,11 @@ class ModelVector:
     def sample(self) -> list[Tensor]:
         """Return copies of a few weights, with which a later change can be noticed without reading the whole model."""
         chosen = self.parameters[:: -math.ceil(len(self.parameters) / NUM_SAMPLED)]
-        return [_real(each).detach().flatten()[:: each.numel() // NUM_SAMPLED + 1].clone() for each in chosen]
+        return [as_real(each).detach().flatten()[:: each.numel() // NUM_SAMPLED + 1].clone() for each in chosen]
 
     def swap_in(self, other: Tensor) -> list[Tensor]:
         """Load another vector [d] into the model, and return the model's values for `swap_out`."""
-        tensors = [*map(_real, self.tensors())]
+        tensors = [*map(as_real, self.tensors())]
         own, pairs = [each.detach().to("cpu", copy=True) for each in tensors], pairs_of(other, tensors)
         self._repair_variances(pairs[len(self.parameters) :])
         copy_from_host(pairs)
@@ -146,7 +148,7 @@ class ModelVector:
     def swap_out(self, other: Tensor, own: Sequence[Tensor]) -> None:
         """Undo `swap_in`, except for the elements that the script has changed since."""
         if self.fits:
-            for (shown, tensor), before in zip(pairs_of(other, [*map(_real, self.tensors())]), own, strict=True):
+            for (shown, tensor), before in zip(pairs_of(other, [*map(as_real, self.tensors())]), own, strict=True):
                 now = tensor.detach().cpu()
                 overwrite(tensor, before.where(now == shown.view(now.shape).to(now.dtype), now))
             torch.clear_autocast_cache()
@@ -163,7 +165,7 @@ class ModelVector:
     def copy(self) -> Tensor:
         """Return a new vector with the parameters of the model, and with the buffers of this vector."""
         copy = self.vector.clone()
-        copy_to_host(pairs_of(copy[: self.message.num_params], [*map(_real, self.parameters)]))
+        copy_to_host(pairs_of(copy[: self.message.num_params], [*map(as_real, self.parameters)]))
         return copy
 
     def read_buffers(self, target: Tensor) -> Tensor:
@@ -186,7 +188,7 @@ class ModelVector:
         return [*self.parameters, *(each.tensor for each in self._buffers if each.tensor is not None)]
 
     def _pairs(self) -> list[Pair]:
-        return pairs_of(self.vector, [*map(_real, self.tensors())])
+        return pairs_of(self.vector, [*map(as_real, self.tensors())])
 
 
 def _can_be_mixed(buffer: Tensor) -> bool:
@@ -194,5 +196,5 @@ def _can_be_mixed(buffer: Tensor) -> bool:
     return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST).all())
 
 
-def _real(tensor: Tensor) -> Tensor:
+def as_real(tensor: Tensor) -> Tensor:
     return torch.view_as_real(tensor.detach()) if tensor.is_complex() else tensor

@@ -16,11 +16,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
-from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixGradient
+from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.model_vector import are_equal
 from grapevine.scripts.gossip.hooks.participant import Participant
 from grapevine.scripts.gossip.hooks.saved_state import own_state, packed
+from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.runtime import stop_signals
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.training.optimizer_reset import reset_state
@@ -36,12 +37,13 @@ class OwnSteps(Participant):
 
     Args:
         slots: Shared gradient memory if gradients are also averaged with the neighbours, otherwise None.
+        moments: Shared memory for Adam's second moments if the neighbours average them, otherwise None.
         parts: Passed on to `Participant`.
     """
 
-    def __init__(self, slots: GradientSlots | None, *parts: Any) -> None:
+    def __init__(self, slots: GradientSlots | None, moments: SecondMoments | None, *parts: Any) -> None:
         super().__init__(*parts)
-        self.slots, self._report_seconds = slots, 0.0
+        self.slots, self.moments, self._report_seconds = slots, moments, 0.0
         self._num_resets = WeakKeyDictionary[Optimizer, int]()
         self._has_update = False  # since the last report
         self._is_stale = False  # whether the model is stale because the loop skipped steps
@@ -133,11 +135,18 @@ class OwnSteps(Participant):
         has_update, self._has_update, since = self._has_update, False, since or time.monotonic()
         if has_update:
             self.model.read()
+        if has_update and self.moments is not None:
+            fields["gradient_norm"] = self.moments.write(self._gradients.shareable_optimizers(), self.count.steps)
         super()._report(since, has_update=has_update, **fields)
         if has_update:
             self._report_seconds = min(self._report_seconds or math.inf, time.monotonic() - since)
         if not self.skips:
             self._report_at = time.monotonic() + self._report_seconds / REPORTING
+
+    def _load(self, reply: MixedModel) -> None:
+        super()._load(reply)
+        if reply.has_second_moments and self.moments is not None:
+            self.moments.read()
 
     def _pack(self, *, ends_phase: bool) -> Tensor | None:
         return packed(lambda: self._replayed(ends_phase) | ({} if ends_phase else own_state(self._gradients)))

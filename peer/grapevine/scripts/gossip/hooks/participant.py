@@ -29,6 +29,7 @@ from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_B
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector
 from grapevine.scripts.gossip.hooks.provenance import Provenance
 from grapevine.scripts.gossip.hooks.saved_state import Received
+from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import Moment, SkippedState
 from grapevine.scripts.gossip.hooks.step_count import StepCount
@@ -71,6 +72,7 @@ class Participant(ABC):
     """
 
     slots: GradientSlots | None
+    moments: SecondMoments | None = None
 
     def __init__(
         self,

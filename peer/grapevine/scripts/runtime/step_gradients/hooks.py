@@ -261,6 +261,10 @@ class Gradients:
         """Whether the current optimizer must step with local gradients under gossip."""
         return isinstance(self.summing, LBFGS)
 
+    def shareable_optimizers(self) -> list[Optimizer]:
+        """Return the optimizers whose state may be sent to other peers."""
+        return self.optimizers
+
     def moments(self) -> TrainingState:
         """Return the per-parameter state of all optimizers, such as Adam's moments. Raises StateError."""
         return {str(self._trained[each].number): read_optimizer(each)["states"] for each in self.optimizers}

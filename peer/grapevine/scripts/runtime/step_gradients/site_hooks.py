@@ -54,6 +54,10 @@ class SiteGradients(Gradients):
     def is_opaque(self) -> bool:
         return self._opaque is not None
 
+    def shareable_optimizers(self) -> list[Optimizer]:
+        """Return the optimizers that have passed their check. The state of another one can be from before the script's noise."""
+        return [] if self.is_opaque else [each for each in self.optimizers if each in self._checked]
+
     @property
     def has_scaler(self) -> bool:
         """False, because each site unscales its own gradients. An overflow drops only the gradient of that site."""
