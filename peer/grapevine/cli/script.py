@@ -161,7 +161,7 @@ MixGradients = Annotated[
     switch(
         "--mix-gradients/--no-mix-gradients",
         "With dpsgd and matcha, neighbours also average their gradients, which doubles the traffic "
-        "(default: off with SGD and with mixed moments; else it depends on data and link)",
+        "(default: depends on optimizer, data and link)",
         rich_help_panel=GOSSIP,
     ),
 ]

@@ -15,6 +15,9 @@ from grapevine.members.site_lengths import Lengths, SitePlan
 
 #: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
 LATER_PHASE: Final = 1 << 40
+#: A report has one of this many parts of Adam's second moments, and its step count selects the part. The moments change slowly, so that
+#: is nearly as good as all of them. A prime shares no factor with the short period of a time-varying topology.
+MOMENT_PARTS: Final = 7
 
 
 class FrozenWeight(NamedTuple):
@@ -69,7 +72,6 @@ class PhaseModel(NamedTuple):
         freeze_batch_norm: The value of `--freeze-batch-norm`, if given.
         sources: The name and the hash of each file of the script, for the checkpoint folder. None if another process reports them.
         moments_path: The file for a part of Adam's second moments, if neighbours average them.
-        moment_parts: The number of these parts. The step count of a report selects one (`Span.part`).
     """
 
     path: str
@@ -84,7 +86,6 @@ class PhaseModel(NamedTuple):
     freeze_batch_norm: int | None = None
     sources: tuple[tuple[str, str], ...] | None = None
     moments_path: str = ""
-    moment_parts: int = 1
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.

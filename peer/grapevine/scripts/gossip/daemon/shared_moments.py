@@ -13,7 +13,7 @@ import torch
 
 from grapevine.channel.shared_memory import map_vector
 from grapevine.gossip.core.algorithm import SecondMoment, is_finite, zeros
-from grapevine.scripts.channel.gossip import PhaseModel, StepsReport
+from grapevine.scripts.channel.gossip import MOMENT_PARTS, PhaseModel, StepsReport
 from grapevine.wire.compression import pieces
 from grapevine.wire.slice_header import Span
 
@@ -27,8 +27,8 @@ class SharedMoments:
 
     def __init__(self, model: PhaseModel) -> None:
         self.admits: Callable[[float], bool] = lambda norm: True
-        self._whole, self._num_parts, self._index = Span.whole(model.num_elements), model.moment_parts, 0
-        self._shared = map_vector(Path(model.moments_path), self._whole.part(0, self._num_parts).size)
+        self._whole, self._index = Span.whole(model.num_elements), 0
+        self._shared = map_vector(Path(model.moments_path), self._whole.part(0, MOMENT_PARTS).size)
         self._values = zeros(model.num_elements)
         self._base = zeros(model.num_elements)  # the values from which the script has continued
         self._taken: Span | None = None  # the part for which the script waits
@@ -39,7 +39,7 @@ class SharedMoments:
 
     def part(self) -> tuple[int, int]:
         """Return the index of the part that the script has reported last, and the number of parts."""
-        return self._index, self._num_parts
+        return self._index, MOMENT_PARTS
 
     def take(self, report: StepsReport, weight: float) -> None:
         """Add the change of the reported part.
@@ -49,7 +49,7 @@ class SharedMoments:
         """
         if not (report.gradient_norm and self.admits(report.gradient_norm) and is_finite(self._shared)):
             return
-        self._index, self._taken = report.steps % self._num_parts, self._whole.part(report.steps, self._num_parts)
+        self._index, self._taken = report.steps % MOMENT_PARTS, self._whole.part(report.steps, MOMENT_PARTS)
         all_values, all_bases = (each[self._taken.start : self._taken.stop] for each in (self._values, self._base))
         for start, stop in pieces(self._taken.size):
             own, values, base = self._shared[start:stop], all_values[start:stop], all_bases[start:stop]

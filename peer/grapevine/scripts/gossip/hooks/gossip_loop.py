@@ -30,7 +30,7 @@ from grapevine.scripts.gossip.hooks.own_steps import OwnSteps
 from grapevine.scripts.gossip.hooks.participant import Participant, trained_ids
 from grapevine.scripts.gossip.hooks.pauses import Pauses
 from grapevine.scripts.gossip.hooks.phases import Phases
-from grapevine.scripts.gossip.hooks.second_moments import IID_PARTS, SecondMoments
+from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.gossip.hooks.site_rules import SiteRules
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import Moment
@@ -396,7 +396,7 @@ class GossipLoop(Engine):
         request, optimizers = self._request, self.gradients.optimizers
         opaque = self.gradients.find_opaque()
         has_moments = opaque is None and mixes_moments(request, optimizers)
-        exchanges = not has_moments and exchanges_gradients(request, optimizers, opaque)
+        exchanges = exchanges_gradients(request, optimizers, opaque)
         self.gradients.losses.is_local = not exchanges
         if exchanges and not (request.sums_gradients or request.has_own_data):
             self._times.pace.fix = GRADIENT_MIXING_FIX
@@ -409,9 +409,9 @@ class GossipLoop(Engine):
                 if slots := GradientSlots(model) if exchanges else None:
                     files.callback(remove_file, slots.path)
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
-                if moments := SecondMoments(model, 1 if request.has_own_data else IID_PARTS) if has_moments else None:
+                if moments := SecondMoments(model) if has_moments else None:
                     files.callback(remove_file, moments.path)
-                    message = message._replace(moments_path=str(moments.path), moment_parts=moments.num_parts)
+                    message = message._replace(moments_path=str(moments.path))
             except OSError as error:
                 raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
             parts = self._daemon, request, self.gradients, self._times, model, self._reads, self._context.inventory

@@ -1,4 +1,4 @@
-"""Decides whether a script exchanges gradients, Adam's second moments, or only models. bench/mixed_gradients.py compares them."""
+"""Decides whether a script exchanges gradients or Adam's second moments besides its model. bench/mixed_gradients.py compares them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ONLY_MODELS: Final = (
 
 
 def mixes_moments(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> bool:
-    """Return whether neighbours average Adam's second moments. If so, they exchange no gradients."""
+    """Return whether neighbours average Adam's second moments."""
     adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
     if not (request.mix_moments and adaptive and all(map(has_second_moments, adaptive))):
         return False
@@ -36,7 +36,7 @@ def mixes_moments(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> b
 
 
 def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
-    """Return whether a peer that mixes no moments sends its gradients.
+    """Return whether this peer sends its gradients.
 
     Args:
         opaque: The name of an optimizer that must step with local gradients, or None.
@@ -68,4 +68,5 @@ def mixes_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]) ->
     if all(isinstance(each, SGD | ASGD) for each in optimizers) or wire.startswith("top-k"):
         return False
     saves_traffic = wire != "fp32" or request.preset == "wan" or request.options["algorithm"] == "matcha"
-    return request.has_own_data or not saves_traffic
+    # Mixed moments replace the gradients only with IID data. Without gradients, sites of unequal size lose accuracy.
+    return request.has_own_data or not (saves_traffic or mixes_moments(request, optimizers))

@@ -7,19 +7,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
 from grapevine.channel.shared_memory import make_vector_file, map_vector
+from grapevine.scripts.channel.gossip import MOMENT_PARTS
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector, as_real
 from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, fetch
 from grapevine.wire.slice_header import Span
-
-#: With IID data, a step mixes one of this many parts. A prime shares no factor with the short period of a time-varying topology.
-IID_PARTS: Final = 7
 
 
 def has_second_moments(optimizer: Optimizer) -> bool:
@@ -54,9 +52,9 @@ class SecondMoments:
         OSError: There is no room for the file.
     """
 
-    def __init__(self, model: ModelVector, num_parts: int) -> None:
-        self.num_parts, self._starts, self._whole = num_parts, model.starts, Span.whole(len(model.vector))
-        size = self._whole.part(0, num_parts).size
+    def __init__(self, model: ModelVector) -> None:
+        self._starts, self._whole = model.starts, Span.whole(len(model.vector))
+        size = self._whole.part(0, MOMENT_PARTS).size
         self.path = make_vector_file(size)
         self._vector = map_vector(self.path, size)
         self._shared: list[_Shared] = []
@@ -68,7 +66,7 @@ class SecondMoments:
         Returns:
             The norm of all first moments, which shows the scale of the recent gradients.
         """
-        span, states = self._whole.part(steps, self.num_parts), self._states(optimizers)
+        span, states = self._whole.part(steps, MOMENT_PARTS), self._states(optimizers)
         self._shared, end = [], 0
         for start, state in sorted(states.items()):
             if (low := max(start, span.start)) < (high := min(start + state.second.numel(), span.stop)):
