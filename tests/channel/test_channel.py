@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import tempfile
 from pathlib import Path
 
 import pytest
 
-from grapevine.channel.shared_memory import make_file
+from grapevine.channel.shared_memory import make_file, make_vector_file
 
 
 def test_another_folder_is_used_if_that_for_temporary_files_is_full(
@@ -31,6 +32,20 @@ def test_another_folder_is_used_if_that_for_temporary_files_is_full(
     assert path.parent == folders["/dev/shm"]
     assert path.read_bytes() == bytes(3_000_000)
     assert not list(folders[None].iterdir())
+
+
+@pytest.mark.parametrize(("free", "folder"), [(2 << 30, "memory"), (64 << 20, "disk"), (None, "disk")])
+def test_a_vector_is_in_main_memory_only_if_that_folder_has_ample_room(
+    free: int | None, folder: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("disk", "memory")[: 2 if free else 1]:
+        (tmp_path / name).mkdir()
+    usage = shutil.disk_usage
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage(path)._replace(free=free or 1 << 40))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "disk"))
+    monkeypatch.setattr("grapevine.channel.shared_memory.MEMORY_FOLDER", str(tmp_path / "memory"))
+    path = make_vector_file(1000)
+    assert (path.parent.name, path.read_bytes()) == (folder, bytes(4000))
 
 
 def test_an_error_names_the_folder_for_temporary_files(monkeypatch: pytest.MonkeyPatch) -> None:

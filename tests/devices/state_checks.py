@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import torch
 from torch import nn
 
+from grapevine.channel.shared_memory import remove_file, take_vector
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.scripts.channel.gossip import MOMENT_PARTS
 from grapevine.scripts.forward.hooks.recovery.state import TrainingObjects, read_state, restore_state
+from grapevine.scripts.gossip.hooks.model_vector import ModelVector
+from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.runtime.devices import transfers
 from grapevine.scripts.runtime.loader.random_order import StepRandom
 from grapevine.scripts.runtime.recovery.inventory import Inventory
@@ -73,6 +79,26 @@ def check_an_expanded_buffer_gets_its_part_of_a_vector() -> None:
     tensors = [torch.zeros(2, device=DEVICE).expand(2, 2), torch.zeros(1, device=DEVICE)]
     transfers.copy_from_host(transfers.pairs_of(torch.tensor([1.0, 2, 1, 2, 3]), tensors))
     assert [each.cpu().tolist() for each in tensors] == [[[1, 2], [1, 2]], [3]]
+
+
+def check_only_one_part_of_the_second_moments_leaves_the_device() -> None:
+    weights = [nn.Parameter(torch.ones(500, device=DEVICE)) for _ in range(2 * MOMENT_PARTS)]
+    optimizer = torch.optim.AdamW(weights)
+    for each in weights:
+        each.grad = torch.full_like(each, 3.0)
+    optimizer.step()
+    moments = SecondMoments(model := ModelVector([optimizer], has_own_data=False))
+    remove_file(Path(model.message.path))
+    memory, before = take_vector(moments.path, 1000), fake.counts.copy()
+    moments.write([optimizer], 1)
+    memory.mul_(2)
+    moments.read()
+    if IS_FAKE:
+        counts = fake.counts - before
+        assert counts["to_device_bytes"] == memory.nbytes == counts["to_host_bytes"] - 4 * len(weights), counts
+        assert counts["syncs"] <= 3, counts
+    found = [round(1000 * optimizer.state[each]["exp_avg_sq"].mean().item()) for each in weights[:5]]
+    assert found == [9, 9, 18, 18, 9]
 
 
 if __name__ == "__main__":

@@ -60,7 +60,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     ("algorithm", "options"),
     [
-        ("dpsgd", "--partition own"),
+        ("dpsgd", "--partition own --no-mix-moments"),
         pytest.param("matcha", "--weighting peers --mix-gradients", marks=pytest.mark.nightly),
         pytest.param("dpsgd", "--partition own --no-mix-gradients", marks=pytest.mark.nightly),
     ],
@@ -84,7 +84,7 @@ def test_a_barrier_gives_the_closed_form(algorithm: str, options: str, machine: 
         for i, model in enumerate(models):
             plan = schedule.plan(step, i)
             edges = dict(zip(plan.neighbors, plan.weights, strict=True))
-            most = 0 if "--no-mix" in options else 1 / (1 + len(edges))
+            most = 0 if "--no-mix-gradients" in options else 1 / (1 + len(edges))
             for k, parameter in enumerate(model.parameters()):
                 parameter.grad = own[i][k] + sum(min(w, most) * (own[j][k] - own[i][k]) for j, w in edges.items())
             torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
@@ -121,7 +121,7 @@ print("signs", *(int(optimizer.state[each]["exp_avg"][0].sign()) for each, optim
     "options",
     [
         "--partition own",
-        pytest.param("--closing barrier", marks=pytest.mark.nightly),
+        pytest.param("--closing barrier --no-mix-moments", marks=pytest.mark.nightly),
         pytest.param("--mix-gradients --wire-dtype int8", marks=pytest.mark.nightly),
     ],
 )
@@ -215,10 +215,12 @@ def test_rounds_with_changing_neighbors_allocate_no_gradient(wire: str) -> None:
 
 def decision(kind: Any, **options: object) -> bool:
     request = read_options({"algorithm": "dpsgd", **options}).request(["127.0.0.1:1"], total=4)
-    return exchanges_gradients(request, [kind.__new__(kind)], "LBFGS" if kind is LBFGS else None)
+    return exchanges_gradients(
+        request._replace(mix_moments=False), [kind.__new__(kind)], "LBFGS" if kind is LBFGS else None
+    )
 
 
-def test_the_default_depends_on_optimizer_data_and_link() -> None:
+def test_without_mixed_moments_the_default_depends_on_optimizer_data_and_link() -> None:
     assert decision(AdamW)
     assert decision(AdamW, algorithm="matcha", wire_dtype="int8", partition="own")
     assert decision(SGD, mix_gradients=True)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 import runpy
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 import pytest
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.scripts.runtime.step_gradients.site_hooks import SiteGradients
@@ -37,14 +39,19 @@ class OneSite:
     def __init__(self, *, trusts_optimizer: bool = False) -> None:
         self.gradients: list[Tensor] = []
         self.models: list[Tensor] = []
+        self.after_step: Callable[[Optimizer], object] = lambda optimizer: None
         self.hooks: SiteGradients = SiteGradients(
             self,
             lambda: 16.0,
             keeps_own=lambda *_: self.hooks.is_opaque,
-            on_step=lambda optimizer: self.models.append(optimizer.param_groups[0]["params"][0].detach().clone()),
+            on_step=self._on_step,
             trusts_optimizer=trusts_optimizer,
         )
         self.hooks.losses.is_idle = True
+
+    def _on_step(self, optimizer: Optimizer) -> None:
+        self.models.append(optimizer.param_groups[0]["params"][0].detach().clone())
+        self.after_step(optimizer)
 
     def allocate(self, num_elements: int) -> Tensor:
         return torch.empty(num_elements)
@@ -104,9 +111,10 @@ def test_the_optimizers_of_torch_are_known_even_if_they_exist_already(name: str)
 def sent_by_small_site(machine: Start, folder: Path, options: str, style: str, secret: int) -> dict[str, list[bytes]]:
     words = ["run", *QUIET, "--join", free_address(), "--peers", "2", "--partition", "own", *options.split(), SCRIPT]
     record = folder / f"sent-{secret}"
-    large = machine(*words, style, "0", "0")
+    style, *more = style.split()
+    large = machine(*words, style, "0", "0", *more)
     large.wait_for("waiting|web page|peer 0")
-    small = machine(RECORDING, *words, style, "1", str(secret), RECORD=str(record))
+    small = machine(RECORDING, *words, style, "1", str(secret), *more, RECORD=str(record))
     small.finish()
     large.finish()
     return recorded(record)
@@ -121,6 +129,7 @@ def sent_by_small_site(machine: Start, folder: Path, options: str, style: str, s
         pytest.param("", "plain_wrapper", marks=pytest.mark.nightly),
         pytest.param("--compress", "wrapper", marks=pytest.mark.nightly),
         pytest.param("--algorithm dpsgd --mix-gradients --closing barrier", "subclass", marks=pytest.mark.nightly),
+        pytest.param("--algorithm dpsgd --closing barrier --no-quarantine", "opacus adam", marks=pytest.mark.nightly),
         pytest.param("", "without_noise", marks=pytest.mark.nightly),
     ],
 )

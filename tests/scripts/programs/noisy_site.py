@@ -1,4 +1,4 @@
-"""DP-SGD in several styles. Arguments: the style, the number of the site, and its secret.
+"""DP-SGD in several styles. Arguments: the style, the number of the site, its secret, and optionally "adam".
 
 The secret sets the gradients. The "noise" replaces them by public values, so nothing that leaves the site may depend on the secret."""
 
@@ -9,10 +9,16 @@ from itertools import count
 
 import torch
 from torch import nn
-from torch.optim import SGD, Optimizer
+from torch.optim import SGD, Adam, Optimizer
 from torch.utils.data import DataLoader
 
 calls = count()
+#: A test can set this before it runs the file.
+USES_ADAM = globals().get("USES_ADAM", "adam" in sys.argv[4:])
+
+
+def plain(parameters, lr, momentum):
+    return Adam(parameters, lr) if USES_ADAM else SGD(parameters, lr, momentum)
 
 
 def public(parameter):
@@ -33,7 +39,7 @@ class Subclass(SGD):
 class Wrapper(Optimizer):
     def __init__(self, parameters, lr, momentum):
         super().__init__(parameters, {"lr": lr})
-        self.inner = SGD(self.param_groups[0]["params"], lr, momentum)
+        self.inner = plain(self.param_groups[0]["params"], lr, momentum)
 
     def step(self):
         add_noise(self)
@@ -64,7 +70,7 @@ def replace_weights(optimizer, *_):
 
 class PlainWrapper:
     def __init__(self, *args):
-        self.inner = SGD(*args)
+        self.inner = plain(*args)
         self.zero_grad = self.inner.zero_grad
 
     def step(self):
@@ -89,7 +95,7 @@ def train(style, site, secret):
     nn.init.zeros_(model.weight)
     data = torch.randn(96 // (1 + site), 80, generator=torch.Generator().manual_seed(secret))
     loader = DataLoader(data, 16)
-    optimizer = CLASSES.get(style, SGD)(model.parameters(), 0.1, 0.5)
+    optimizer = CLASSES.get(style, plain)(model.parameters(), 0.1, 0.5)
     scaler = torch.amp.GradScaler("cpu", enabled=style == "scaler")
     if style == "hook":
         optimizer.register_step_pre_hook(add_noise)
@@ -119,4 +125,4 @@ def train(style, site, secret):
 
 
 if __name__ == "__main__":
-    train(sys.argv[1], *map(int, sys.argv[2:]))
+    train(sys.argv[1], *map(int, sys.argv[2:4]))

@@ -1,4 +1,4 @@
-"""A model of grapevine/scripts/gossip/hooks: one training loop with SGD and momentum. All sites have equally many batches."""
+"""A model of grapevine/scripts/gossip/hooks: one training loop with momentum SGD or Adam. All sites have equally many batches."""
 
 from __future__ import annotations
 
@@ -16,12 +16,13 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.pending import PRESENT
-from grapevine.channel.shared_memory import make_file, take_bytes
+from grapevine.channel.shared_memory import make_file, map_vector, take_bytes
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.connection import ENCODING, Message
 from grapevine.scripts.channel.gossip import (
+    MOMENT_PARTS,
     NUM_MARKS,
     BaseSettings,
     GradientReady,
@@ -34,10 +35,12 @@ from grapevine.scripts.channel.gossip import (
 from grapevine.scripts.channel.messages import Finish, LeftCluster, SaveState, StateWritten
 from grapevine.scripts.channel.slots import make_slots, map_slots
 from grapevine.scripts.gossip.hooks.outcome import Outcome
+from grapevine.wire.slice_header import Span
 
 BATCH_SIZE: Final = 16
 #: The durations of a step with a full batch, and of a skipped one.
 STEP_SECONDS, SKIP_SECONDS = 0.25, 0.002
+BETA_2: Final = 0.99
 
 
 @dataclass(frozen=True)
@@ -48,6 +51,7 @@ class Problem:
     gradient: Callable[[int, int, Tensor], Tensor]
     lr: float
     momentum: float = 0.0
+    is_adam: bool = False
 
 
 class MemorySocket:
@@ -78,13 +82,14 @@ class Script(ABC):
         steps: The steps that it has made or skipped.
         samples: The size of its shard in each step that it has computed, by the number of earlier steps.
         states: Its weights and momentum [2, d] after each such step, by the number of steps.
+        second: Adam's second moment [d], without its bias.
         left: The daemon's last message, if the script has reached its end.
     """
 
     def __init__(self, peer: int, request: ClusterRequest, problem: Problem, slowness: float) -> None:
         self.peer, self.socket, self.reply, self.steps = peer, MemorySocket(), MixedModel(), 0
         self.weights, self.vector = problem.first.clone(), problem.first.clone()
-        self.momentum = torch.zeros_like(self.weights)
+        self.momentum, self.second = torch.zeros(2, len(self.weights))
         self.samples: dict[int, int] = {}
         self.states: dict[int, Tensor] = {}
         self.left: LeftCluster | None = None
@@ -93,7 +98,13 @@ class Script(ABC):
         self._received: tuple[int, Tensor] | None = None  # a momentum, and the step at which to load it
         size = len(self.vector)
         self.model = PhaseModel("", size, size, "0" * 64, json.dumps({"weight": [0, [size], "torch.float32"]}))
-        if request.sums_gradients or request.mix_gradients:
+        self._mixes_gradients = request.mix_gradients
+        if request.mix_gradients is None:
+            self._mixes_gradients = problem.is_adam and request.has_own_data
+        if problem.is_adam and request.mix_moments:
+            path = make_file(4 * (length := Span.whole(size).part(0, MOMENT_PARTS).size))
+            self._moments, self.model = map_vector(path, length), self.model._replace(moments_path=str(path))
+        if request.sums_gradients or self._mixes_gradients:
             path = make_slots(shapes := ((size,), (0,)))
             (self._slot, _), self._flags = map_slots(path, shapes)
             self.model = self.model._replace(gradient_path=str(path), shapes=shapes)
@@ -143,8 +154,16 @@ class Script(ABC):
 
     def _apply(self, gradient: Tensor) -> None:
         self.momentum = self._problem.momentum * self.momentum + gradient
-        self.weights = self.weights - self._problem.lr * self.momentum
+        direction = self.momentum
+        if self._problem.is_adam:
+            self.second = self.second.lerp(gradient**2, (1 - BETA_2) / (1 - BETA_2 ** len(self.samples)))
+            direction = self._first_moment() / (self.second.sqrt() + 1e-8)
+        self.weights = self.weights - self._problem.lr * direction
         self.states[self.steps + 1] = torch.stack([self.weights, self.momentum])
+
+    def _first_moment(self) -> Tensor:
+        beta = self._problem.momentum
+        return self.momentum * (1 - beta) / (1 - beta ** len(self.samples))
 
     def _count(self, samples: int) -> None:
         self.steps += 1
@@ -221,7 +240,7 @@ class LocalScript(Script):
 
     async def _step(self, gradient: Tensor, samples: int) -> None:
         was_skipped = self.skips
-        if samples and self._request.mix_gradients:
+        if samples and self._mixes_gradients:
             self._share(gradient)
             await self._ask(MixGradient(self.reply.round_id, float(samples), is_first=True), MixGradient)
             gradient = self._slot.clone()
@@ -233,9 +252,15 @@ class LocalScript(Script):
         self._restore()
         self._poll()
         if not self.skips:  # the steps are so long that the script can afford a report after each one
-            await self._report(
-                has_update=samples > 0, is_full=was_skipped or self._in_round >= self._request.local_steps
-            )
+            is_full = was_skipped or self._in_round >= self._request.local_steps
+            start, stop, _ = Span.whole(len(self.second)).part(self.steps, MOMENT_PARTS)
+            norm = 0.0
+            if samples and self.model.moments_path:
+                self._moments.copy_(self.second[start:stop])
+                norm = float(self._first_moment().norm())
+            await self._report(has_update=samples > 0, is_full=is_full, gradient_norm=norm)
+            if self.reply.has_second_moments:
+                self.second[start:stop] = self._moments
 
     def _load(self, reply: MixedModel) -> None:
         super()._load(reply)

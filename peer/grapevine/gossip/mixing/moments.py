@@ -47,6 +47,9 @@ class MomentMixing(MixingWrapper):
         self._scratch = torch.empty(min(PIECE, self._x.numel()))
         self._dtype = torch.float32  # of the model's payloads
         self._state = state
+        self._buffers: dict[
+            int, Tensor
+        ] = {}  # for the payloads, because the page faults of new memory cost more than the copy
 
     def num_bytes(self, num_elements: int) -> int:
         return self._head_bytes(num_elements) + self._inner.num_bytes(num_elements)
@@ -58,10 +61,17 @@ class MomentMixing(MixingWrapper):
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
         codes, payloads = {span: self._encode(span) for span in set(spans.values())}, {}
-        for j, model in self._inner.encode(spans).items():
-            self._dtype = model.dtype
-            payloads[j] = torch.cat([codes[spans[j]], model.view(torch.uint8)])
-        return payloads
+        models = self._inner.encode(spans)
+        for j, model in models.items():
+            if id(model) not in payloads:  # neighbours often get the same tensor
+                self._dtype, parts = model.dtype, [codes[spans[j]], model.view(torch.uint8)]
+                payloads[id(model)] = torch.cat(parts, out=self._buffer(len(payloads), sum(map(len, parts))))
+        return {j: payloads[id(model)] for j, model in models.items()}
+
+    def _buffer(self, index: int, num_bytes: int) -> Tensor:
+        if not num_bytes <= len(self._buffers.get(index, ())) <= 2 * num_bytes:
+            self._buffers[index] = torch.empty(num_bytes, dtype=torch.uint8)
+        return self._buffers[index][:num_bytes]
 
     def _encode(self, span: Span) -> Tensor:
         code, at = torch.zeros(self._head_bytes(span.size), dtype=torch.uint8), 0
