@@ -62,7 +62,7 @@ if __name__ == "__main__":
     [
         ("dpsgd", "--partition own --no-mix-moments"),
         pytest.param("matcha", "--weighting peers --mix-gradients", marks=pytest.mark.nightly),
-        pytest.param("dpsgd", "--partition own --no-mix-gradients", marks=pytest.mark.nightly),
+        pytest.param("dpsgd", "--partition own --no-mix-gradients --mixing-order mix-first", marks=pytest.mark.nightly),
     ],
 )
 def test_a_barrier_gives_the_closed_form(algorithm: str, options: str, machine: Start, tmp_path: Path) -> None:
