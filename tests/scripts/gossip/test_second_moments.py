@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import runpy
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -61,7 +62,7 @@ def test_what_adam_sends_depends_on_the_options(options: dict[str, Any], expecte
 def test_other_adaptive_optimizers_mix_their_gradients() -> None:
     assert sent(Adam, AdamW, SGD) == {"moments"}
     assert not sent(SGD)
-    for other in (RMSprop, Subclass, lambda *args: Adam(*args, amsgrad=True)):
+    for other in (RMSprop, Subclass, partial(Adam, amsgrad=True)):
         assert sent(other) == sent(Adam, other) == {"gradients"}
     assert sent(Adam, Adam, is_shared=True) == {"gradients"}
 

@@ -60,7 +60,7 @@ class MomentMixing(MixingWrapper):
         return _padded_bytes(Span.whole(num_elements).part(0, count).size) + 8 * (count > 1)
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
-        codes, payloads = {span: self._encode(span) for span in set(spans.values())}, {}
+        codes, payloads = {span: self._encode(span) for span in set(spans.values())}, dict[int, Tensor]()
         models = self._inner.encode(spans)
         for j, model in models.items():
             if id(model) not in payloads:  # neighbours often get the same tensor
