@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any, Final, Literal, NamedTuple, cast
 from unittest import mock
 
+from grapevine.channel import shared_memory
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.options.config import Config, validated
 from grapevine.options.request import ClusterRequest
@@ -249,6 +250,7 @@ def simulate(plan: Plan) -> Result:
     with (
         tempfile.TemporaryDirectory() as folder,
         mock.patch.object(tempfile, "tempdir", folder),
+        mock.patch.object(shared_memory, "MEMORY_FOLDER", folder),
         mock.patch.object(script_connection, "ScriptSocket", lambda socket: socket),
     ):
         return run_peers(lambda loop: _Cluster(plan, loop).play(), plan.seed)
