@@ -47,9 +47,8 @@ class MomentMixing(MixingWrapper):
         self._scratch = torch.empty(min(PIECE, self._x.numel()))
         self._dtype = torch.float32  # of the model's payloads
         self._state = state
-        self._buffers: dict[
-            int, Tensor
-        ] = {}  # for the payloads, because the page faults of new memory cost more than the copy
+        # Payloads reuse their memory, because page faults cost more than the copy.
+        self._buffers: dict[int, Tensor] = {}
 
     def num_bytes(self, num_elements: int) -> int:
         return self._head_bytes(num_elements) + self._inner.num_bytes(num_elements)

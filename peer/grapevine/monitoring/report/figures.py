@@ -244,10 +244,6 @@ class PeerSummary:
         lambda of: of.totals.bottleneck.exchanges if of.totals.bottleneck else 1.0,
         metric="grapevine_slices_per_model",
     )
-    slices_limited_by: str | None = figure(
-        "What limits the slices of that edge: `link`, `cpu`, or `neighbor` for the CPU of the other end",
-        lambda of: of.totals.bottleneck.cause if of.totals.bottleneck else None,
-    )
     slow_edge_rounds: float = figure(
         "Rounds that its slowest edge needs to exchange a model, in slices or late. 1 if all edges exchange whole models on time",
         lambda of: edge.rounds if (edge := of.totals.slow_edge(of.peer)) else 1.0,
@@ -256,7 +252,7 @@ class PeerSummary:
         "The other end of that edge", lambda of: edge.neighbor if (edge := of.totals.slow_edge(of.peer)) else None
     )
     slow_edge_cause: str | None = figure(
-        "What limits that edge: as in `slices_limited_by`, or `late` if each exchange takes that many rounds",
+        "What limits that edge: `link`, `cpu`, `neighbor` for the CPU of the other end, or `late` if each exchange takes that many rounds",
         lambda of: edge.cause if (edge := of.totals.slow_edge(of.peer)) else None,
     )
     gain: float = figure(
