@@ -19,7 +19,7 @@ from support.tables import Part, main
 WORDS = "adaptive.py --sample-ms 6 --target-loss 4.05"
 EXACT, LONGER = f"{WORDS} --machine {{peer}}", f"{WORDS} --machine {{peer}} --steps 300"
 ALONE = Run("one machine alone, 200 steps", WORDS, "alone")
-OFF, BARRIER = " --no-mix-gradients", " --closing barrier"
+ON, OFF, NO_MOMENTS, BARRIER = " --mix-gradients", " --no-mix-gradients", " --no-mix-moments", " --closing barrier"
 #: With this bandwidth, the two models of a round take about as long as a step.
 MBIT = 8
 
@@ -72,7 +72,7 @@ PARTS = {
         "4 peers with random delays",
         [
             ALONE,
-            *(gossip(f"dpsgd{more}") for more in ("", OFF, BARRIER, BARRIER + OFF)),
+            *(gossip(f"dpsgd{more}") for more in (ON, OFF, BARRIER + ON, BARRIER + OFF)),
             *(gossip(f"matcha{more}") for more in ("", " --mix-gradients")),
             gossip("ring-all-reduce"),
             Run("the default engine, 200 steps", EXACT, machines=4),
@@ -84,7 +84,7 @@ PARTS = {
         f"the same with {MBIT} Mbit/s",
         [
             ALONE,
-            *(slow(f"dpsgd{more}") for more in ("", OFF, " --wire-dtype int8", " --wire-dtype int8 --mix-gradients")),
+            *(slow(f"dpsgd{more}") for more in (ON, OFF, " --wire-dtype int8", " --wire-dtype int8 --mix-gradients")),
         ],
         times_table,
         repeats=1,
@@ -96,9 +96,11 @@ PARTS = {
                 "AdamW",
                 ADAMW,
                 "dpsgd",
+                "dpsgd --mixing-order step-first",
+                f"dpsgd{NO_MOMENTS}",
                 f"dpsgd{OFF}",
-                "dpsgd --wire-dtype int8",
-                "matcha",
+                f"dpsgd --wire-dtype int8{NO_MOMENTS}",
+                f"matcha{NO_MOMENTS}",
                 f"matcha{OFF}",
                 "ring-all-reduce",
             ),

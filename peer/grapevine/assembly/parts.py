@@ -268,16 +268,8 @@ def make_wire(config: Config) -> WireFormat:
 
 
 def in_effect(config: Config) -> Config:
-    """Return the config with the --wire-dtype that the algorithm uses for whole models."""
+    """Return the config as reports and web pages show it, with the --wire-dtype that the algorithm uses."""
     return config.model_copy(update={"wire_dtype": str(wire_dtype(config))})
-
-
-def as_shown(config: Config) -> Config:
-    """Return the config as metrics and web pages show it. Its --wire-dtype is "auto" if each edge chooses between fp32 and int8."""
-    has_slices = config.model_dump().get("mixing_order") == "auto" and config.closing != "barrier"
-    return (
-        config.model_copy(update={"wire_dtype": "auto"}) if has_slices and not config.wire_dtype else in_effect(config)
-    )
 
 
 def handshake_options(config: Config) -> dict[str, object]:

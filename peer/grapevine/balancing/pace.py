@@ -73,8 +73,7 @@ class SpeedupMeter:
         has_unequal_sites: Whether the sites of a federated run have different amounts of data.
         has_copied: Whether this peer loaded the state of another peer.
         round_trip: The round-trip time to the farthest peer in seconds, or 0 if it is unknown.
-        has_slow_edge: Whether a gossip edge carries slices or is late. The steps do not wait for such an edge.
-        edge_advice: The message about that edge, or "" if it costs little.
+        edge_advice: The message about a slow gossip edge, for which the steps do not wait, or "".
         rate_advice: The message about the learning rate for the global batch, or "".
         whole_seconds: This peer's measured compute times for full batches, scaled to the size of the first step.
     """
@@ -108,7 +107,6 @@ class SpeedupMeter:
         )
         self._num_bytes = 0
         self.round_trip = 0.0
-        self.has_slow_edge = False
         self.edge_advice = self.rate_advice = ""
         self._steps_per_exchange = 1
         self._steps: deque[_Step] = deque(maxlen=MAX_STEPS)
@@ -296,7 +294,7 @@ class SpeedupMeter:
             )
         computing, waiting = median([step[:2] for step in self._steps], axis=0)
         num_idle = self.num_peers - self.num_making_steps
-        if self.has_slow_edge:
+        if self.edge_advice:
             return self._remaining_bottleneck(computing, waiting)
         if self._is_latency_bound(computing, waiting):
             return "latency", self._latency_message.format(round_trip=1000 * self.round_trip)

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import torch
 
-from grapevine.assembly.parts import as_shown
+from grapevine.assembly.parts import in_effect
 from grapevine.assembly.plug_in_options import declarations
 from grapevine.gossip.core.algorithm import Algorithm
 from grapevine.gossip.core.algorithm_metrics import AlgorithmMetric
@@ -182,7 +182,7 @@ ACTIVITIES: Final = ("computing", "waiting", "exchanging", "mixing", "other")
 
 
 def _options(peer: MeteredPeer) -> Values:
-    options = as_shown(peer.config).model_copy(update={"trainer": peer.trainer})
+    options = in_effect(peer.config).model_copy(update={"trainer": peer.trainer})
     return {(options.peers, *(getattr(options, name) for name in OPTIONS)): 1}
 
 

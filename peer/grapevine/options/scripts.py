@@ -71,7 +71,6 @@ _OF_GRAPHS: Final = {
     "max_staleness",
     "clipped_gossip",
     "mixing_order",
-    "mix_moments",
 }
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
@@ -267,7 +266,9 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
 def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the algorithm, and the defaults for scripts that do not depend on the cluster."""
     has_own_data = given.get("partition") == "own"
-    without_steps = {name: value for name, value in given.items() if name not in ("local_steps", "mix_gradients")}
+    without_steps = {
+        name: value for name, value in given.items() if name not in ("local_steps", "mix_gradients", "mix_moments")
+    }
     implied: dict[str, Any]
     if "algorithm" in given:
         implied = {"algorithm": given["algorithm"]}
@@ -290,11 +291,9 @@ def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def _allows_moments(options: Mapping[str, Any]) -> bool:
     """Return whether the options of a script's config allow mixed moments. ClippedGossip limits only models, and top-k saves traffic."""
-    if (
-        options["algorithm"] not in MIXING_GRADIENTS
-        or options.get("local_steps", 1) > 1
-        or options.get("clipped_gossip")
-    ):
+    if options["algorithm"] not in MIXING_GRADIENTS or options.get("partition") != "own":
+        return False
+    if options.get("local_steps", 1) > 1 or options.get("clipped_gossip"):
         return False
     return bool(options.get("mix_moments", True)) and not str(options.get("wire_dtype")).startswith("top-k")
 
@@ -328,6 +327,8 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
             yield f"{flag(name)}: use at least {least}, not {size!r}"
     if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
+    if given.get("mix_moments") and ("mix_gradients" in given or not _allows_moments(config.model_dump())):
+        yield "--mix-moments: only sites with dpsgd or matcha mix moments, and not with these options; leave it out"
     if given.get("mix_gradients") and given.get("clipped_gossip"):
         yield CLIPS_ONLY_MODELS
     if given.get("mix_gradients") and given.get("mixing_order") == "step-first":

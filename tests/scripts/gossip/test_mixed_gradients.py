@@ -121,7 +121,7 @@ print("signs", *(int(optimizer.state[each]["exp_avg"][0].sign()) for each, optim
     "options",
     [
         "--partition own",
-        pytest.param("--closing barrier --no-mix-moments", marks=pytest.mark.nightly),
+        pytest.param("--closing barrier --mix-gradients", marks=pytest.mark.nightly),
         pytest.param("--mix-gradients --wire-dtype int8", marks=pytest.mark.nightly),
     ],
 )
@@ -215,20 +215,19 @@ def test_rounds_with_changing_neighbors_allocate_no_gradient(wire: str) -> None:
 
 def decision(kind: Any, **options: object) -> bool:
     request = read_options({"algorithm": "dpsgd", **options}).request(["127.0.0.1:1"], total=4)
-    return exchanges_gradients(
-        request._replace(mix_moments=False), [kind.__new__(kind)], "LBFGS" if kind is LBFGS else None
-    )
+    optimizer = kind([torch.nn.Parameter(torch.zeros(1))])
+    return exchanges_gradients(request, [optimizer], "LBFGS" if kind is LBFGS else None)
 
 
-def test_without_mixed_moments_the_default_depends_on_optimizer_data_and_link() -> None:
-    assert decision(AdamW)
+def test_the_default_depends_on_optimizer_data_and_link() -> None:
+    assert decision(torch.optim.RMSprop)
     assert decision(AdamW, algorithm="matcha", wire_dtype="int8", partition="own")
     assert decision(SGD, mix_gradients=True)
-    assert not any(map(decision, (SGD, LBFGS)))
-    assert not decision(AdamW, algorithm="matcha")
+    assert not any(map(decision, (SGD, LBFGS, AdamW)))
+    assert not decision(torch.optim.RMSprop, algorithm="matcha")
     off = {"wire_dtype": "int8", "preset": "wan", "local_steps": 2, "algorithm": "al-dsgd", "mix_gradients": False}
     for name, value in off.items():
-        assert not decision(AdamW, **{name: value})
+        assert not decision(torch.optim.RMSprop, **{name: value})
 
 
 def test_the_option_is_refused_where_it_has_no_effect() -> None:

@@ -19,6 +19,7 @@ from grapevine.scripts.channel.gossip import MOMENT_PARTS
 from grapevine.scripts.gossip.hooks.gradient_mixing import exchanges_gradients, mixes_moments
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector, as_real
 from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
+from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.slice_header import Span
 from tests.scripts.gossip.runs import printed, run_local
 from tests.scripts.gossip.test_noise import SCRIPT, OneSite
@@ -41,16 +42,16 @@ def sent(*kinds: Callable[..., Optimizer], is_shared: bool = False, **options: o
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ({}, "moments"),
-        ({"algorithm": "matcha", "wire_dtype": "int8"}, "moments"),
+        ({}, ""),
+        ({"algorithm": "matcha", "wire_dtype": "int8", "partition": "own"}, "gradients moments"),
         ({"mixing_order": "step-first", "partition": "own"}, "moments"),
         ({"partition": "own"}, "gradients moments"),
         ({"mix_gradients": True}, "gradients"),
-        ({"mix_moments": False}, "gradients"),
+        ({"mix_moments": False, "partition": "own"}, "gradients"),
         ({"mix_gradients": False, "partition": "own"}, ""),
-        ({"local_steps": 2}, ""),
-        ({"clipped_gossip": 1}, ""),
-        ({"wire_dtype": "top-k:0.1"}, ""),
+        ({"local_steps": 2, "partition": "own"}, ""),
+        ({"clipped_gossip": 1, "partition": "own"}, ""),
+        ({"wire_dtype": "top-k:0.1", "partition": "own"}, ""),
         ({"algorithm": "choco-sgd"}, ""),
     ],
     ids=str,
@@ -60,11 +61,26 @@ def test_what_adam_sends_depends_on_the_options(options: dict[str, Any], expecte
 
 
 def test_other_adaptive_optimizers_mix_their_gradients() -> None:
-    assert sent(Adam, AdamW, SGD) == {"moments"}
-    assert not sent(SGD)
+    assert sent(Adam, AdamW, SGD, partition="own") == {"gradients", "moments"}
+    assert not sent(SGD, partition="own")
     for other in (RMSprop, Subclass, partial(Adam, amsgrad=True)):
-        assert sent(other) == sent(Adam, other) == {"gradients"}
-    assert sent(Adam, Adam, is_shared=True) == {"gradients"}
+        assert sent(other) == sent(Adam, other, partition="own") == {"gradients"}
+    assert sent(Adam, Adam, is_shared=True, partition="own") == {"gradients"}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"mix_moments": False},
+        {"mix_moments": False, "partition": "own"},
+        {"mix_moments": True, "algorithm": "dpsgd"},
+        {"mix_moments": True, "algorithm": "dpsgd", "partition": "own", "local_steps": 4},
+    ],
+    ids=str,
+)
+def test_the_option_selects_no_algorithm_and_is_never_ignored(options: dict[str, Any]) -> None:
+    with pytest.raises(ConfigError, match="mix-moments"):
+        read_options(options)
 
 
 def shared(optimizers: Sequence[Optimizer]) -> tuple[ModelVector, SecondMoments, Tensor]:
@@ -171,5 +187,11 @@ print("most", moments.max().item())
 @pytest.mark.processes
 def test_two_scripts_end_with_the_mean_of_their_moments(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(TWO_SLOPES)
-    for output in run_local(machine, tmp_path, 2, "--algorithm dpsgd --closing barrier", script="script.py"):
+    for output in run_local(
+        machine,
+        tmp_path,
+        2,
+        "--algorithm dpsgd --closing barrier --partition own --mixing-order step-first",
+        script="script.py",
+    ):
         assert 2.1 < printed("least", output) <= printed("most", output) < 2.9

@@ -62,6 +62,17 @@ def test_the_moments_of_a_faulty_peer_stay_there() -> None:
     assert max(result.finished[1].second.max(), result.finished[2].second.max()) < 30
 
 
+@pytest.mark.slow
+def test_one_spike_causes_no_quarantine_and_stays_local(caplog: pytest.LogCaptureFixture) -> None:
+    def gradient(peer: int, step: int, weights: Tensor) -> Tensor:
+        return (weights - 6 * (peer == 2)) * (1e4 if (peer, step) == (0, 20) else 1.0)
+
+    problem = Problem(torch.ones(10), gradient, lr=0.05, momentum=0.9, is_adam=True)
+    result = simulate(Plan(problem, SITES, steps=110))
+    assert "quarantine" not in caplog.text
+    assert max(result.finished[1].second.max(), result.finished[2].second.max()) < 100 * 30
+
+
 class Site:
     """The daemon's moments of a model with one element in each part."""
 

@@ -90,6 +90,8 @@ class Screening:
         self.is_enabled = algorithm.screens_updates and state.quarantines and state.params.numel() > 0
         self._algorithm = algorithm
         self._judges = Quarantine("update"), Quarantine("buffers"), Quarantine("gradient")
+        # A script reports Adam's first moments, in which one spike lasts for many rounds. So they decide only `is_usual_gradient`.
+        self._binding = self._judges[:2] if state.has_script else self._judges
         self.deferral = Deferral()
         self._recent: deque[Sizes] = deque(maxlen=WINDOW)
         self._published: Sizes = (0.0, 0.0, 0.0, 0.0)
@@ -104,6 +106,7 @@ class Screening:
         """The verdict on this peer, including that of the algorithm. A quarantine comes before a dispute."""
         update, buffers, gradient = (judge.verdicts.get(self._state.peer) for judge in self._judges)
         buffers = buffers and buffers._replace(ratio=buffers.ratio**2)
+        gradient = None if self._state.has_script else gradient
         verdicts = [each for each in (self._algorithm.anomaly, update, buffers, gradient) if each is not None]
         return max(verdicts, key=lambda each: each.is_quarantined, default=None)
 
@@ -129,12 +132,12 @@ class Screening:
             (verdict := self.verdict) and not verdict.is_quarantined
         ):  # disputed updates are used
             return True
-        return all(size < judge.limit for size, judge in zip(self._sizes_of(done)[0], self._judges, strict=False))
+        return all(size < judge.limit for size, judge in zip(self._sizes_of(done)[0], self._binding, strict=False))
 
     def is_usual_gradient(self, norm: float) -> bool:
         """Return whether a local gradient is within a known limit, and this peer is under no suspicion."""
-        judge = self._judges[2]
-        is_trusted = self.verdict is None and not judge.is_suspect(self._state.peer)
+        judge, peer = self._judges[2], self._state.peer
+        is_trusted = not (self.verdict or judge.is_suspect(peer) or judge.is_quarantined(peer))
         return not self.is_enabled or (is_trusted and norm < judge.limit < math.inf)
 
     def _sizes_of(self, done: Accumulated) -> tuple[Sizes, list[int]]:
@@ -184,7 +187,7 @@ class Screening:
     def is_in_doubt(self) -> bool:
         """Return whether to wait for newer sizes of the witnesses: at the start, or if a schedule may have raised all of them."""
         own = self._recent[-1]
-        kinds = [kind for kind, judge in enumerate(self._judges) if not judge.reference or own[kind] >= judge.limit]
+        kinds = [kind for kind, judge in enumerate(self._binding) if not judge.reference or own[kind] >= judge.limit]
         for kind in (kind for kind in kinds if own[kind] and not self._was_outlier):
             others = self.witnesses.sizes().values()
             known = [each[kind] for each in (own, *others) if each and each[kind]]
@@ -204,11 +207,12 @@ class Screening:
         for kind, judge in enumerate(self._judges):
             if judge.is_quarantined(peer) or (others and own[kind]):
                 sizes = {j: each[kind] if each else 0.0 for j, each in others.items()}
-                is_normal &= peer not in judge.observe(round, {**sizes, peer: own[kind]}, behind)
+                outliers = judge.observe(round, {**sizes, peer: own[kind]}, behind)
+                is_normal &= peer not in outliers or judge not in self._binding
                 for j in others:  # each judges itself
                     judge.clear(j)
         has_no_limit = len(others) > 1 and not all(self._judges[kind].reference for kind in self._early_and_large)
-        self._was_outlier = any(judge.is_suspect(peer) for judge in self._judges) or has_no_limit or not is_normal
+        self._was_outlier = any(judge.is_suspect(peer) for judge in self._binding) or has_no_limit or not is_normal
         if is_normal and not (has_no_limit or self._is_quarantined):
             return "keep"
         # Scaling the gradient does not undo a wrong learning rate: Adam normalizes it, and gradient tracking adds those of other peers.

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from grapevine.assembly.parts import as_shown
+from grapevine.assembly.parts import in_effect
 from grapevine.gossip.core.coordination import Coordination, Status
 from grapevine.gossip.core.round import RoundReport
 from grapevine.members.digest import NUMBERS, Digest, publish_every
@@ -94,7 +94,7 @@ class ClusterMonitor:
         self.peer = peer
         self._first_peers = config.peers
         self.every = publish_every(config.peers)
-        options = as_shown(config)
+        options = in_effect(config)
         self.about: Mapping[str, str] = {
             "run": name_of(config.run),
             **{

@@ -8,12 +8,12 @@ from pathlib import Path
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Shapes
-from grapevine.channel.shared_memory import make_vector_file, map_vector
+from grapevine.channel.shared_memory import make_file, map_vector
 
 
 def make_slots(shapes: Shapes) -> Path:
     """Make a file for slots with these shapes. Raises OSError."""
-    return make_vector_file(sum(_sizes(shapes)))
+    return make_file(4 * sum(_sizes(shapes)))
 
 
 def map_slots(path: Path, shapes: Shapes) -> tuple[list[Tensor], Tensor]:

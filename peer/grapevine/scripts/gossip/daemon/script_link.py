@@ -250,8 +250,6 @@ class ScriptLink:
             weight = num_peers * (report.fraction if report.fraction < 1 else 1 / self.share.num_peers)
             # A global average allows any weights. If a peer applies its own update, a weight above 1 would raise its learning rate.
             weight = weight if self._peer.parts.algorithm.sums_gradients else min(weight, 1.0)
-            # The gradient of a small shard is noisier.
-            report = report._replace(gradient_norm=report.gradient_norm * math.sqrt(weight))
 
         def add() -> bool:
             is_full = report.is_full and trainer.is_open and report.round_id == trainer.round_id

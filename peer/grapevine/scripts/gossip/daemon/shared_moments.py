@@ -13,6 +13,7 @@ import torch
 
 from grapevine.channel.shared_memory import map_vector
 from grapevine.gossip.core.algorithm import SecondMoment, is_finite, zeros
+from grapevine.gossip.robustness.quarantine import MULTIPLE
 from grapevine.scripts.channel.gossip import MOMENT_PARTS, PhaseModel, StepsReport
 from grapevine.wire.compression import pieces
 from grapevine.wire.slice_header import Span
@@ -49,9 +50,13 @@ class SharedMoments:
         """
         if not (report.gradient_norm and self.admits(report.gradient_norm) and is_finite(self._shared)):
             return
-        self._index, self._taken = report.steps % MOMENT_PARTS, self._whole.part(report.steps, MOMENT_PARTS)
-        all_values, all_bases = (each[self._taken.start : self._taken.stop] for each in (self._values, self._base))
-        for start, stop in pieces(self._taken.size):
+        span = self._whole.part(report.steps, MOMENT_PARTS)
+        all_values, all_bases = (each[span.start : span.stop] for each in (self._values, self._base))
+        # The second moments remember a fault for much longer than the first ones.
+        if self._shared.sum() > MULTIPLE**2 * all_values.sum() > 0:
+            return
+        self._index, self._taken = report.steps % MOMENT_PARTS, span
+        for start, stop in pieces(span.size):
             own, values, base = self._shared[start:stop], all_values[start:stop], all_bases[start:stop]
             least, change = torch.minimum(own, values), own - base
             if weight < 1:

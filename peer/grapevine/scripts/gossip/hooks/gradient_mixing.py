@@ -28,11 +28,16 @@ ONLY_MODELS: Final = (
 
 def mixes_moments(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> bool:
     """Return whether neighbours average Adam's second moments."""
-    adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
-    if not (request.mix_moments and adaptive and all(map(has_second_moments, adaptive))):
+    if not (request.mix_moments and _has_only_adam(optimizers)):
         return False
-    ids = [key for each in adaptive for key in {*map(id, parameters_of(each))}]
+    ids = [key for each in filter(has_second_moments, optimizers) for key in {*map(id, parameters_of(each))}]
     return len(ids) == len({*ids})  # an element has room for one moment
+
+
+def _has_only_adam(optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether there are adaptive optimizers, and all are Adam or AdamW."""
+    adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
+    return bool(adaptive) and all(map(has_second_moments, adaptive))
 
 
 def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
@@ -68,5 +73,5 @@ def mixes_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]) ->
     if all(isinstance(each, SGD | ASGD) for each in optimizers) or wire.startswith("top-k"):
         return False
     saves_traffic = wire != "fp32" or request.preset == "wan" or request.options["algorithm"] == "matcha"
-    # Mixed moments replace the gradients only with IID data. Without gradients, sites of unequal size lose accuracy.
-    return request.has_own_data or not (saves_traffic or mixes_moments(request, optimizers))
+    # With IID data, the second moments of Adam agree by themselves, and the second wait costs more than it gains.
+    return request.has_own_data or not (saves_traffic or _has_only_adam(optimizers))

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim import Adam, AdamW, Optimizer
 
-from grapevine.channel.shared_memory import make_vector_file, map_vector
+from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.scripts.channel.gossip import MOMENT_PARTS
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector, as_real
 from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, fetch
@@ -55,7 +55,7 @@ class SecondMoments:
     def __init__(self, model: ModelVector) -> None:
         self._starts, self._whole = model.starts, Span.whole(len(model.vector))
         size = self._whole.part(0, MOMENT_PARTS).size
-        self.path = make_vector_file(size)
+        self.path = make_file(4 * size)
         self._vector = map_vector(self.path, size)
         self._shared: list[_Shared] = []
 

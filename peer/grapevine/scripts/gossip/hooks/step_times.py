@@ -71,11 +71,10 @@ class StepTimes:
 
     def _advise(self, reply: MixedModel) -> None:
         pace, share = self.pace, reply.share
-        if (
-            share.num_peers < pace.num_peers
-        ):  # the summary is about the whole cluster, whose scripts end at different times
+        # The summary is about the whole cluster, whose scripts end at different times.
+        if share.num_peers < pace.num_peers:
             return
-        pace.has_slow_edge, pace.edge_advice = reply.slow_edge is not None, edge_advice(reply.slow_edge, self._options)
+        pace.edge_advice = edge_advice(reply.slow_edge, self._options)
         if self._has_own_batches:  # otherwise the script's batch is the global one
             pace.rate_advice = rate_advice(share.num_peers - share.lacking, self._options)
 
