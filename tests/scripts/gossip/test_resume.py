@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.ports import free_address
-from tests.scripts.gossip.runs import QUIET
+from tests.scripts.gossip.runs import QUIET, run_local
 from tests.scripts.machines import PATIENCE_SECONDS, Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -77,3 +77,27 @@ def test_a_site_that_rejoins_has_the_history_of_its_checkpoint(algorithm: str, m
     assert [again.wait_for(f"^epoch {epoch} .*\n") for epoch in range(2)] == before, again.output
     again.wait_for("^epoch", count=sites[0].output.count("epoch") + 2)
     assert "could not be restored" not in again.output
+
+
+#: Its second argument is the number of steps.
+SCHEDULED = """
+import sys, torch
+
+weight = torch.nn.Parameter(torch.zeros(2))
+optimizer = torch.optim.SGD([weight], 1.0)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+for x in torch.utils.data.DataLoader(torch.ones(4 * int(sys.argv[2]), 2), 4):
+    optimizer.zero_grad()
+    (weight * x).mean().backward()
+    optimizer.step()
+    scheduler.step()
+print(f"step {scheduler.last_epoch}, rate {optimizer.param_groups[0]['lr']}")
+"""
+
+
+def test_a_finished_run_continues_at_the_step_of_its_scheduler(machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(SCHEDULED)
+    options = "--algorithm dpsgd --checkpoint saved"
+    run_local(machine, tmp_path, 2, options, "6", script="script.py")
+    for output in run_local(machine, tmp_path, 2, f"{options} --resume-changed", "10", script="script.py"):
+        assert f"step 10, rate {0.5**10}" in output

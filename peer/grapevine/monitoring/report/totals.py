@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from statistics import median_low
+from statistics import median_low, mode
 
 from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.gossip.core.algorithm import Bottleneck
@@ -90,6 +90,7 @@ class Totals:
     round_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=32))
     _losses: deque[tuple[int, float, int]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     _rounds_cut_off: int = 0
+    _causes: deque[tuple[int, str]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     #: The staleness of the recent exchanges, for each neighbour with a late one among them.
     _late: dict[int, deque[int]] = field(default_factory=dict)
     #: (number of rounds, the value of `typical_round_seconds` for them).
@@ -100,7 +101,7 @@ class Totals:
         self.chunks += report.num_chunks
         self.samples += report.num_samples
         self.weight += report.weight
-        self.bottleneck = report.bottleneck
+        self._add_bottleneck(report.bottleneck)
         self.rounds_dropped += report.dropped > 0
         if any(report.staleness):
             self.max_staleness = max(self.max_staleness, *report.staleness)
@@ -125,6 +126,13 @@ class Totals:
         self._losses.append((report.round, report.loss_sum, report.num_samples))
         self._add_times(report)
         self._add_staleness(report)
+
+    def _add_bottleneck(self, latest: Bottleneck | None) -> None:
+        """Keep the cause of most recent rounds, because one delay of the host makes the CPU look like the limit."""
+        if latest is not None:
+            self._causes.append((latest.neighbor, latest.cause))
+            latest = latest._replace(cause=mode(cause for j, cause in self._causes if j == latest.neighbor))
+        self.bottleneck = latest
 
     def _add_staleness(self, report: RoundReport) -> None:
         for neighbor, staleness in report.mixed.items():

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -45,6 +46,7 @@ class OwnSteps(Participant):
         super().__init__(*parts)
         self.slots, self.moments, self._report_seconds = slots, moments, 0.0
         self._num_resets = WeakKeyDictionary[Optimizer, int]()
+        self._is_right_after_step = False
         self._has_update = False  # since the last report
         self._is_stale = False  # whether the model is stale because the loop skipped steps
         self._sample: list[Tensor] = []  # of the weights after the last step, if the vector lacks them
@@ -114,7 +116,11 @@ class OwnSteps(Participant):
     def after_step(self, optimizer: Optimizer) -> None:
         self._is_stale |= self.skips
         self._has_update |= self.samples > 0
-        super().after_step(optimizer)
+        self._is_right_after_step = self._gradients.is_between_steps
+        try:
+            super().after_step(optimizer)
+        finally:
+            self._is_right_after_step = False
         if self._has_update:
             self._sample = self.model.sample()
 
@@ -149,4 +155,5 @@ class OwnSteps(Participant):
             self.moments.read()
 
     def _pack(self, *, ends_phase: bool) -> Tensor | None:
-        return packed(lambda: self._replayed(ends_phase) | ({} if ends_phase else own_state(self._gradients)))
+        own = partial(own_state, self._gradients, is_right_after_step=self._is_right_after_step)
+        return packed(lambda: self._replayed(ends_phase) | ({} if ends_phase else own()))

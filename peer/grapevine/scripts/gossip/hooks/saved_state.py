@@ -36,16 +36,16 @@ def packed(read: Callable[[], Any]) -> Tensor | None:
         return None
 
 
-def own_state(gradients: Gradients) -> TrainingState:
-    """Return the state of a script that takes local steps. The receiver loads it right after a step."""
-    return gradients.state() if gradients.is_between_steps else _without_schedules(gradients.state(), gradients)
+def own_state(gradients: Gradients, *, is_right_after_step: bool) -> TrainingState:
+    """Return the state of a script that takes local steps. The receiver loads it right after a step, before its scheduler's step."""
+    return gradients.state() if is_right_after_step else _without_schedules(gradients.state(), gradients)
 
 
 def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingState:
     """Return a state without its learning-rate schedules.
 
-    In the middle of a step, they are ahead of the last completed step. Skipped steps advance them correctly anyway, unless they depend on
-    the loss.
+    In the middle of a step and after the loop, they are ahead of the last optimizer step. Skipped steps advance them correctly anyway,
+    unless they depend on the loss.
     """
     if any(isinstance(each, ReduceLROnPlateau) for each in schedulers_of(gradients.optimizers)):
         return state
