@@ -28,7 +28,7 @@ from grapevine.wire.slice_header import SliceHeader, Span
 
 #: The transfer of a slice may take this fraction of a step.
 LINK_FRACTION: Final = 0.8
-#: Mixing the slices of all edges may take this fraction of a step. The device is idle meanwhile.
+#: Mixing the slices of all edges may take this fraction of a step. The device may be idle meanwhile.
 CPU_FRACTION: Final = 0.1
 #: An exchange or a mixing of up to this many seconds is always short. With smaller slices, fixed costs would dominate.
 SHORT_SECONDS: Final = 0.01
