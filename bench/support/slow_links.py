@@ -46,10 +46,10 @@ def hosts(count: int, mbit: int) -> Iterator[list[list[str]]]:
         yield prefixes
 
 
-def limit(host: list[str], mbit: int) -> None:
+def limit(host: list[str], mbit: float, burst_bytes: int = 65536, queue_ms: int = 50) -> None:
     """Limit the bandwidth of the host with this command prefix, in both directions."""
     cluster, _, number = host[-1].rpartition("-")
-    queue = f"root tbf rate {mbit}mbit burst 64kb latency 50ms"
+    queue = f"root tbf rate {mbit}mbit burst {burst_bytes} latency {queue_ms}ms"
     _run(f"tc -n {cluster}-switch qdisc replace dev port{number} {queue}")
     _run(f"tc -n {host[-1]} qdisc replace dev {INTERFACE} {queue}")
 

@@ -1,0 +1,23 @@
+"""Trains the language model on one emulated device. The argument is the settings as JSON."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+from workloads.language.device import device, model_on_device
+from workloads.language.model import adamw, backward, batches
+
+
+def main(lr: float) -> None:
+    model = model_on_device()
+    optimizer = adamw(model.parameters(), lr)
+    device().wait_for_others()
+    for batch in batches(device().seed):
+        backward(model, batch)
+        optimizer.param_groups[0]["lr"] = lr * device().learning_rate_factor()
+        optimizer.step()
+
+
+if __name__ == "__main__":
+    main(**json.loads(sys.argv[1]))

@@ -1,0 +1,94 @@
+"""Repeats the arithmetic of alone.py, with_torchft.py and with_hivemind.py in one process and without waiting, for the tuning.
+
+The arguments are the name of a function, the seed, the number of steps, and the settings as JSON. It prints the held-out loss of peer 0.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from workloads.language.model import PEERS, Transformer, adamw, backward, batches, flatten, held_out_loss, schedule
+
+#: The steps from one all-reduce of hivemind to the next in a real run, by the number of bits.
+HIVEMIND_PERIODS = {8: 20, 16: 30}
+
+
+def local_steps(models: Sequence[nn.Module], seed: int, steps: int, lr: float) -> Iterator[int]:
+    """Train each model on its shard, and yield the number of each finished step."""
+    peers = [(model, adamw(model.parameters(), lr), batches(seed, peer)) for peer, model in enumerate(models)]
+    for step in range(steps):
+        for model, optimizer, shard in peers:
+            backward(model, next(shard))
+            optimizer.param_groups[0]["lr"] = lr * schedule(step / steps)
+            optimizer.step()
+        yield step + 1
+
+
+def alone(seed: int, steps: int, *, lr: float) -> Tensor:
+    model = Transformer(seed)
+    for _ in local_steps([model], seed, steps, lr):
+        pass
+    return flatten(model)
+
+
+def with_torchft(
+    seed: int,
+    steps: int,
+    *,
+    lr: float,
+    outer_lr: float,
+    momentum: float,
+    alpha: float,
+    fragments: int,
+    period: int,
+    delay: int,
+) -> Tensor:
+    models = [Transformer(seed) for _ in range(PEERS)]
+    vectors, slot = [flatten(model) for model in models], period // fragments
+    shared = [part.clone() for part in vectors[0].chunk(fragments)]
+    outer = torch.optim.SGD(shared, outer_lr, momentum, nesterov=True)
+    for step in local_steps(models, seed, steps, lr):
+        number = (step - 1) // slot % fragments
+        parts = [vector.chunk(fragments)[number] for vector in vectors]
+        if (step - 1) % slot + 1 == slot - delay:
+            shared[number].grad = shared[number] - torch.stack(parts).mean(0)
+        if step % slot == 0:
+            outer.step()
+            outer.zero_grad()
+            for part in parts:
+                part.lerp_(shared[number], 1 - alpha)
+    return vectors[0]
+
+
+def with_hivemind(seed: int, steps: int, *, lr: float, bits: int) -> Tensor:
+    from hivemind.compression import deserialize_torch_tensor
+    from hivemind.compression.base import CompressionInfo
+
+    from workloads.language.with_hivemind import compression
+
+    def sent(tensor: Tensor) -> Tensor:
+        message = compression(bits).compress(tensor.detach(), CompressionInfo.from_tensor(tensor))
+        received: Tensor = deserialize_torch_tensor(message)
+        return received
+
+    models = [Transformer(seed) for _ in range(PEERS)]
+    changes: list[tuple[Tensor, Tensor]] = []
+    for step in local_steps(models, seed, steps, lr):
+        if step % HIVEMIND_PERIODS[bits] == 0:
+            while changes:
+                parameter, change = changes.pop()
+                parameter.detach().add_(change)
+            for copies in zip(*(model.parameters() for model in models), strict=True):
+                received = torch.stack([sent(each) for each in copies])
+                changes += zip(copies, map(sent, received.mean(0) - received), strict=True)
+    return flatten(models[0])
+
+
+if __name__ == "__main__":
+    torch.set_flush_denormal(True)
+    print(held_out_loss(globals()[sys.argv[1]](int(sys.argv[2]), int(sys.argv[3]), **json.loads(sys.argv[4]))))

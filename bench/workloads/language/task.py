@@ -1,0 +1,47 @@
+"""The language model as a task, for this version of Grapevine and for 0.4.0."""
+
+from __future__ import annotations
+
+import os
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+from grapevine.training.task import Task
+from workloads.language.device import device, model_on_device
+from workloads.language.model import Transformer, cross_entropy, schedule, windows
+
+
+class Simulated(Task):
+    """The task for `grapevine simulate`. The variable SEED sets the initial weights."""
+
+    repeatable = True
+    eval_batch_size = 16
+
+    def model(self) -> nn.Module:
+        torch.set_flush_denormal(True)
+        return Transformer(int(os.environ["SEED"]))
+
+    def train_data(self) -> TensorDataset:
+        return TensorDataset(windows()[0][:, :-1], windows()[0][:, 1:])
+
+    def test_data(self) -> TensorDataset:
+        return TensorDataset(windows()[1][:, :-1], windows()[1][:, 1:])
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return cross_entropy(outputs, targets)
+
+    def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
+        return schedule(samples / planned) if planned else 1.0
+
+
+class Emulated(Simulated):
+    """The task for real peers. Its schedule follows the clock, as that of the other contenders does."""
+
+    def model(self) -> nn.Module:
+        device().wait_for_others()
+        return model_on_device()
+
+    def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
+        return device().learning_rate_factor() if samples else 0.0
