@@ -98,7 +98,7 @@ class Cluster:
         return self.folder / f"snapshot-{peer}-{number}.pt"
 
     def evaluate(self) -> Result:
-        """Return the `curve` of peer 0 as (seconds, steps, loss), the survivors' final `losses` and `utilization`, and their `mean_loss`."""
+        """Return peer 0's `curve` of (seconds, steps, loss), and the survivors' final `losses`, `mean_loss` and `utilization`."""
         paths = (self._snapshot(0, number) for number in range(INTERVALS + 1))
         snapshots = (torch.load(path) for path in paths if path.exists())
         last = {peer: torch.load(self._snapshot(peer, INTERVALS)) for peer in self.survivors}

@@ -20,7 +20,6 @@ from pathlib import Path
 
 import torch
 from torch import Tensor, nn
-
 from workloads.language.model import BATCH, Transformer, adamw, schedule, windows
 
 #: The number of intervals between the snapshots of a run.

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor, nn
-
 from workloads.language.model import PEERS, Transformer, adamw, backward, batches, flatten, held_out_loss, schedule
 
 #: The steps from one all-reduce of hivemind to the next in a real run, by the number of bits.
@@ -68,7 +67,6 @@ def with_torchft(
 def with_hivemind(seed: int, steps: int, *, lr: float, bits: int) -> Tensor:
     from hivemind.compression import deserialize_torch_tensor
     from hivemind.compression.base import CompressionInfo
-
     from workloads.language.with_hivemind import compression
 
     def sent(tensor: Tensor) -> Tensor:

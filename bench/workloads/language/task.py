@@ -7,10 +7,10 @@ import os
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
-
-from grapevine.training.task import Task
 from workloads.language.device import device, model_on_device
 from workloads.language.model import Transformer, cross_entropy, schedule, windows
+
+from grapevine.training.task import Task
 
 
 class Simulated(Task):

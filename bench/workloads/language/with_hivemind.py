@@ -20,7 +20,6 @@ import hivemind
 from hivemind.compression import Float16Compression, SizeAdaptiveCompression, Uniform8BitQuantization
 from hivemind.optim.state_averager import TrainingStateAverager
 from hivemind.p2p import P2P
-
 from workloads.language.device import device, model_on_device
 from workloads.language.model import PEERS, adamw, backward, batches
 

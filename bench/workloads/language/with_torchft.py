@@ -16,7 +16,6 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.checkpointing.pg_transport import PGTransport
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
-
 from workloads.language.device import device, model_on_device
 from workloads.language.model import adamw, backward, batches, flatten
 

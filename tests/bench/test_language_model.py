@@ -1,0 +1,66 @@
+"""Tests the tuning, the emulated device and the table of bench/language_model.py."""
+
+from __future__ import annotations
+
+import math
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from support.language_report import crossing, speedup_at_end, table
+from support.language_tuning import tune
+from workloads.language.device import Device
+from workloads.language.model import BATCH, CONTEXT, Transformer, backward, flatten
+
+
+def test_the_variants_count_as_trials_and_the_best_one_gets_the_others() -> None:
+    def loss_of(settings: dict[str, Any]) -> float:
+        return abs(math.log(settings["lr"] / 3)) + (settings["bits"] == 16)
+
+    trials = tune(loss_of, [{"bits": 16}, {"bits": 8}], 1.0, 7)
+    assert len(trials) == 7
+    assert [settings["bits"] for settings, _ in trials].count(16) == 1
+    assert trials[0][0] == {"lr": 2.83, "bits": 8}
+
+
+def test_the_search_lowers_a_rate_that_diverges() -> None:
+    trials = tune(lambda settings: math.inf if settings["lr"] > 1 else 1.0, [{}], 8.0, 4)
+    assert trials[0] == ({"lr": 1.0}, 1.0)
+
+
+def test_a_pass_lasts_in_proportion_to_its_samples_and_saves_one_snapshot_per_interval(tmp_path: Path) -> None:
+    device = Device(str(tmp_path), peer=2, seed=0, step_seconds=0.1, seconds=1e6)
+    model, began = Transformer(0, device.compute), time.time()
+    device.learning_rate_factor()
+    for _ in range(2):
+        backward(model, torch.zeros(BATCH // 2, CONTEXT + 1, dtype=torch.long))
+    assert time.time() - began >= 0.1
+    (path,) = tmp_path.glob("snapshot-2-*")
+    _, samples, vector = torch.load(path)
+    assert samples == 0
+    assert vector.equal(flatten(model))
+
+
+def test_a_target_is_reached_at_the_first_crossing() -> None:
+    points = [(0, 6.0), (10, 4.0), (20, 5.5), (30, 3.0)]
+    assert crossing(points, 5.0) == 5
+    assert crossing(points, 2.0) is None
+
+
+def test_the_speedup_for_a_final_loss_is_interpolated_but_not_extrapolated() -> None:
+    alone = {1: 5.0, 0.5: 6.0, 4: 4.0}
+    assert [speedup_at_end(loss, alone) for loss in (6.5, 5.0, 4.5, 3.5)] == ["under 0.5", "1.00", "2.00", "over 4"]
+
+
+def test_the_table_ranks_the_contenders_by_their_final_loss() -> None:
+    def run(loss: float) -> dict[str, Any]:
+        curve = [(0, 0, 6.0), (100, 500, loss)]
+        return {"date": "2000-01-01", "losses": [loss], "mean_loss": loss, "utilization": [1, 0.8], "curve": curve}
+
+    runs = {"0.4.0": run(5.5), "alone": run(5.0), "grapevine": run(4.0)}
+    assert table({"healthy": runs}, {0.5: 6.0, 1: 5.0, 4: 4.0}).splitlines()[3:] == [
+        "| Grapevine | 50 s | 2.00 | 4.000 | 4.000 | 4.00 | 0.90 |",
+        "| one machine | 100 s | 1.00 | 5.000 | 5.000 | 1.00 | 0.90 |",
+        "| Grapevine 0.4.0 | not reached |  | 5.500 | 5.500 | 0.71 | 0.90 |",
+    ]
