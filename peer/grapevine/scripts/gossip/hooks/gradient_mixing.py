@@ -1,4 +1,4 @@
-"""Decides whether a script exchanges gradients, or only models. bench/mixed_gradients.py measures the cases for graphs."""
+"""Decides whether a script exchanges gradients or Adam's second moments besides its model. bench/mixed_gradients.py compares them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Final
 from torch.optim import ASGD, LBFGS, SGD, Optimizer
 
 from grapevine.options.request import MIXING_GRADIENTS, ClusterRequest
+from grapevine.scripts.gossip.hooks.second_moments import has_second_moments
 from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.scripts.runtime.state.optimizer_state import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 
@@ -22,6 +24,15 @@ ONLY_MODELS: Final = (
     "the optimizer {name} changes the weights in its own code, which may clip or add noise for privacy. So the sites average "
     "their models instead of their gradients, which costs accuracy on non-IID data; add --trust-optimizer if {name} adds no noise"
 )
+
+
+def mixes_moments(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> bool:
+    """Return whether neighbours average Adam's second moments."""
+    adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
+    if not (request.mix_moments and adaptive and all(map(has_second_moments, adaptive))):
+        return False
+    ids = [key for each in adaptive for key in {*map(id, parameters_of(each))}]
+    return len(ids) == len({*ids})  # an element has room for one moment
 
 
 def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
@@ -57,4 +68,5 @@ def mixes_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]) ->
     if all(isinstance(each, SGD | ASGD) for each in optimizers) or wire.startswith("top-k"):
         return False
     saves_traffic = wire != "fp32" or request.preset == "wan" or request.options["algorithm"] == "matcha"
-    return request.has_own_data or not saves_traffic
+    # Mixed moments replace the gradients only with IID data. Without gradients, sites of unequal size lose accuracy.
+    return request.has_own_data or not (saves_traffic or mixes_moments(request, optimizers))
