@@ -95,7 +95,7 @@ class Grapevine:
 
 Contender: TypeAlias = Script | Grapevine
 
-#: An all-reduce of one fragment takes just under `delay` steps, and the next one begins a step later.
+#: An all-reduce of one fragment takes about `delay` steps, and the next one begins a step later.
 _STREAM = {"fragments": 6, "period": 48, "delay": 7}
 CONTENDERS: dict[str, Contender] = {
     "grapevine": Grapevine("Grapevine"),

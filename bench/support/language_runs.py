@@ -65,6 +65,7 @@ class Cluster:
             variables = [
                 f"DEVICE={json.dumps({**device, 'step_seconds': self.step_seconds(peer)})}",
                 f"GLOO_SOCKET_IFNAME={slow_links.INTERFACE}",
+                "no_proxy=*",
                 f"TMPDIR={self.folder}",
                 "HIVEMIND_MEMORY_SHARING_STRATEGY=file_descriptor",  # shared files would remain after a kill
             ]

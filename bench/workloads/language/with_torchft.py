@@ -6,6 +6,7 @@ The arguments are the settings as JSON, and the addresses of all hosts. torchft'
 from __future__ import annotations
 
 import json
+import socket
 import sys
 from collections.abc import Sequence
 from datetime import timedelta
@@ -13,15 +14,23 @@ from datetime import timedelta
 import torch
 from torch import distributed, nn
 from torchft import Manager, ProcessGroupGloo
-from torchft.checkpointing.pg_transport import PGTransport
+from torchft.checkpointing.http_transport import HTTPTransport
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 from workloads.language.device import device, model_on_device
 from workloads.language.model import adamw, backward, batches, flatten
 
 LIGHTHOUSE_PORT, STORE_PORT = 7000, 7001
-#: These are shorter than torchft's defaults, so that it continues soon after a kill.
-TIMEOUT, HEARTBEAT_TIMEOUT_MS = timedelta(seconds=5), 2000
+#: These are shorter than torchft's defaults, so that it continues soon after a kill. Two peers that recover from a third need 25 s.
+TIMEOUT, JOIN_TIMEOUT_MS, HEARTBEAT_TIMEOUT_MS = timedelta(seconds=35), 10_000, 2000
+
+
+def checkpoint_transport(host: str) -> object:
+    """Return torchft's default transport for recoveries. It announces the host's address, because emulated hosts have no names."""
+    transport = HTTPTransport(TIMEOUT, num_chunks=0)
+    address = transport.address().replace(f"//{socket.gethostname()}:", f"//{host}:")
+    transport.address = lambda: address
+    return transport
 
 
 def main(
@@ -34,7 +43,6 @@ def main(
     fragments: int,
     period: int,
     delay: int,
-    join_timeout_ms: int = 10_000,
 ) -> None:
     peer, model = device().peer, model_on_device()
     # Fragments of equal size keep the link evenly busy, and each needs only one all-reduce.
@@ -42,11 +50,10 @@ def main(
     inner = adamw(model.parameters(), lr)
     outer = [torch.optim.SGD(part.parameters(), outer_lr, momentum, nesterov=True) for part in parts]
     address = f"{hosts[0]}:{LIGHTHOUSE_PORT}"
-    _lighthouse = None if peer else LighthouseServer(address, 2, join_timeout_ms, 20, HEARTBEAT_TIMEOUT_MS)
+    _lighthouse = None if peer else LighthouseServer(address, 2, JOIN_TIMEOUT_MS, 20, HEARTBEAT_TIMEOUT_MS)
     store = distributed.TCPStore(hosts[peer], STORE_PORT, is_master=True, wait_for_workers=False)
-    group = ProcessGroupGloo(TIMEOUT)
     manager = Manager(
-        group,
+        ProcessGroupGloo(TIMEOUT),
         load_state_dict=model.load_state_dict,
         state_dict=model.state_dict,
         min_replica_size=2,
@@ -60,7 +67,7 @@ def main(
         replica_id=f"peer_{peer}",
         hostname=hosts[peer],
         heartbeat_interval=timedelta(seconds=0.4),
-        checkpoint_transport=PGTransport(group, timedelta(seconds=60), torch.device("cpu")),
+        checkpoint_transport=checkpoint_transport(hosts[peer]),
         init_sync=False,
     )
     device().wait_for_others()
