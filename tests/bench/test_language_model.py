@@ -16,7 +16,7 @@ from workloads.language.model import BATCH, CONTEXT, Transformer, backward, flat
 
 def test_the_variants_count_as_trials_and_the_best_one_gets_the_others() -> None:
     def loss_of(settings: dict[str, Any]) -> float:
-        return abs(math.log(settings["lr"] / 3)) + (settings["bits"] == 16)
+        return abs(math.log(settings["lr"] / 3)) + float(settings["bits"] == 16)
 
     trials = tune(loss_of, [{"bits": 16}, {"bits": 8}], 1.0, 7)
     assert len(trials) == 7

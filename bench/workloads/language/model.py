@@ -123,7 +123,7 @@ def batches(seed: int, peer: int = 0) -> Iterator[Tensor]:
     """Yield the batches of a peer's random shard."""
     training, _ = windows()
     shard = torch.randperm(len(training), generator=torch.Generator().manual_seed(seed))[peer::PEERS]
-    return (training[rows] for rows in shard.split(BATCH))
+    return (training[rows] for rows in torch.split(shard, BATCH))
 
 
 @torch.no_grad()
@@ -131,5 +131,5 @@ def held_out_loss(vector: Tensor) -> float:
     """Return the held-out loss of the model with these parameters, in nats per word."""
     model = Transformer(0)
     nn.utils.vector_to_parameters(vector, model.parameters())
-    losses = [cross_entropy(model(batch[:, :-1]), batch[:, 1:]) for batch in windows()[1].split(16)]
+    losses = [cross_entropy(model(batch[:, :-1]), batch[:, 1:]) for batch in torch.split(windows()[1], 16)]
     return round(torch.stack(losses).mean().item(), 4)

@@ -51,7 +51,7 @@ def main(
     outer = [torch.optim.SGD(part.parameters(), outer_lr, momentum, nesterov=True) for part in parts]
     address = f"{hosts[0]}:{LIGHTHOUSE_PORT}"
     _lighthouse = None if peer else LighthouseServer(address, 2, JOIN_TIMEOUT_MS, 20, HEARTBEAT_TIMEOUT_MS)
-    store = distributed.TCPStore(hosts[peer], STORE_PORT, is_master=True, wait_for_workers=False)
+    store = distributed.TCPStore(hosts[peer], STORE_PORT, is_master=True, wait_for_workers=False)  # type: ignore[attr-defined]
     manager = Manager(
         ProcessGroupGloo(TIMEOUT),
         load_state_dict=model.load_state_dict,
