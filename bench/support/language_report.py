@@ -72,7 +72,7 @@ def draw(scenarios: Scenarios, seconds: float, path: Path) -> None:
     """Plot the held-out loss of peer 0 over time, with one panel for each scenario."""
     finals = [run["losses"][0] for runs in scenarios.values() for run in runs.values()]
     with matplotlib.rc_context({"svg.hashsalt": "0", "axes.spines.top": False, "axes.spines.right": False}):
-        figure = Figure((9, 3.9), layout="constrained")
+        figure = Figure((9, 3.8), layout="constrained")
         panels = figure.subplots(1, len(scenarios), sharey=True, squeeze=False)[0]
         for axes, (scenario, runs) in zip(panels, scenarios.items(), strict=True):
             for name, run in runs.items():
@@ -84,6 +84,6 @@ def draw(scenarios: Scenarios, seconds: float, path: Path) -> None:
             if scenario == "faults":
                 axes.axvline(at := KILLED_AFTER * seconds, color="#1b1f24", lw=0.7, ls=":")
                 axes.text(at, 0.02, " kill", transform=axes.get_xaxis_transform())
-        panels[0].set(ylabel="held-out loss of one peer's model", ylim=(min(finals) - 0.04, max(finals) + 0.55))
-        figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False)
+        panels[0].set(ylabel="held-out loss of one peer's model", ylim=(min(finals) - 0.04, max(finals) + 0.45))
+        panels[0].legend(loc="upper right", frameon=False)
         figure.savefig(path, metadata={"Date": None})
