@@ -163,7 +163,7 @@ class Script(ABC):
 
     def _first_moment(self) -> Tensor:
         beta = self._problem.momentum
-        return self.momentum.mul((1 - beta) / (1 - beta ** len(self.samples)))
+        return torch.mul(self.momentum, (1 - beta) / (1 - beta ** len(self.samples)))
 
     def _count(self, samples: int) -> None:
         self.steps += 1
