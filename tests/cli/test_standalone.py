@@ -64,6 +64,7 @@ class Host:
         self.fault_watch = SimpleNamespace(summary=list)
         self.health = SimpleNamespace(watch=lambda name, work: None)
         self.stopped = asyncio.Event()
+        self.config, self.edge_advice = validated({}), str
 
     async def run(self, *_: object) -> object:
         await self.stopped.wait()

@@ -166,6 +166,7 @@ def test_every_option_in_the_documentation_exists() -> None:
         "bench/agreement.py",
         "bench/goals.py",
         "bench/language_model.py",
+        "bench/round_cost.py",
         "bench/soak.py",
         "bench/support/tables.py",
         "examples/sites.py",
