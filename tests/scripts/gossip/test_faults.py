@@ -164,6 +164,8 @@ def test_unequal_sites_continue_from_checkpoints_of_format_1(algorithm: str, mac
     machine(script := str(here.parent / "programs" / "twin_sites.py"), "site=0", "steps=16").finish()
     expected = torch.load((tmp_path / "weights.pt").rename(tmp_path / "expected.pt"))
     options = f"--partition own --closing barrier --whole-batches --algorithm {algorithm} --checkpoint saved"
+    if algorithm == "dpsgd":  # mixed moments are quantized
+        options += " --no-mix-moments"
     for output in run_local(machine, tmp_path, 2, options, "steps=16", script):
         assert "the run is at step 8" in output
         assert "an earlier release treats all sites as equally large" in output
