@@ -40,6 +40,7 @@ def test_the_rate_grows_with_the_square_root_up_to_a_limit(num_batches: int, fac
         (8, {"partition": "own"}),
         (8, {"local_steps": 4}),
         (8, {"algorithm": "relay"}),
+        (8, {"algorithm": "matcha"}),
     ],
 )
 def test_no_rate_is_suggested_where_it_is_not_known_to_help(num_batches: int, options: dict[str, Any]) -> None:

@@ -63,13 +63,13 @@ def rate_advice(num_batches: float, options: Mapping[str, Any]) -> str:
     """Return a message with the learning rate to try, or "" if one machine's rate is about right.
 
     A run does not show for which batch size its rate was tuned. So the message is the same for every rate. With non-IID data, a larger
-    rate makes the models drift apart.
+    rate makes the models drift apart. MATCHA can diverge even at one machine's rate.
 
     Args:
         num_batches: How many batches all peers compute in a round.
         options: The options of the run, by name. Missing ones have their defaults.
     """
-    is_measured = options.get("algorithm") in MIXING_GRADIENTS and options.get("local_steps", 1) == 1
+    is_measured = options.get("algorithm") == "dpsgd" and options.get("local_steps", 1) == 1
     is_iid = options.get("partition", "iid") in ("iid", "iid-fixed")
     if not (is_measured and is_iid) or (factor := rate_factor(num_batches)) < MIN_FACTOR:
         return ""
