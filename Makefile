@@ -7,7 +7,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast test-rest test-processes test-all lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study laboratory bench-goals bench-scripts bench-relay clean
+.PHONY: run test test-fast test-rest test-processes test-all lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study bench-scripts clean
 
 DEMO := $(BIN)/grapevine up --config examples/straggler.toml
 run: $(VENV)/run-ready
@@ -126,15 +126,9 @@ build/grafana/ready: $(addprefix tests/docker/monitoring/grafana/,package.json p
 	cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund
 	touch $@
 
-# Benchmark unchanged scripts alone, with `grapevine run` and with torch DDP, for docs/reference/results.md. It takes about an hour on an
-# otherwise idle host. It needs the Debian package dataset-fashion-mnist
-bench-scripts: $(VENV)/scripts-ready
+# Benchmark unchanged scripts alone, with `grapevine run` and with torch DDP, for docs/reference/results.md. The host should be otherwise idle
+bench-scripts: $(VENV)/run-ready
 	$(BIN)/python bench/scripts.py
-
-# Measure the speed and quality goals against their baselines. GOALS passes options to bench/goals.py.
-# It needs root, and the Debian packages iproute2 and dataset-fashion-mnist
-bench-goals: $(VENV)/scripts-ready
-	$(BIN)/python bench/goals.py $(GOALS)
 
 # Measure the time to a target loss for one machine, torch DDP and Grapevine (docs/reference/results.md); about 15 minutes
 race: $(VENV)/run-ready
@@ -147,15 +141,6 @@ agreement: $(VENV)/run-ready
 # Sweep --chunks, --closing and --in-flight over all straggler scenarios, in the simulator.
 study: $(VENV)/run-ready
 	$(BIN)/python bench/straggler_study.py
-
-# Compare all algorithms in the simulator, for the table in docs/reference/results.md
-laboratory: $(VENV)/run-ready
-	$(BIN)/python bench/laboratory.py
-
-# Compare relay with one machine alone, blocking all-reduce and D-PSGD, in virtual time; finished runs are kept, because it takes long.
-# It needs the Debian package dataset-fashion-mnist, or the folder of its files: bench/relay.py --data FOLDER
-bench-relay: $(VENV)/run-ready
-	$(BIN)/python bench/relay.py
 
 # Python compiles a module when it is first imported. Compiling all of them here would take longer than the download.
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile

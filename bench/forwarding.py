@@ -11,8 +11,9 @@ import signal
 import sys
 from dataclasses import replace
 
-from support.goal_cases import COMPRESS
-from support.runs import execute
+from support.runs import Run, execute
+
+COMPRESS = Run("`--compress`", "dense.py", "slow links", 4, options="--compress")
 
 
 def main() -> None:

@@ -1,71 +1,45 @@
-"""Run unchanged training scripts with the gossip algorithms, and print each result beside its reference.
+"""Run an unchanged training script with random delays, and with local steps on slow links.
 
-    python bench/gossip_scripts.py                            # execute the missing runs, then print the tables; about 20 minutes
-    python bench/gossip_scripts.py --only delays bytes        # only these tables: links, delays, bytes
-    python bench/gossip_scripts.py --only links --rows alone matcha    # only the runs whose names contain one of these words
-    python bench/gossip_scripts.py --table                    # only print the tables of the result file
-    python bench/gossip_scripts.py --insert                   # the same, and write them into the docs
+    python bench/gossip_scripts.py                  # execute the missing runs, then print the tables
+    python bench/gossip_scripts.py --only delays    # only this table: delays or links
+    python bench/gossip_scripts.py --table          # only print the tables of the result file
+    python bench/gossip_scripts.py --insert         # the same, and write them into the docs
 
-A run that failed or whose options have changed counts as missing. This host should be otherwise idle. The benchmark needs root and the
-Debian packages iproute2, prometheus and dataset-fashion-mnist.
+A run that failed or whose options have changed counts as missing. This host should be otherwise idle. The slow links need root and the
+Debian package iproute2.
 
 A target loss counts as reached when peer 0's local model reaches it after a step, or else when the final averaged model does.
 """
 
 from __future__ import annotations
 
-import os
 import statistics
-import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from unittest.mock import patch
 
-from support import slow_links
-from support.prometheus_server import prometheus
 from support.runs import MBIT, Result, Run, execute
-from support.tables import Part, main, median
-
-from grapevine.security.keyring import new_keyring
-from grapevine.security.secret import VARIABLE
+from support.tables import Part, main, median, table
 
 #: A run that takes longer counts as failed.
 MAX_SECONDS = 200.0
-METRICS_PORT = 9100
 execute_briefly = partial(execute, max_seconds=MAX_SECONDS)
 
 # the runs
 
-LARGE = "loop.py --sample-ms 7.8 --ballast 25000000 --idle"
 #: One machine ends with a loss of 0.455.
-LINKS = f"{LARGE} --steps 98 --target-loss 0.5 0.48 0.46"
+LINKS = "loop.py --sample-ms 7.8 --ballast 25000000 --idle --steps 98 --target-loss 0.5 0.48 0.46"
 #: The options of each run over slow links. A round should take about as long as its exchange: 25 MB need 2 s for each neighbour.
 LINKS_OPTIONS = [
     "--local-steps 16",
     "--local-steps 32",
     "--algorithm diloco --local-steps 16 --wire-dtype int8",
     "--algorithm ring-all-reduce --local-steps 24 --wire-dtype int8",
-    "--algorithm dpsgd --topology ring --local-steps 32 --wire-dtype int8",
-    "--algorithm dpsgd --topology base --local-steps 16 --wire-dtype int8",
-    "--algorithm matcha --topology ring --local-steps 16 --wire-dtype int8",
-    "--algorithm dpsgd --topology ring --local-steps 8 --wire-dtype int8 --whole-batches",
 ]
 
 #: An eighth of a batch takes 0.05 s without a delay, and 0.1 s on average.
 DELAYS = "loop.py --batch 256 --sample-ms 1.6 --delay 1 --machine {peer} --steps 120 --target-loss 0.6 0.55 0.5"
 DELAYS_OPTIONS = ["--algorithm dpsgd", "--algorithm matcha"]
-
-BYTES = "loop.py --sample-ms 3 --ballast 100000 --steps 250"
-BYTES_OPTIONS = [
-    "--algorithm dpsgd --topology ring --no-mix-gradients",
-    "--algorithm dpsgd --topology ring",
-    "--algorithm matcha --topology ring --budget 0.5",
-]
-BYTES_QUERY = (
-    "sum(last_over_time(grapevine_neighbor_sent_bytes_total[1h])) / sum(last_over_time(grapevine_rounds_total[1h]))"
-)
 
 
 def name_of(options: str) -> str:
@@ -77,36 +51,7 @@ def over_slow_links(options: str) -> Run:
     return Run(name_of(options), LINKS, "slow links", 4, options=options + peers)
 
 
-def execute_with_prometheus(run: Run, is_quick: bool) -> Result | None:
-    """Run a script once while Prometheus scrapes its peers, and add the bytes sent per peer and round to the result."""
-    if not slow_links.is_possible():
-        print(f"{run.name}: skipped, because a network namespace needs root and the package iproute2", flush=True)
-        return None
-    keyring, targets = new_keyring(), [f"127.0.0.1:{METRICS_PORT + number}" for number in range(run.machines)]
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        slow_links.hosts(1, MBIT) as (host,),  # its loopback interface has no limit, and all its ports are free
-        patch.dict(os.environ, {VARIABLE: keyring.secrets[0]}),
-        prometheus("127.0.0.1:9090", targets, keyring.read_tokens()[0], Path(folder), every=1, host=host) as series,
-    ):
-        result = execute_briefly(
-            replace(run, options=f"{run.options} --metrics-port {METRICS_PORT}"), is_quick, host=host
-        )
-        if result is None:
-            return None
-        if not (found := series(BYTES_QUERY)):
-            print(f"failed: Prometheus has no result for {BYTES_QUERY}", flush=True)
-            return None
-    return {**result, "bytes": float(found[0]["value"][1])}
-
-
 # tables
-
-
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Return a table as Markdown. Rows that are too short are filled with dashes."""
-    lines = [f"| {' | '.join([*row, *['–'] * (len(head) - len(row))])} |" for row in (head, *rows)]
-    return "\n".join([lines[0], "|---|" + "--:|" * (len(head) - 1), *lines[1:]])
 
 
 def targets_of(part: Part) -> list[str]:
@@ -143,20 +88,9 @@ def timed_row(part: Part, name: str, results: Sequence[Result], reference: Seque
     return [name, f"{step:.2f} s", *times, whole, ", ".join(losses)]
 
 
-def extrapolated(short: Result, alone: Result) -> Result:
-    """Return the result that a short run of DDP would have with all steps. DDP needs as many steps for a loss as one machine."""
-    step = short["seconds"] / short["steps"]
-    reached = {target: {"seconds": step * (at["step"] - 1)} for target, at in alone["reached"].items()}
-    whole = short["whole"] + step * (alone["steps"] - short["steps"])
-    return {**alone, "seconds": step * alone["steps"], "reached": reached, "whole": whole}
-
-
-def links_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    """Return the table for slow links. The first run must be the single-machine baseline, and the second one DDP."""
-    alone, ddp, *others = results
-    complete = [alone, list(map(extrapolated, ddp, alone)), *others]
-    rows = [timed_row(part, run.name, found, alone) for run, found in zip(part.runs, complete, strict=True)]
-    del rows[1][max(len(rows[1]) - 1, 1) :]  # the final loss of DDP was not measured
+def times_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
+    """Return a table with the speedups over the first run."""
+    rows = [timed_row(part, run.name, found, results[0]) for run, found in zip(part.runs, results, strict=True)]
     return table(timed_head(part), rows)
 
 
@@ -166,22 +100,11 @@ def delays_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
     return table(timed_head(part), rows)
 
 
-def bytes_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    rows, reference = [], median(results[0], "bytes")
-    for run, found in zip(part.runs, results, strict=True):
-        rows.append([run.name])
-        if (sent := median(found, "bytes")) is not None:
-            ratio = f"{sent / reference:.2f}" if reference else "–"
-            rows[-1] += [f"{sent / 1000:.0f} kB", ratio, f"{median(found, 'loss'):.4f}"]
-    return table([part.title, "sent per peer and round", "ratio", "final loss"], rows)
-
-
 PARTS = {
     "links": Part(
         f"4 peers, {MBIT} Mbit/s, 25M parameters",
         [
             Run("one machine alone", LINKS, "alone"),
-            Run("torch DDP, extrapolated from 2 steps", f"{LARGE} --steps 2 --warm-up 1", "ddp, slow links", 4),
             Run("one machine alone, twice the learning rate", f"{LINKS} --lr 6e-3", "alone"),
             *map(over_slow_links, LINKS_OPTIONS),
             replace(
@@ -190,7 +113,7 @@ PARTS = {
                 script=f"{LINKS} --lr 6e-3",
             ),
         ],
-        links_table,
+        times_table,
         repeats=1,
         execute=execute_briefly,
     ),
@@ -204,13 +127,6 @@ PARTS = {
         delays_table,
         repeats=1,
         execute=execute_briefly,
-    ),
-    "bytes": Part(
-        "4 peers, 100,000 parameters, measured by Prometheus",
-        [Run(name_of(options), BYTES, machines=4, options=options) for options in BYTES_OPTIONS],
-        bytes_table,
-        repeats=1,
-        execute=execute_with_prometheus,
     ),
 }
 

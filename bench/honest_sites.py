@@ -2,8 +2,8 @@
 
     python bench/honest_sites.py        # three seeds; about four minutes
 
-It prints the largest gradient of each run as a fraction of the limit, and fails if a site gets a verdict. The workloads are those of
-bench/sites.py and bench/unequal_sites.py, and examples/private_sites.py. They need Opacus and the Debian package dataset-fashion-mnist.
+It prints the largest gradient of each run as a fraction of the limit, and fails if a site gets a verdict. It replays the workloads of
+bench/sites.py, examples/private_sites.py and workloads/unequal_sites.py. They need Opacus and the Debian package dataset-fashion-mnist.
 """
 
 from __future__ import annotations

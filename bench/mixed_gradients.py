@@ -1,25 +1,25 @@
 """Measure how much `dpsgd` and `matcha` improve if neighbours also average their gradients (--mix-gradients).
 
-    python bench/mixed_gradients.py                 # execute the missing runs, then print the tables; about 30 minutes
-    python bench/mixed_gradients.py --only delays   # only these tables: rates, delays, links, sites
-    python bench/mixed_gradients.py --insert        # only print the tables, and write them into docs/contributing/studies.md
+    python bench/mixed_gradients.py                 # execute the missing runs, then print the tables
+    python bench/mixed_gradients.py --only sites    # only this table: iid or sites
+    python bench/mixed_gradients.py --insert        # only print the tables, and write them into bench/README.md
 
-It needs what gossip_scripts.py needs, except for Prometheus.
+It needs the Debian package dataset-fashion-mnist. The slow links need root and iproute2.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from gossip_scripts import name_of, table, timed_head, timed_row
+from gossip_scripts import name_of, times_table
 from support.runs import Result, Run
-from support.tables import Part, main
+from support.tables import Part, main, table
 
 #: One machine ends its 200 steps just below this loss. Methods with another result get a longer schedule, so that they can reach it.
 WORDS = "adaptive.py --sample-ms 6 --target-loss 4.05"
-EXACT, LONGER = f"{WORDS} --machine {{peer}}", f"{WORDS} --machine {{peer}} --steps 300"
+LONGER = f"{WORDS} --machine {{peer}} --steps 300"
 ALONE = Run("one machine alone, 200 steps", WORDS, "alone")
-ON, OFF, NO_MOMENTS, BARRIER = " --mix-gradients", " --no-mix-gradients", " --no-mix-moments", " --closing barrier"
+ON, OFF, NO_MOMENTS = " --mix-gradients", " --no-mix-gradients", " --no-mix-moments"
 #: With this bandwidth, the two models of a round take about as long as a step.
 MBIT = 8
 
@@ -33,7 +33,14 @@ def gossip(options: str) -> Run:
 
 
 def slow(options: str) -> Run:
-    return Run(name_of(options), LONGER, "slow links", 4, options=f"--algorithm {options} --peers 4", mbit=MBIT)
+    return Run(
+        f"{name_of(options)}, {MBIT} Mbit/s",
+        LONGER,
+        "slow links",
+        4,
+        options=f"--algorithm {options} --peers 4",
+        mbit=MBIT,
+    )
 
 
 def sites(name: str, optimizer: str, *all_options: str) -> list[Run]:
@@ -42,50 +49,16 @@ def sites(name: str, optimizer: str, *all_options: str) -> list[Run]:
     return [Run(f"{name}, one machine with all data", f"{ALL_DATA} {optimizer}", "alone"), *runs]
 
 
-def rates_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    losses = [f"{found[0]['loss']:.3f}" if found else "–" for found in results]
-    return table([part.title, *(run.name for run in part.runs)], [["final loss", *losses]])
-
-
-def times_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    rows = [timed_row(part, run.name, found, results[0]) for run, found in zip(part.runs, results, strict=True)]
-    return table(timed_head(part), rows)
-
-
 def sites_table(part: Part, results: Sequence[Sequence[Result]]) -> str:
-    rows = [
-        [run.name, f"{100 * one['accuracy']:.1f} %", f"{one['seconds']:.0f} s" if run.options else "–"]
-        for run, found in zip(part.runs, results, strict=True)
-        for one in found
-    ]
-    return table([part.title, "test accuracy", "training"], rows)
+    pairs = zip(part.runs, results, strict=True)
+    rows = [[run.name, f"{100 * one['accuracy']:.1f} %"] for run, found in pairs for one in found]
+    return table([part.title, "test accuracy"], rows)
 
 
 PARTS = {
-    "rates": Part(
-        "learning rate of one machine",
-        [Run(rate, f"adaptive.py --lr {rate}", "alone") for rate in ("0.014", "0.02", "0.028", "0.04", "0.056")],
-        rates_table,
-        repeats=1,
-    ),
-    "delays": Part(
+    "iid": Part(
         "4 peers with random delays",
-        [
-            ALONE,
-            *(gossip(f"dpsgd{more}") for more in (ON, OFF, BARRIER + ON, BARRIER + OFF)),
-            *(gossip(f"matcha{more}") for more in ("", " --mix-gradients")),
-            gossip("ring-all-reduce"),
-            Run("the default engine, 200 steps", EXACT, machines=4),
-        ],
-        times_table,
-        repeats=1,
-    ),
-    "links": Part(
-        f"the same with {MBIT} Mbit/s",
-        [
-            ALONE,
-            *(slow(f"dpsgd{more}") for more in (ON, OFF, " --wire-dtype int8", " --wire-dtype int8 --mix-gradients")),
-        ],
+        [ALONE, *(kind(f"dpsgd{more}") for kind in (gossip, slow) for more in (OFF, ON))],
         times_table,
         repeats=1,
     ),
@@ -99,8 +72,7 @@ PARTS = {
                 "dpsgd --mixing-order step-first",
                 f"dpsgd{NO_MOMENTS}",
                 f"dpsgd{OFF}",
-                f"dpsgd --wire-dtype int8{NO_MOMENTS}",
-                f"matcha{NO_MOMENTS}",
+                "matcha",
                 f"matcha{OFF}",
                 "ring-all-reduce",
             ),

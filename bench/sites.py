@@ -28,11 +28,11 @@ from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
 
-from gossip_scripts import table
 from support import flower_port
 from support.result_file import ResultFile
 from support.results_page import insert
 from support.runs import HERE, ROOT, Result, Run, kill, start, started
+from support.tables import table
 
 from grapevine.launch.addresses import free_address
 from grapevine.security.keyring import new_keyring

@@ -1,4 +1,4 @@
-"""Runs a script of bench/workloads alone, with `grapevine run` or with DDP, and injects faults."""
+"""Runs a script of bench/workloads alone, with `grapevine run` or with DDP."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
@@ -26,12 +26,9 @@ ROOT = HERE.parent
 MAX_SECONDS = 900.0
 #: The bandwidth of the slow links in Mbit/s.
 MBIT = 100
-PAUSE_SECONDS = 5.0
-#: How many seconds after the first steps a peer is paused.
-PAUSED_AFTER = 1.0
 LOOP = "loop.py --sample-ms 2 --steps 120 --validation 2048"
 
-Method: TypeAlias = Literal["alone", "grapevine", "ddp", "links", "slow links", "ddp, slow links"]
+Method: TypeAlias = Literal["alone", "grapevine", "ddp", "slow links", "ddp, slow links"]
 Result: TypeAlias = dict[str, Any]
 
 
@@ -42,11 +39,10 @@ class Run:
     Attributes:
         name: The label in the table.
         script: The script in bench/workloads, and its arguments. `{peer}` is replaced by the peer number.
-        method: `grapevine` starts all peers with one command. With `links`, each peer has its own daemon, and they connect over loopback.
-            With `slow links`, each runs on an emulated host with a link of `mbit` Mbit/s (see slow_links.py).
+        method: `grapevine` starts all peers with one command. With `slow links`, each runs on an emulated host with a link of `mbit`
+            Mbit/s (see slow_links.py).
         threads: The number of threads of the single-machine baseline.
         options: Additional options for `grapevine run`.
-        fault: `pause` pauses the last peer. Halfway through training, `join` adds a peer and `kill` kills the last one.
         is_pinned: Whether each command is pinned to its own core.
         has_firewalls: Whether only the first host accepts connections. Applies to slow links.
     """
@@ -57,7 +53,6 @@ class Run:
     machines: int = 1
     threads: int = 1
     options: str = ""
-    fault: Literal["", "pause", "join", "kill"] = ""
     mbit: int = MBIT
     is_pinned: bool = False
     has_firewalls: bool = False
@@ -132,29 +127,24 @@ def execute(run: Run, is_quick: bool, max_seconds: float = MAX_SECONDS, host: Se
     network: AbstractContextManager[list[list[str]]] = nullcontext([list(host)] * run.machines)
     if run.has_slow_links:
         network = slow_links.hosts(run.machines, run.mbit)
-    # Additional processes of --local must write their ids where Grapevine expects no results.
-    with tempfile.TemporaryDirectory(dir="/dev/shm" if run.fault == "pause" else None) as name, network as hosts:
+    with tempfile.TemporaryDirectory() as name, network as hosts:
         if run.has_firewalls:
             for prefix in hosts[1:]:
                 slow_links.drop_incoming(prefix)
         (folder := Path(name, "work")).mkdir()
         (folder / "secret").touch(0o600)
         (folder / "secret").write_text(secrets.token_hex(16))
-        if run.fault:
-            words += ["--pids", name, *(["--machine", "{peer}"] if run.method != "ddp" else [])]
         if is_quick and "--warm-up" not in words:  # a run with its own warm-up is short already
-            words += ["--steps", "60" if run.fault else "12"]
+            words += ["--steps", "12"]
         address = f"{slow_links.address(0)}:7000" if run.has_slow_links else free_address()
         all_commands = [[*prefix, *each] for prefix, each in zip(hosts, commands(run, words, address), strict=False)]
         if run.is_pinned:
             cores = cycle(sorted(os.sched_getaffinity(0)))
             all_commands = [["taskset", "-c", str(next(cores)), *each] for each in all_commands]
         began = time.monotonic()
-        with started(all_commands, run, folder) as machines:
-            cause_fault(run, folder, machines, commands(replace(run, machines=1), words, address)[0])
-            with suppress(subprocess.TimeoutExpired):
-                for machine in machines:
-                    machine.wait(max(began + max_seconds - time.monotonic(), 0.0))
+        with started(all_commands, run, folder) as machines, suppress(subprocess.TimeoutExpired):
+            for machine in machines:
+                machine.wait(max(began + max_seconds - time.monotonic(), 0.0))
         whole = time.monotonic() - began
         outputs = [out.read_text().splitlines() for out in sorted(folder.glob("*.out"))]
         results = [json.loads(lines[-1]) for lines in outputs if lines and lines[-1].startswith("{")]
@@ -179,52 +169,8 @@ def summary(errors: str) -> Result:
     return {**gain, "reason": "".join(reasons[-1:]), "parts": "".join(parts[-1:])}
 
 
-def cause_fault(run: Run, folder: Path, machines: list[subprocess.Popen[bytes]], joining: Sequence[str]) -> None:
-    """Wait until the peers are training, then inject the run's fault.
-
-    Args:
-        joining: The command that adds a peer.
-
-    Raises:
-        TimeoutError: If the run ends first.
-    """
-    if not run.fault:
-        return
-    if run.fault == "join":
-        wait_for_pid(folder.parent / "half", machines[0])
-        machines.append(start([*joining, "--machine", str(len(machines))], run, folder, len(machines)))
-        return
-    if run.fault == "kill":
-        wait_for_pid(folder.parent / "half", machines[0])
-        kill(machines.pop())
-        return
-    wait_for_pid(folder.parent / "trains", machines[0])
-    last = wait_for_pid(folder.parent / str(run.machines - 1), machines[0])
-    time.sleep(PAUSED_AFTER)
-    os.kill(last, signal.SIGSTOP)
-    time.sleep(PAUSE_SECONDS)
-    os.kill(last, signal.SIGCONT)
-
-
-def wait_for_pid(file: Path, first: subprocess.Popen[bytes]) -> int:
-    """Return the process id in a file that a script writes. Raises TimeoutError if the run ends before."""
-    while first.poll() is None:
-        if file.exists() and (text := file.read_text()):
-            return int(text)
-        time.sleep(0.05)
-    raise TimeoutError
-
-
 def key(run: Run, number: int) -> str:
     """Return the key of a run in the result file. Tables with the same run share its results."""
     slow = f" {run.mbit} Mbit/s" if run.has_slow_links else ""
-    words = [
-        run.method + slow,
-        str(run.machines),
-        f"{run.threads} threads",
-        run.script,
-        run.options,
-        run.fault,
-        str(number),
-    ]
+    words = [run.method + slow, str(run.machines), f"{run.threads} threads", run.script, run.options, str(number)]
     return " | ".join(filter(None, words))

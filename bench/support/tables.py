@@ -15,14 +15,7 @@ from pathlib import Path
 from support import slow_links
 from support.result_file import ResultFile
 from support.results_page import insert
-from support.runs import (
-    HERE,
-    PAUSE_SECONDS,
-    Result,
-    Run,
-    execute,
-    key,
-)
+from support.runs import HERE, Result, Run, execute, key
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +38,12 @@ class Part:
 def median(results: Sequence[Result], name: str) -> float | None:
     """Return the median of a value of all runs, or None if there are no runs."""
     return statistics.median(result[name] for result in results) if results else None
+
+
+def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a table as Markdown. Rows that are too short are filled with dashes."""
+    lines = [f"| {' | '.join([*row, *['–'] * (len(head) - len(row))])} |" for row in (head, *rows)]
+    return "\n".join([lines[0], "|---|" + "--:|" * (len(head) - 1), *lines[1:]])
 
 
 def measure(saved: dict[str, Result], add: Callable[[str, Result], None], part: Part, a: argparse.Namespace) -> None:
@@ -87,7 +86,7 @@ def main(benchmark: str, description: str | None, parts: Mapping[str, Part]) -> 
     a = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the processes of the current run are killed too
     with tempfile.TemporaryDirectory() as folder:
-        file = ResultFile(Path(folder) / "quick.json" if a.quick else a.out, {"pause_seconds": PAUSE_SECONDS})
+        file = ResultFile(Path(folder) / "quick.json" if a.quick else a.out, {})
         if not (a.table or a.insert):
             for name in a.only:
                 measure(file.runs, file.add, parts[name], a)

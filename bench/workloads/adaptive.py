@@ -64,7 +64,7 @@ def main() -> None:
     schedule = torch.optim.lr_scheduler.LambdaLR(
         optimizer, lambda step: min((step + 1) / 0.05, (given.steps - step) / 0.95) / given.steps
     )
-    device, chance = Accelerated(model, 0.0, given.batch), random.Random(given.machine)
+    device, chance = Accelerated(model, 0.0), random.Random(given.machine)
     began, reached = 0.0, dict[str, dict[str, float]]()
 
     def check_targets(step: int) -> None:

@@ -1,6 +1,6 @@
 """A dense network with 2.4M parameters learns Fashion-MNIST with AdamW. Sleeps emulate an accelerator that needs 0.5 s for a batch.
 
-The variable RANK selects DDP. The last line of the output is JSON.
+snapshots.py imports its parts. The last line of the output is JSON.
 `seconds` is the step time in the second half of training, and `loss` is measured on held-out images."""
 
 import argparse
@@ -56,35 +56,26 @@ def with_ddp(network: nn.Module, power_rank: int | None) -> tuple[nn.Module, sli
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=80)
-    parser.add_argument("--power-rank", type=int, help="the rank of DDP's PowerSGD hook")
-    parser.add_argument("--machine", type=int, default=int(os.environ.get("RANK", 0)))
-    parser.add_argument("--straggler", type=int, help="this peer is four times slower")
-    parser.add_argument("--pids", type=Path, help="folder for a marker file, written halfway through training")
     given = parser.parse_args()
-    steps, device = given.steps, Device(4 if given.machine == given.straggler else 1)
+    steps, device = given.steps, Device(1)
     torch.manual_seed(0)
     torch.set_flush_denormal(True)
     images = read("t10k-images-idx3-ubyte.gz", 16).view(-1, 784) / 255 - 0.29
     labels, loss_of = read("t10k-labels-idx1-ubyte.gz", 8).long(), nn.CrossEntropyLoss()
     network = make_network(device)
-    model, own = with_ddp(network, given.power_rank)
     optimizer, began = torch.optim.AdamW(network.parameters(), 1e-3, fused=True), 0.0
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
     for step, x, y in zip(range(steps), images.split(BATCH), labels.split(BATCH), strict=False):  # type: ignore[no-untyped-call]
         if step == steps // 2:
             began = time.monotonic()
-            if given.pids and not given.machine:
-                (given.pids / "half").write_text(str(os.getpid()))
         optimizer.zero_grad()
-        loss_of(model(x[own]), y[own]).backward()
+        loss_of(network(x), y).backward()
         optimizer.step()
         scheduler.step()
     seconds = (time.monotonic() - began) / (steps - steps // 2)
     with torch.no_grad():
         loss = loss_of(network(images[-HELD_OUT:]), labels[-HELD_OUT:]).item()
     print(json.dumps({"seconds": seconds, "loss": loss}), flush=True)
-    if distributed.is_initialized():
-        distributed.destroy_process_group()
 
 
 if __name__ == "__main__":

@@ -1,12 +1,11 @@
 """A training loop with many large parameters, which bench/devices.py runs alone, with `grapevine run` and with torch DDP.
 
 With --step-ms, each layer takes an equal fraction of this time for a full batch, a third of it in the forward pass, and needs almost no
-CPU time. Otherwise the layers are real linear ones. --device fake is the emulated accelerator of the tests.
+CPU time. Otherwise the layers are real linear ones.
 
 The last line of the output has the results as JSON:
     step: The median step time after the warm-up, in seconds.
-    all: Seconds from the first step to the last.
-    syncs: The median number of synchronisations that Grapevine causes in a step.
+    loss: The last training loss.
 """
 
 from __future__ import annotations
@@ -23,8 +22,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from tests.devices import fake
-
 
 class Emulated(nn.Module):
     """An emulated layer with two parameters that takes `seconds` per sample."""
@@ -35,18 +32,14 @@ class Emulated(nn.Module):
         self.seconds = seconds
 
     def forward(self, x: Tensor) -> Tensor:
-        # A reference to the module `fake` would make its streams part of the state of the script, which prevents sharding.
-        work = time.sleep if x.is_cpu else torch.get_device_module(x.device).work
-        work(self.seconds / 3 * len(x))
+        time.sleep(self.seconds / 3 * len(x))
         outputs = x + self.weight.mean() + self.bias
         if outputs.requires_grad:
-            outputs.register_hook(lambda _: work(2 * self.seconds / 3 * len(x)))  # type: ignore[no-untyped-call]
+            outputs.register_hook(lambda _: time.sleep(2 * self.seconds / 3 * len(x)))  # type: ignore[no-untyped-call]
         return outputs
 
 
 def open_device(name: str) -> torch.device:
-    if name == "fake":
-        return fake.install()
     if name != "accelerator":
         return torch.device(name)
     torch.accelerator.set_device_index(int(os.environ.get("LOCAL_RANK", 0)))
@@ -65,14 +58,13 @@ def make_model(given: argparse.Namespace) -> tuple[nn.Module, int]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--device", choices=["cpu", "fake", "accelerator"], default="cpu")
+    parser.add_argument("--device", choices=["cpu", "accelerator"], default="cpu")
     parser.add_argument("--parameters", type=int, default=25_000_000)
     parser.add_argument("--layers", type=int, default=25)
     parser.add_argument("--batch", type=int, default=64)
     parser.add_argument("--steps", type=int, default=20)
     parser.add_argument("--warm-up", type=int, default=10)
     parser.add_argument("--step-ms", type=float, default=0.0)
-    parser.add_argument("--copy-ms", type=float, default=0.0, help="gradient copy time to or from the fake device")
     given = parser.parse_args()
     device = open_device(given.device)
     torch.manual_seed(0)
@@ -81,22 +73,17 @@ def main() -> None:
     if "RANK" in os.environ:
         dist.init_process_group(dist.Backend.default_device_backend_map[device.type])
         model, rank, size = DistributedDataParallel(model), dist.get_rank(), dist.get_world_size()
-    if given.copy_ms:
-        fake.settings.bytes_per_second = 4000 * given.parameters / given.copy_ms
-    x, times, syncs = torch.randn(given.batch, width).to(device)[rank::size], [], []
+    x, times = torch.randn(given.batch, width).to(device)[rank::size], []
     for _ in range(given.steps):
         optimizer.zero_grad()
         loss = (model(x) - 1).square().mean()
         loss.backward()
         optimizer.step()
-        syncs.append(sum(count for place, count in fake.places.items() if not place.startswith("layers.py")))
         loss.item()
         times.append(time.monotonic())
     step = statistics.median(after - before for before, after in pairwise(times[given.warm_up - 1 :]))
-    results = {"step": step, "all": times[-1] - times[0], "loss": loss.item()}
-    results["syncs"] = statistics.median(after - before for before, after in pairwise(syncs[given.warm_up - 1 :]))
     if not rank:
-        print(json.dumps(results), flush=True)
+        print(json.dumps({"step": step, "loss": loss.item()}), flush=True)
     if dist.is_initialized():
         dist.destroy_process_group()
 

@@ -11,7 +11,6 @@ in the data set. --validation evaluates this many samples after each epoch; DDP 
 The last line of the output has the results as JSON:
     seconds: The training time after --warm-up, scaled to all steps.
     all: Seconds from the first step to the last.
-    joined: Seconds from the first forward pass to the first shard.
     reached: For each --target-loss that the test loss fell below, the step and the seconds since the first step.
     loss: The final test loss.
 """
@@ -21,7 +20,6 @@ from __future__ import annotations
 import argparse
 import gzip
 import json
-import math
 import os
 import random
 import time
@@ -41,23 +39,16 @@ FASHION = Path("/usr/share/datasets/fashion-mnist")
 NUM_TEST = 2048
 #: The steps between two validations.
 EPOCH_STEPS = 40
-#: A shard has more samples than Grapevine's shardability checks use.
-TRIAL_SAMPLES = 5
-
-first_shard_at = math.inf
 
 
 class Accelerated(nn.Module):
-    """Emulates an accelerator by sleeping for each sample. `batch` is the global batch size."""
+    """Emulates an accelerator by sleeping for each sample."""
 
-    def __init__(self, model: nn.Module, seconds: float, batch: int) -> None:
+    def __init__(self, model: nn.Module, seconds: float) -> None:
         super().__init__()
-        self.model, self.seconds, self.batch = model, seconds, batch
+        self.model, self.seconds = model, seconds
 
     def forward(self, x: Tensor) -> Tensor:
-        global first_shard_at
-        if self.training and TRIAL_SAMPLES < len(x) < self.batch:
-            first_shard_at = min(first_shard_at, time.monotonic())
         time.sleep(self.seconds / 3 * len(x))
         outputs: Tensor = self.model(x)
         if outputs.requires_grad:
@@ -130,10 +121,7 @@ def numbers(size: int, *shape: int) -> Iterator[TensorDataset]:
 
 
 def make(task: str, size: int) -> tuple[nn.Module, TensorDataset, TensorDataset]:
-    """Return the model, the training data and the test data of a task. Synthetic datasets have `size` samples."""
-    if task == "fashion":  # the model of examples/fashion.py
-        layers = (nn.Conv2d(1, 16, 3, stride=2), nn.ReLU(), nn.Conv2d(16, 32, 3, stride=2), nn.ReLU())
-        return nn.Sequential(*layers, nn.Flatten(), nn.Linear(1152, 10)), *clothes()  # type: ignore[return-value]
+    """Return the model, the training data and the test data of a task. The training data have `size` samples."""
     if task == "recurrent":
         return Recurrent(), *numbers(size, 24, 8)  # type: ignore[return-value]
     perceptron = nn.Sequential(nn.Linear(20, 32), nn.ReLU(), nn.Linear(32, 2))
@@ -160,13 +148,13 @@ def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: arg
     """Run the training loop, and return the results."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=given.lr)
     sample_seconds = given.sample_ms / 1000 * given.slowness[given.machine % len(given.slowness)]
-    device = Accelerated(model, sample_seconds, given.batch) if sample_seconds else model
+    device = Accelerated(model, sample_seconds) if sample_seconds else model
     module = DistributedDataParallel(device, find_unused_parameters=given.idle) if dist.is_initialized() else device
     machines, samples = dist.get_world_size() if dist.is_initialized() else 1, Loaded(data, given.load_ms / 1000)
     sampler: DistributedSampler[Any] | None = DistributedSampler(samples) if machines > 1 else None
     loader = DataLoader(samples, given.batch // machines, shuffle=sampler is None, sampler=sampler, drop_last=True)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, given.steps)
-    called_at = began = first_at = last_at = time.monotonic()
+    began = first_at = last_at = time.monotonic()
     steps, reached, chance = 0, dict[str, dict[str, float]](), random.Random(f"{given.seed} {given.machine}")
 
     def check_targets() -> None:
@@ -187,20 +175,18 @@ def train(model: nn.Module, data: TensorDataset, test: TensorDataset, given: arg
             steps, last_at = steps + 1, time.monotonic()
             first_at = last_at if steps == 1 else first_at
             check_targets()
-            if given.pids is not None and not given.machine and steps in (given.warm_up, given.steps // 2):
-                (given.pids / ("trains" if steps == given.warm_up else "half")).write_text(str(os.getpid()))
             began = time.monotonic() if steps == given.warm_up else began
         if given.validation:
             validate(device, test, given)
     seconds = (time.monotonic() - began) * steps / (steps - given.warm_up)
     check_targets()  # with gossip, the model is now the average over all peers
-    times = {"seconds": seconds, "all": last_at - first_at, "reached": reached, "joined": first_shard_at - called_at}
+    times = {"seconds": seconds, "all": last_at - first_at, "reached": reached}
     return {**times, "steps": steps, "loss": test_loss(model, test)}
 
 
 def options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--task", choices=["numbers", "recurrent", "fashion"], default="numbers")
+    parser.add_argument("--task", choices=["numbers", "recurrent"], default="numbers")
     parser.add_argument("--steps", type=int, default=200)
     parser.add_argument("--warm-up", type=int, default=10)
     parser.add_argument("--target-loss", nargs="+", default=[])
@@ -215,7 +201,6 @@ def options() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--machine", type=int, default=int(os.environ.get("RANK", 0)))
     parser.add_argument("--slowness", type=float, nargs="+", default=[1.0])
-    parser.add_argument("--pids", type=Path, help="folder for the process ids and the progress marker files")
     return parser.parse_args()
 
 
@@ -223,8 +208,6 @@ def main() -> None:
     given = options()
     if "RANK" in os.environ:
         dist.init_process_group("gloo")
-    if given.pids is not None:
-        (given.pids / str(given.machine)).write_text(str(os.getpid()))
     torch.manual_seed(given.seed)
     model, training, test = make(given.task, given.batch * min(given.steps, EPOCH_STEPS if given.validation else 100))
     if given.ballast:

@@ -164,7 +164,6 @@ def test_every_option_in_the_documentation_exists() -> None:
     for source in (
         "bench/race.py",
         "bench/agreement.py",
-        "bench/goals.py",
         "bench/language_model.py",
         "bench/round_cost.py",
         "bench/soak.py",
