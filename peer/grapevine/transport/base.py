@@ -85,11 +85,13 @@ class Transport(ABC):
         grace_seconds: How long a cancelled atomic exchange still waits for the vote of the neighbour (exchange.py). With a higher value, an
             exchange succeeds less often for only one of the two peers, but cancelling takes longer.
         authorities: The PEM certificates of the trusted authorities. Empty without TLS.
+        announce_exit: Tells a peer over a new connection that this one exits. `stop` calls it if their link does not answer.
     """
 
     def __init__(self, identity: Identity, *, timeout: float = 2.0, network: SlowNetwork | None = None) -> None:
         self.identity = identity
         self.authorities = b""
+        self.announce_exit: Callable[[int], Coroutine[Any, Any, object]] | None = None
         self._banned: set[int] = set()
         self._slow_network = network
         self.grace_seconds = timeout / 2
@@ -292,7 +294,7 @@ class Transport(ABC):
     async def stop(self) -> None:
         """Give the neighbours up to READ_SECONDS to read pending vectors. Then close all links, and stop accepting connections."""
         links = list(self._links.values())
-        await asyncio.gather(*map(self._finish_link, links))
+        await asyncio.gather(*map(self._finish_link, links), *map(self._bypass_if_congested, links))
         if self._open_refusals:
             await asyncio.wait(self._open_refusals, timeout=READ_SECONDS)
         for link in links:
@@ -309,6 +311,17 @@ class Transport(ABC):
             async with asyncio.timeout(READ_SECONDS if link.control.has_unread_vectors else FLUSH_SECONDS):
                 await link.control.goodbye()
         await link.control.is_alive(FLUSH_SECONDS)
+
+    async def _bypass_if_congested(self, link: Link) -> None:
+        """On a slow link, the announcement of the exit queues behind seconds of data. Without it, this peer would count as lost."""
+        if self.announce_exit is None or await link.control.is_alive(FLUSH_SECONDS) or link.down.done():
+            return
+        announcing = asyncio.create_task(self.announce_exit(link.peer))
+        try:
+            await asyncio.wait((announcing, link.down), timeout=READ_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            announcing.cancel()
+        await asyncio.wait((announcing,))
 
     # links
 
