@@ -7,11 +7,14 @@ from typing import Any
 
 import pytest
 import torch
+from torch import nn
 
 from grapevine.algorithms import Exchange, GossipAlgorithm, RoundGenerator, gossip_round
+from grapevine.balancing.links import MIN_QUANTIZED
 from grapevine.transport.codec import HEADER_BYTES
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import config
+from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.sim.test_slices import D
 from tests.virtual.cluster import VirtualCluster
 from tests.virtual.loop import VirtualLoop
@@ -24,6 +27,11 @@ class AlsoExplicit(GossipAlgorithm):
         update = yield from gossip_round(self, plan)
         inbox = yield Exchange.swap(plan.neighbors, torch.zeros(1), phase=1)
         return update._replace(lost=inbox.lost)
+
+
+class Wide(Linear):
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(NUM_INPUTS, MIN_QUANTIZED // NUM_INPUTS), nn.AdaptiveAvgPool1d(1))
 
 
 def train(transfer: float, seconds: float, **options: Any) -> VirtualCluster:
@@ -121,6 +129,46 @@ def test_slices_are_on_time_and_continue_after_a_restart(options: dict[str, Any]
             await cluster.clean_up()
 
     run_peers(main)
+
+
+def test_a_peer_that_stops_behind_a_long_queue_has_left_and_is_not_lost() -> None:
+    chosen = config(peers=2, chunks=1, chunk_seconds=1.0, max_rounds=None)
+
+    async def main(loop: VirtualLoop) -> None:
+        cluster = VirtualCluster(Schedule(0, chosen, (), 0.0005, off_loop=True), loop)
+        first, second = cluster.start(0), cluster.start(1)
+        try:
+            await asyncio.sleep(5.5)
+            cluster.wiring.delay(0, 1, 30.0)
+            second.process.run(second.peer.request_stop, "the test stops it")
+            await asyncio.sleep(5)
+            assert not second.transport.linked()
+            assert first.peer.control.coordination.departure([1]) == "ended"
+            assert not loop.errors
+        finally:
+            await cluster.clean_up()
+
+    run_peers(main)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wire_dtype", [None, "fp32"])
+def test_shared_batch_quantizes_only_without_a_chosen_format(wire_dtype: str | None) -> None:
+    options = {"algorithm": "shared-batch", "partition": "own", "task": f"{__name__}:Wide", "wire_dtype": wire_dtype}
+    chosen = config(peers=2, chunks=1, chunk_seconds=1.0, max_rounds=None, **options)
+
+    async def main(loop: VirtualLoop) -> float:
+        cluster = VirtualCluster(Schedule(0, chosen, (), 0.0005, off_loop=True), loop)
+        for ends in ((0, 1), (1, 0)):
+            cluster.wiring._network(*ends).bandwidth = 4 * MIN_QUANTIZED
+        first, _ = cluster.start(0), cluster.start(1)
+        try:
+            await asyncio.sleep(30)
+            return first.transport.traffic()[1].bytes_sent / len(first.reports) / MIN_QUANTIZED
+        finally:
+            await cluster.clean_up()
+
+    assert (run_peers(main) > 3) == (wire_dtype == "fp32")
 
 
 def test_a_plug_in_may_add_an_explicit_exchange_to_a_late_one() -> None:

@@ -97,12 +97,16 @@ def test_stragglers_and_faults_do_not_change_the_model(
         torch.testing.assert_close(run._params[peer], alone, rtol=1e-4, atol=1e-5)
 
 
-def test_on_slow_links_simulated_peers_send_8_bits(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("wire_dtype", "seconds"), [(None, 0.2), ("fp32", 0.8)])
+def test_on_slow_links_simulated_peers_send_8_bits_by_default(
+    wire_dtype: str | None, seconds: float, tmp_path: Path
+) -> None:
     """A step computes for 2 s. Two peers each send one vector in a sum, which takes 0.8 s with 32 bits."""
     file = tmp_path / "scenario.toml"
     file.write_text('[network]\nbandwidth = "40Mbit/s"\n')
-    report = simulate(timing(2, straggler=(), chunk_seconds=2.0, scenario=str(file)), num_parameters=1_000_000)
-    assert report["wall_seconds"] / 200 == pytest.approx(2.0 + 0.2, abs=0.02)
+    settings = timing(2, straggler=(), chunk_seconds=2.0, scenario=str(file), wire_dtype=wire_dtype)
+    report = simulate(settings, num_parameters=1_000_000)
+    assert report["wall_seconds"] / 200 == pytest.approx(2.0 + seconds, abs=0.02)
 
 
 @pytest.mark.slow

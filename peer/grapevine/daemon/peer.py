@@ -145,6 +145,7 @@ class Peer(BasePeer):
                 self.snapshots,
                 self.transport,
                 has_common_data=not parts.algorithm.state.different_data,
+                may_quantize=parts.algorithm.state.may_quantize,
                 min_samples=parts.min_samples,
                 is_local=is_local(config.listen) and parts.scenario.network is None,
                 ratio=config.compression,

@@ -36,6 +36,7 @@ class TaskSteps:
 
     Args:
         has_common_data: Whether all peers have the same data. Only then can a peer go idle, or compute the samples of a straggler.
+        may_quantize: Whether large gradients may be quantized to int8 on a slow link.
         min_samples: The smallest batch that the model accepts.
         ratio: The compression ratio of `--compress`, or 0.
         shapes: The shapes of the parameters.
@@ -53,6 +54,7 @@ class TaskSteps:
         transport: Transport,
         *,
         has_common_data: bool,
+        may_quantize: bool,
         min_samples: int = 1,
         is_local: bool = False,
         ratio: float = 0.0,
@@ -66,6 +68,7 @@ class TaskSteps:
             control.peer,
             stragglers="redo" if has_common_data else "drop",
             can_rest=has_common_data,
+            has_slow_links=False if may_quantize else None,
             ratio=ratio,
             min_samples=min_samples,
         )

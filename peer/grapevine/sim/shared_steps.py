@@ -99,7 +99,11 @@ class SharedSteps:
     ) -> None:
         is_common = not sim_peer.algorithm.state.different_data
         self.steps = Steps(
-            sim_peer.peer, len(environment.peers), stragglers="redo" if is_common else "drop", can_rest=is_common
+            sim_peer.peer,
+            len(environment.peers),
+            stragglers="redo" if is_common else "drop",
+            can_rest=is_common,
+            has_slow_links=False if sim_peer.algorithm.state.may_quantize else None,
         )
         self._sim_peer = sim_peer
         self._environment = environment
