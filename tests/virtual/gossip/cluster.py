@@ -8,6 +8,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import permutations
 from typing import Any, Final, Literal, NamedTuple, cast
 from unittest import mock
 
@@ -56,7 +57,10 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True)
 class Plan:
-    """One run. `options` are those of `grapevine.join`, and `slowness` multiplies the step time of some peers."""
+    """One run. `options` are those of `grapevine.join`, and `slowness` multiplies the step time of some peers.
+
+    `bandwidth` is that of each link, in bytes per second.
+    """
 
     problem: Problem = field(repr=False)
     options: Mapping[str, Any]
@@ -65,6 +69,7 @@ class Plan:
     steps: int = 24
     slowness: Mapping[int, float] = field(default_factory=dict)
     seed: int = 0
+    bandwidth: float = math.inf
 
     @property
     def request(self) -> ClusterRequest:
@@ -139,6 +144,8 @@ class _Cluster:
     def __init__(self, plan: Plan, loop: VirtualLoop) -> None:
         self.plan, self.request, self.config, self._loop = plan, plan.request, plan.config, loop
         self._wiring = Wiring(plan.seed, 0.004)
+        for ends in permutations(range(plan.peers), 2):
+            self._wiring._network(*ends).bandwidth = plan.bandwidth
         self.network = MemoryNetwork(self._wiring)
         self._machines: list[_Machine] = []
         self._pending, self._operator = [*plan.faults], Process("operator")

@@ -45,9 +45,9 @@ class Accumulate:
 
 
 class StartTrainer:
-    """Effect: let the trainer of a task begin its batch, and answer at once. The next `Accumulate` waits for that batch.
+    """Effect: let the trainer begin its batch, and answer at once. The next `Accumulate` waits for that batch.
 
-    The trainer has its own copy of the model, so the algorithm may encode and mix meanwhile. Local steps do not support this.
+    The trainer has its own copy of the model, so the algorithm may encode and mix meanwhile. A task's local steps do not support this.
     """
 
 

@@ -150,7 +150,7 @@ def sliced_round(algorithm: GossipAlgorithm, slices: SliceMixing, plan: RoundPla
 
     # 1. Compute the gradient. Meanwhile, exchange slices, and finish the exchanges of earlier rounds.
     if overlaps := bool(slices.has_work(plan) or gradients):
-        if is_early := not (gradients or state.steps_locally or state.has_script):  # see `StartTrainer`
+        if is_early := not gradients and (state.has_script or not state.steps_locally):  # see `StartTrainer`
             yield StartTrainer()
         exchange = slices.exchange(overlapped, slices=True, whole=gradients is not None)
         update = Update(NO_WORK)

@@ -274,6 +274,8 @@ class ScriptLink:
             return round_id
         while trainer.wants_model and not self._is_over:
             await self._changed.next()
+        if not trainer.wants_model:  # don't wait for the math thread, which is encoding the next slices
+            return trainer.round_id
         return await self._peer.runner.off_loop(self._stop_waiting)
 
     def _stop_waiting(self) -> int:

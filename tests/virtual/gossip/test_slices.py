@@ -1,0 +1,43 @@
+"""Tests the daemons of scripts whose links need many steps for a model."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import pytest
+import torch
+
+from grapevine.gossip.mixing.gossip_round import NO_WORK
+from grapevine.gossip.mixing.slice_mixing import SliceMixing
+from tests.virtual.gossip.cluster import Fault, Plan, simulate
+from tests.virtual.gossip.oracles import common_model
+from tests.virtual.gossip.script import STEP_SECONDS, Problem
+
+D, PEERS, STEPS, LR = 20_000, 3, 60, 0.01
+#: Each peer has a constant gradient, so the mean model has a closed form as long as the mixing keeps the mean.
+GRADIENTS = torch.randn(PEERS, D, generator=torch.Generator().manual_seed(0))
+PROBLEM = Problem(torch.ones(D), lambda peer, step, weights: GRADIENTS[peer], LR)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [{}, {"wire_dtype": "fp32"}, {"local_steps": 2, "closing": "first"}, {"algorithm": "matcha"}], ids=str
+)
+def test_slices_are_mixed_during_the_steps_and_keep_the_mean(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mixed, mix = Counter[bool](), SliceMixing.mix
+
+    def counting(self: SliceMixing, plan: Any, answer: Any, done: Any) -> Any:
+        mixed[done is NO_WORK] += len(answer.pairs)
+        return mix(self, plan, answer, done)
+
+    monkeypatch.setattr(SliceMixing, "mix", counting)
+    options = {"algorithm": "dpsgd", "partition": "own", **options}
+    plan = Plan(PROBLEM, options, [Fault("stall", 1, 30, 2.0)], PEERS, STEPS, bandwidth=4 * D / (8 * STEP_SECONDS))
+    result = simulate(plan)
+    assert mixed[True] > 3 * mixed[False]
+    torch.testing.assert_close(common_model(result, range(PEERS)), 1 - LR * STEPS * GRADIENTS.mean(0))
+    first, second = (result.finished[peer].states[STEPS][0] for peer in (0, 1))
+    assert (first - second).norm() < 0.5 * LR * STEPS * (GRADIENTS[0] - GRADIENTS[1]).norm()
