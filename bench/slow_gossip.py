@@ -4,7 +4,8 @@
     python bench/slow_gossip.py --insert   # also write the table into the docs
 
 Each standalone peer has its own emulated host with a link of 100 Mbit/s, and an emulated device that needs 0.3 s for a step. The model has
-10M parameters and a cheap forward pass. The peers' metrics are read after a warm-up, and again at the end.
+10M parameters and a cheap forward pass. It is a task, or a script under `grapevine run`. The peers' metrics are read after a
+warm-up, and again at the end.
 
 The utilization is the fraction of the time in which a device computes. On a busy host a step can take longer than 0.3 s, so the table
 also has the throughput: the applied samples, as a fraction of what the device could compute.
@@ -37,8 +38,14 @@ from grapevine.security.secret import read_token
 
 PEERS, BATCH, STEP_SECONDS, START_SECONDS = 4, 16, 0.3, 180
 PORT, METRICS_PORT = 7000, 7001
-#: The options of each row.
-ROWS = {"defaults": "", "0.4": "--mixing-order mix-first --weighting peers"}
+#: The options of each row. A name that begins with "script" selects the script.
+ROWS = {
+    "task": "",
+    "task, `--mixing-order mix-first`": "--mixing-order mix-first",
+    "script": "",
+    "script, `--mixing-order mix-first`": "--mixing-order mix-first",
+    "script, `--local-steps 4`": "--local-steps 4",
+}
 #: A program that prints the metrics of a peer. Its argument is the address, and its input is the read token.
 SCRAPE = f"""
 import sys
@@ -93,26 +100,35 @@ def rates(before: Sequence[Counters], after: Sequence[Counters]) -> Result:
     }
 
 
-def command(peer: int, options: str, parameters: int) -> list[str]:
+def command(peer: int, row: str, parameters: int) -> list[str]:
     path = os.pathsep.join(map(str, (ROOT / "peer", ROOT / "topology", HERE / "workloads")))
-    words = [
-        f"peer --peer {peer} --peers {PEERS} --min-peers {PEERS} --start-timeout {START_SECONDS} --secret-file secret",
-        *(f"--address {slow_links.address(number)}:{PORT}" for number in range(PEERS)),
-        f"--task large:Large --algorithm dpsgd --lr 0.01 --batch-size {BATCH} --chunks 1 --chunk-seconds {STEP_SECONDS}",
-        f"--preset lan --metrics-port {METRICS_PORT} --save none {options}",
+    options = [
+        f"--peers {PEERS} --min-peers {PEERS} --start-timeout {START_SECONDS} --secret-file secret",
+        f"--algorithm dpsgd --metrics-port {METRICS_PORT} {ROWS[row]}",
     ]
+    script = []
+    if row.startswith("script"):
+        options = [f"run --join {slow_links.address(0)}:{PORT} --whole-batches", *options]
+        script = [str(HERE / "workloads" / "large.py"), str(BATCH), str(STEP_SECONDS)]
+    else:
+        options = [
+            f"peer --peer {peer} --preset lan --save none",
+            *(f"--address {slow_links.address(number)}:{PORT}" for number in range(PEERS)),
+            f"--task large:Large --lr 0.01 --batch-size {BATCH} --chunks 1 --chunk-seconds {STEP_SECONDS}",
+            *options,
+        ]
     environment = ["env", f"PYTHONPATH={path}", f"PARAMETERS={parameters}"]
-    return [*environment, sys.executable, "-m", "grapevine", *" ".join(words).split()]
+    return [*environment, sys.executable, "-m", "grapevine", *" ".join(options).split(), *script]
 
 
-def measure(options: str, given: argparse.Namespace) -> Result:
-    """Run the peers with these options, and return their `rates` after the warm-up. Exit with an error message if a peer fails."""
+def measure(row: str, given: argparse.Namespace) -> Result:
+    """Run the peers of a row, and return their `rates` after the warm-up. Exit with an error message if a peer fails."""
     with tempfile.TemporaryDirectory() as name, slow_links.hosts(PEERS, given.mbit) as hosts:
         folder, secret = Path(name), secrets.token_hex(16)
         (folder / "secret").touch(0o600)
         (folder / "secret").write_text(secret)
         token = read_token(secret)
-        commands = [[*host, *command(peer, options, given.parameters)] for peer, host in enumerate(hosts)]
+        commands = [[*host, *command(peer, row, given.parameters)] for peer, host in enumerate(hosts)]
 
         def failure(peer: int, what: str) -> SystemExit:
             return SystemExit(f"peer {peer} {what}:\n{(folder / f'{peer}.err').read_text()[-2000:]}")
@@ -168,7 +184,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         if given.again or name not in file.runs:
             if not slow_links.is_possible():
                 raise SystemExit("this benchmark needs root and the Debian package iproute2")
-            file.add(name, measure(ROWS[name], given))
+            file.add(name, measure(name, given))
             print(f"{name}: {file.runs[name]}", flush=True)
     print(text := table(file.runs))
     if given.insert:

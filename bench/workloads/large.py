@@ -1,9 +1,12 @@
-"""A model of 25 equal tensors with a cheap forward pass, as a task and as a script. The variable PARAMETERS sets its size."""
+"""A model of 25 equal tensors with a cheap forward pass, as a task and as a script. The variable PARAMETERS sets its size.
+
+The arguments of the script are its batch size, and the seconds that its emulated device needs for a batch.
+"""
 
 from __future__ import annotations
 
 import os
-import statistics
+import sys
 import time
 from typing import Any
 
@@ -13,7 +16,7 @@ from torch.utils.data import DataLoader, Dataset, TensorDataset
 
 from grapevine.training.task import Task
 
-STEPS = 24
+SAMPLES = 16_000
 
 
 class Model(nn.Module):
@@ -30,7 +33,7 @@ class Large(Task):
         return Model()
 
     def train_data(self) -> Dataset[Any]:
-        return TensorDataset(torch.randn(32 * STEPS, 2), torch.zeros(32 * STEPS, dtype=torch.long))
+        return TensorDataset(torch.randn(SAMPLES, 2), torch.zeros(SAMPLES, dtype=torch.long))
 
     def test_data(self) -> Dataset[Any]:
         return self.train_data()
@@ -40,12 +43,12 @@ class Large(Task):
 
 
 if __name__ == "__main__":
-    model, seconds = Model(), []
+    batch_size, step_seconds = int(sys.argv[1]), float(sys.argv[2])
+    model = Model()
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    for inputs, targets in DataLoader(Large().train_data(), 32):
-        began = time.monotonic()
+    for inputs, targets in DataLoader(Large().train_data(), batch_size):
+        ends_at = time.monotonic() + step_seconds
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(inputs), targets).backward()  # type: ignore[no-untyped-call]
+        time.sleep(max(ends_at - time.monotonic(), 0.0))
         optimizer.step()
-        seconds.append(time.monotonic() - began)
-    print(f"{statistics.median(seconds[STEPS // 2 :]):.3f} s per step")

@@ -20,7 +20,7 @@ def test_the_table_leaves_out_the_warm_up() -> None:
     before = [counters(3, 20, 10, 50)] * 2
     after = [counters(12, 21, 40, 150), counters(10, 23, 30, 100)]
     run = {**rates(before, after), "date": "2000-01-01"}
-    assert table({"defaults": run}).splitlines()[2:] == ["| defaults | 0.80 | 0.70 | 0.75 | 60 Mbit/s |"]
+    assert table({"task": run}).splitlines()[2:] == ["| task | 0.80 | 0.70 | 0.75 | 60 Mbit/s |"]
 
 
 def test_a_peer_that_does_not_answer_has_no_samples() -> None:
