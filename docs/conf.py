@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -41,6 +42,7 @@ NAVIGATION = {
         "faulty-peers",
         "docker",
         "monitoring",
+        "non-blocking-dpsgd",
         "comparing",
         "paper",
         "plug-ins",
@@ -57,7 +59,7 @@ NAVIGATION = {
         "exit-codes",
         "glossary",
     ],
-    "Contributing": ["architecture", "add-an-algorithm", "benchmarks", "studies"],
+    "Contributing": ["architecture", "add-an-algorithm", "benchmarks"],
 }
 
 
@@ -70,6 +72,18 @@ def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
             source[0] += "\n".join(["\n```{toctree}", *lines, "```\n"])
 
 
+def add_methods(app: Sphinx, page: str, source: list[str]) -> None:
+    """Copy the section "Choose a method" of the repository's README to the first page, and link to this copy.
+
+    The README is outside the site, so links to it would have no target.
+    """
+    source[0] = source[0].replace("../README.md#choose-a-method", "README.md#choose-a-method")
+    if page == root_doc:
+        readme = Path(app.srcdir).parent.joinpath("README.md").read_text()
+        (section,) = re.findall(r"^## Choose a method\n.*?(?=^## |\Z)", readme, re.DOTALL | re.MULTILINE)
+        source[0] += "\n" + re.sub(r"\]\((?!\w+://)", "](../", section).replace("](../docs/", "](")
+
+
 def add_index(app: Sphinx, error: Exception | None) -> None:
     """Make the first page also index.html, which web servers look for."""
     if error is None:
@@ -77,5 +91,6 @@ def add_index(app: Sphinx, error: Exception | None) -> None:
 
 
 def setup(app: Sphinx) -> None:
+    app.connect("source-read", add_methods)
     app.connect("source-read", add_navigation)
     app.connect("build-finished", add_index)
