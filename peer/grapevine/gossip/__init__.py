@@ -2,7 +2,7 @@
 
 This package has no clock, socket, thread or log. Time is an argument. The daemon and the simulator drive it, for tasks and for scripts.
 
-Five files explain a round of Non-blocking D-PSGD. Read them in this order:
+docs/guides/non-blocking-dpsgd.md has a round of Non-blocking D-PSGD as pseudocode. Five files implement it. Read them in this order:
 
 1. mixing/gossip_round.py: `sliced_round` is the algorithm. It requests a gradient, applies it, and averages the model with those of the
    neighbours. A slow edge instead averages a slice of the model during each computation.

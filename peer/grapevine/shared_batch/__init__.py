@@ -8,4 +8,10 @@ The rule for stragglers depends on the training (`Stragglers` in rules.py). For 
 straggler's samples (leading/backups.py). For a script, a step waits for every peer that sends heartbeats.
 
 The protocol uses no clock, socket or thread: it gets messages and the time as arguments, and returns messages.
+
+The leader also sizes the shards, and keeps peers idle if one alone is faster (leading/resting.py). Each model state has an id, so a peer
+with a different state copies the right one. A single peer decides, because consensus would need several messages per step.
+
+This engine has its own failure detector (heartbeats.py), besides the membership records of the daemon. Its driver is
+daemon/step_driver.py.
 """

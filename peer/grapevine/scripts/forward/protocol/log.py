@@ -17,7 +17,7 @@ from grapevine.scripts.forward.protocol.records import LogRecord, key_of, positi
 
 #: The memory budget for the newest entries. Older ones move to the store on disk.
 TAIL_BYTES: Final = 1 << 23
-#: The memory limit while the store is failing.
+#: The memory limit while the store is failing. Beyond it, the log is incomplete, and a new peer trains alone.
 MAX_BYTES: Final = 1 << 28
 #: This number of the newest entries always stays complete and in memory, because the script is about to read them.
 NUM_NEWEST: Final = 2

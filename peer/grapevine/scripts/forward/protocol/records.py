@@ -13,6 +13,7 @@ from grapevine.scripts.forward.protocol.messages import GRADIENTS, LogEntry, Pos
 #: The retention tiers. Permanent data are kept for the entire run. Each other tier keeps only its newest `WINDOW_BYTES`.
 #: Checkpoints contain these numbers.
 PERMANENT, GRADIENT_SUMS, OTHER_SUMS, TRAINING_RESULTS, EVALUATION_RESULTS = range(5)
+#: Older values of such a tier are zeros in a fast-forward.
 WINDOW_BYTES: Final = 1 << 28
 #: Data up to this size are permanent, except for gradients.
 TINY_BYTES: Final = 1000

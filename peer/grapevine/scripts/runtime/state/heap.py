@@ -1,7 +1,18 @@
-"""All heap scans, which find objects through the garbage collector. docs/reference/limits.md lists their purposes.
+"""All heap scans, which find objects through the garbage collector.
 
 An optimizer knows neither its modules nor its schedulers, so Grapevine asks the garbage collector. A search also finds objects that are
-unrelated to the training; scope.py decides which ones may be sent or overwritten."""
+unrelated to the training; scope.py decides which ones may be sent or overwritten.
+
+modules                     to find buffers, frozen weights, copies and the names of weights
+    schedulers                  to copy those of the optimizers
+    modules and tensors         to notice later what a `grapevine.join` block has changed
+    lists and dicts of tensors  to copy an EMA from a checkpoint of version 0.3 or earlier
+    BatchNorm layers            to give a shard two samples if they need that
+    `itertools.cycle`           to keep placeholders out of batches that the script repeats
+    `DistributedDataParallel`   to disable its reducer
+    optimizers and generators   to warn about noise under a fixed seed, with `--partition own`
+    trainers of frameworks      to find the progress of the training
+"""
 
 from __future__ import annotations
 
