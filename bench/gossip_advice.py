@@ -91,6 +91,7 @@ def link_lines(run: Measure, tuned: Mapping[str, Result]) -> list[list[str]]:
         "`--mixing-order mix-first`": run(changed(cell, mixing_order="mix-first"), lr),
         "`--wire-dtype fp32`": run(changed(cell, wire_dtype="fp32"), lr),
         "defaults": run(cell, lr),
+        "`--local-steps 4`": run(changed(cell, local_steps=4, max_rounds=row.steps // 4), lr),
         "four times the batch, twice the rate": run(larger, 2 * lr),
         "four times the bandwidth": run(replace(cell, transfer=row.transfer / 4), lr),
     }

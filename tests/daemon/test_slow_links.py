@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from grapevine.algorithms import Exchange, GossipAlgorithm, RoundGenerator, gossip_round
+from grapevine.assembly.parts import handshake_options
 from grapevine.balancing.links import MIN_QUANTIZED
 from grapevine.transport.codec import HEADER_BYTES
 from grapevine_topology import RoundPlan
@@ -169,6 +170,11 @@ def test_shared_batch_quantizes_only_without_a_chosen_format(wire_dtype: str | N
             await cluster.clean_up()
 
     assert (run_peers(main) > 3) == (wire_dtype == "fp32")
+
+
+def test_the_peers_of_shared_batch_must_agree_on_quantization() -> None:
+    chosen, default = (handshake_options(config(algorithm="shared-batch", wire_dtype=each)) for each in ("fp32", None))
+    assert chosen != default
 
 
 def test_a_plug_in_may_add_an_explicit_exchange_to_a_late_one() -> None:

@@ -277,6 +277,8 @@ def handshake_options(config: Config) -> dict[str, object]:
     values = alike(in_effect(config))
     if values.get("consensus_step") == wire_dtype(config).fraction:
         values["consensus_step"] = None  # this default follows from wire_dtype, which is compared too
+    if algorithm_class(config.algorithm).shares_batches:  # the leader alone decides whether to quantize
+        values["wire_dtype"] = config.wire_dtype
     return values | {f"algorithm_option {name}": text for name, text in plug_in_options(config, "algorithm").items()}
 
 

@@ -306,7 +306,7 @@ class BasePeer(ABC):
             with suppress(Interrupted, TimeoutError):
                 async with asyncio.timeout(PRESETS[self.config.preset].most):
                     await unless_stopped(self._stop_requested, self.transport.goodbye())
-        self.transport.announce_exit = self._joining.introduce_to
+        self.transport.announce_exit = self._joining.announce_exit
         await self.transport.stop()
 
     # requests of other processes

@@ -249,7 +249,7 @@ class Joining:
             has_links = bool(self._transport.linked())
             is_training = self._coordination.members.own.state >= State.TRAINING
             if has_links and is_training:
-                await asyncio.gather(*map(self.introduce_to, self._next_unknown(1)))
+                await asyncio.gather(*map(self._introduce_to, self._next_unknown(1)))
                 continue
             addresses = dict(self._neighbors.addresses)
             missing = self._neighbors.missing()
@@ -258,7 +258,7 @@ class Joining:
             if has_links or is_training or (self.expected or self._config.min_peers) != 1:
                 missing = missing[:INTRODUCE_TO]
             missing += [j for j in self._next_unknown(INTRODUCE_TO) if j not in missing]
-            answers = await asyncio.gather(*(self.introduce_to(j) for j in missing))
+            answers = await asyncio.gather(*(self._introduce_to(j) for j in missing))
             has_links |= bool(self._transport.linked())
             self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
 
@@ -281,9 +281,13 @@ class Joining:
             await asyncio.sleep(CALL_SECONDS)
             is_lowest = self._peer != 0 and self._present()[0] == self._peer
             if is_lowest and coordination.members.own.state is State.TRAINING and not coordination.members.has_left(0):
-                await self.introduce_to(0)
+                await self._introduce_to(0)
 
-    async def introduce_to(self, slot: int) -> bool:
+    async def announce_exit(self, slot: int) -> None:
+        """Send the last record of this peer to another one, without using their link."""
+        await self._introduce_to(slot)
+
+    async def _introduce_to(self, slot: int) -> bool:
         """Send the record of this peer to the address of another one. Return whether a running neighbour answers there."""
         if slot not in self._neighbors.addresses:
             return False

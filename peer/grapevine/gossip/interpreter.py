@@ -217,6 +217,11 @@ class RoundInterpreter:
         """Whether the trainer computes while the algorithm runs. The algorithm then only mixes, so its state stays valid."""
         return self._started is not None
 
+    @property
+    def is_mixing_pending(self) -> bool:
+        """Whether the algorithm may yet change the model before the current round closes."""
+        return self.is_overlapping and bool(self.carried.neighbors or not self.exchanger.is_watching)
+
     # events
 
     def begin(self) -> None:

@@ -91,7 +91,7 @@ class Transport(ABC):
     def __init__(self, identity: Identity, *, timeout: float = 2.0, network: SlowNetwork | None = None) -> None:
         self.identity = identity
         self.authorities = b""
-        self.announce_exit: Callable[[int], Coroutine[Any, Any, object]] | None = None
+        self.announce_exit: Callable[[int], Coroutine[Any, Any, None]] | None = None
         self._banned: set[int] = set()
         self._slow_network = network
         self.grace_seconds = timeout / 2
@@ -316,12 +316,11 @@ class Transport(ABC):
         """On a slow link, the announcement of the exit queues behind seconds of data. Without it, this peer would count as lost."""
         if self.announce_exit is None or await link.control.is_alive(FLUSH_SECONDS) or link.down.done():
             return
-        announcing = asyncio.create_task(self.announce_exit(link.peer))
+        announcing = self._spawn(self.announce_exit(link.peer), "announce the exit")
         try:
             await asyncio.wait((announcing, link.down), timeout=READ_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         finally:
             announcing.cancel()
-        await asyncio.wait((announcing,))
 
     # links
 

@@ -59,7 +59,7 @@ class Fault(NamedTuple):
 class Plan:
     """One run. `options` are those of `grapevine.join`, and `slowness` multiplies the step time of some peers.
 
-    `bandwidth` is that of each link, in bytes per second.
+    `bandwidth` is that of each link, in bytes per second. `off_loop` is passed to `run_peers`.
     """
 
     problem: Problem = field(repr=False)
@@ -70,6 +70,7 @@ class Plan:
     slowness: Mapping[int, float] = field(default_factory=dict)
     seed: int = 0
     bandwidth: float = math.inf
+    off_loop: bool = False
 
     @property
     def request(self) -> ClusterRequest:
@@ -260,4 +261,4 @@ def simulate(plan: Plan) -> Result:
         mock.patch.object(shared_memory, "MEMORY_FOLDER", folder),
         mock.patch.object(script_connection, "ScriptSocket", lambda socket: socket),
     ):
-        return run_peers(lambda loop: _Cluster(plan, loop).play(), plan.seed)
+        return run_peers(lambda loop: _Cluster(plan, loop).play(), plan.seed, off_loop=plan.off_loop)

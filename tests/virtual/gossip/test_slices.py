@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from typing import Any
 
 import pytest
 import torch
 
+from grapevine.daemon import mean_model
+from grapevine.daemon.piece_streams import Stream
 from grapevine.gossip.mixing.gossip_round import NO_WORK
 from grapevine.gossip.mixing.slice_mixing import SliceMixing
 from tests.virtual.gossip.cluster import Fault, Plan, simulate
@@ -35,9 +38,27 @@ def test_slices_are_mixed_during_the_steps_and_keep_the_mean(
 
     monkeypatch.setattr(SliceMixing, "mix", counting)
     options = {"algorithm": "dpsgd", "partition": "own", **options}
-    plan = Plan(PROBLEM, options, [Fault("stall", 1, 30, 2.0)], PEERS, STEPS, bandwidth=4 * D / (8 * STEP_SECONDS))
-    result = simulate(plan)
+    faults = [Fault("stall", 1, 30, 2.0)]
+    result = simulate(Plan(PROBLEM, options, faults, PEERS, STEPS, bandwidth=4 * D / (8 * STEP_SECONDS), off_loop=True))
     assert mixed[True] > 3 * mixed[False]
     torch.testing.assert_close(common_model(result, range(PEERS)), 1 - LR * STEPS * GRADIENTS.mean(0))
     first, second = (result.finished[peer].states[STEPS][0] for peer in (0, 1))
     assert (first - second).norm() < 0.5 * LR * STEPS * (GRADIENTS[0] - GRADIENTS[1]).norm()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", range(12, 17))
+def test_the_final_mean_has_the_last_slice_at_both_ends(steps: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Steps take 1 s. The mean needs eight of them, and a peer reads its pieces ahead of the other one."""
+    bandwidth, read = 4 * D / 8, Stream.read_piece
+
+    async def read_slowly(stream: Stream, size: int) -> Any:
+        piece = await read(stream, size)
+        await asyncio.sleep(4 * size / bandwidth)
+        return piece
+
+    monkeypatch.setattr(mean_model, "PIECE", 500)
+    monkeypatch.setattr(Stream, "read_piece", read_slowly)
+    options = {"algorithm": "dpsgd", "partition": "own", "wire_dtype": "fp32"}
+    result = simulate(Plan(PROBLEM, options, (), 2, steps, {0: 4, 1: 4}, seed=steps, bandwidth=bandwidth))
+    torch.testing.assert_close(common_model(result, range(2)), 1 - LR * steps * GRADIENTS[:2].mean(0))

@@ -23,7 +23,7 @@ class EagerJoining(Joining):
     async def keep_introducing(self) -> None:
         """Also introduce an invited peer at once. The others open the links, and don't have its address yet."""
         invited_by = [] if self.begins else self._neighbors.missing()
-        await asyncio.gather(super().keep_introducing(), *map(self.introduce_to, invited_by))
+        await asyncio.gather(super().keep_introducing(), *map(self._introduce_to, invited_by))
 
     def _has_records(self) -> bool:
         known = self._neighbors.addresses.keys() - {self._peer}

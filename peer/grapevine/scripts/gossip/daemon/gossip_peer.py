@@ -216,7 +216,7 @@ class GossipPeer(Peer):
         if not await link.serve():
             return
         if link.has_ended:
-            if self._trainer.is_open:  # the model does not change then
+            if self._trainer.is_open:  # no update is half applied then
                 await self.snapshots.between_rounds(self._checkpoints, is_last=True)
             await link.end.wait_until_needless()
             self.left = await self.phase_end.finish()

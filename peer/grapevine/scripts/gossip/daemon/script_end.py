@@ -135,11 +135,14 @@ class ScriptEnd(FinalModel):
         self._publish(mean=number, checksum=checksum, began=began)
 
     async def _reach(self, round: int) -> None:
-        """Wait until this peer has finished this many rounds. All calls for the same round have one deadline."""
+        """Wait until this peer has finished this many rounds. All calls for the same round have one deadline.
+
+        The next round never closes, but it still mixes its slices. The mean must include them at both ends of an edge.
+        """
         seconds = ROUND_SECONDS + self._runner.totals.typical_round_seconds
         self._gives_up_at = {round: self._gives_up_at.get(round, self._events.time() + seconds)}
-        until = self._gives_up_at[round]
-        while self._control.round < round and self._events.time() < until:  # noqa: ASYNC110
+        until, interpreter = self._gives_up_at[round], self._runner.interpreter
+        while (self._control.round < round or interpreter.is_mixing_pending) and self._events.time() < until:  # noqa: ASYNC110
             await asyncio.sleep(CHECK_SECONDS)
 
     async def wait_until_needless(self) -> None:
