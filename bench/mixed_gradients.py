@@ -72,7 +72,7 @@ PARTS = {
                 "dpsgd --mixing-order step-first",
                 f"dpsgd{NO_MOMENTS}",
                 f"dpsgd{OFF}",
-                "matcha",
+                f"matcha{NO_MOMENTS}",
                 f"matcha{OFF}",
                 "ring-all-reduce",
             ),

@@ -59,7 +59,7 @@ NAVIGATION = {
         "exit-codes",
         "glossary",
     ],
-    "Contributing": ["architecture", "add-an-algorithm", "benchmarks"],
+    "Contributing": ["architecture", "add-an-algorithm"],
 }
 
 
