@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import accumulate
 
 import pytest
@@ -9,7 +10,7 @@ from public_scripts import Cost, Step, break_even, cost, periods, steady_gossip_
 from support.public_cases import SCRIPTS
 
 
-def steps_of(seconds: list[float], samples: int) -> list[Step]:
+def steps_of(seconds: Sequence[float], samples: int) -> list[Step]:
     return [Step(end, samples) for end in accumulate(seconds)]
 
 
