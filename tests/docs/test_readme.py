@@ -48,9 +48,7 @@ def block(page: str, language: str, containing: str) -> str:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Return a folder in which the commands of the pages work. It contains the files circle.py and examples/, and a virtual environment as
-    `make` creates it."""
-    (tmp_path / "circle.py").write_text(block(TASK_GUIDE, "python", "class Circle"))
+    """Return a folder in which the commands of the pages work. It has examples/, and a virtual environment as `make` creates it."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     (tmp_path / ".venv").symlink_to(sys.prefix)
     return tmp_path
@@ -86,8 +84,10 @@ def test_the_example_of_an_own_model_has_at_most_15_lines() -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_the_example_of_an_own_model_trains(folder: Path) -> None:
-    done = start(block(TASK_GUIDE, "sh", "--task circle:Circle"), folder)
+@pytest.mark.parametrize("page", [README, TASK_GUIDE], ids=["readme", "guide"])
+def test_the_example_of_an_own_model_trains(page: str, folder: Path) -> None:
+    (folder / "circle.py").write_text(block(page, "python", "class Circle"))
+    done = start(". .venv/bin/activate\n" + block(page, "sh", "--task circle:Circle"), folder)
     output, _ = done.communicate(timeout=MAX_SECONDS)
     assert done.returncode == 0, output
     assert "target loss 0.1 reached" in output
@@ -112,7 +112,7 @@ def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:
 
 
 def output_of_survivor(commands: str, folder: Path, sign: str, *, is_held: bool = False) -> str:
-    """Run two commands of the README, with free ports. The first is killed when the second prints the sign, instead of after its time.
+    """Run two commands of a page, with free ports. The first is killed when the second prints the sign, instead of after its time.
 
     is_held: the commands train `HeldDigits`, which waits for the kill."""
     addresses = {old: free_address() for old in ("127.0.0.1:7000", "127.0.0.1:7001")}
@@ -137,9 +137,10 @@ def output_of_survivor(commands: str, folder: Path, sign: str, *, is_held: bool 
 
 @pytest.mark.nightly
 @pytest.mark.timeout(400)
-def test_the_script_of_the_readme_survives_with_the_stated_loss(folder: Path) -> None:
-    commands = block(README, "sh", "forecast.py").replace("--join", "--min-peers 2 --join")
-    (loss,) = re.findall(r"loss of plain `python`, ([\d.]+)", README)
+def test_the_first_script_survives_with_the_stated_loss(folder: Path) -> None:
+    page = (ROOT / "docs/getting-started.md").read_text()
+    commands = block(page, "sh", "KILL").replace("--join", "--min-peers 2 --join")
+    (loss,) = re.findall(r"loss of plain `python`, ([\d.]+)", page)
     assert f"validation loss {loss}" in output_of_survivor(commands, folder, "one other peer")
 
 
@@ -165,6 +166,7 @@ def test_every_option_in_the_documentation_exists() -> None:
         "bench/race.py",
         "bench/agreement.py",
         "bench/language_model.py",
+        "bench/public_scripts.py",
         "bench/round_cost.py",
         "bench/soak.py",
         "bench/support/tables.py",
@@ -178,7 +180,7 @@ def test_every_option_in_the_documentation_exists() -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("words", [c for c in COMMANDS if c[0] == "up"], ids=" ".join)
+@pytest.mark.parametrize("words", [c for c in COMMANDS if c[0] == "up" and "circle:Circle" not in c], ids=" ".join)
 def test_the_cluster_examples_run(
     words: list[str], grapevine: Grapevine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
