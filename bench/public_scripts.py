@@ -75,7 +75,7 @@ class Method(NamedTuple):
 
 GRAPEVINE = "-m grapevine run --local 2 --metrics-port -1"
 METHODS = {
-    "python": Method("`python`"),
+    "python": Method("`python`, one thread"),
     "default": Method("`--local 2`", GRAPEVINE),
     "ddp": Method("DDP", "-m torch.distributed.run --nproc-per-node 2 --master-addr 127.0.0.1", ranks=2),
     "loader": Method("`--split loader`", f"{GRAPEVINE} --split loader"),
@@ -115,8 +115,8 @@ def steady_gossip_step(peers: Sequence[Sequence[Step]], batch: int) -> float:
 
 
 def sharded_fraction(steps: Sequence[Step], batch: int) -> float:
-    """Return the fraction of the steps in which a process computed less than the global batch."""
-    return statistics.fmean(step.samples < batch for step in steps)
+    """Return the fraction of the steps in which a process computed a part of the global batch."""
+    return statistics.fmean(0 < step.samples < batch for step in steps)
 
 
 def break_even(method: Cost, python: Cost) -> float | None:
@@ -163,7 +163,7 @@ def data_of(name: str, script: Script, scripts: Path) -> Path:
 
 
 def environment(method: Method, probe: Path) -> dict[str, str]:
-    return {
+    variables = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "support" / "step_probe"), os.getenv("PYTHONPATH")])),
         "PYTHONDONTWRITEBYTECODE": "",
@@ -175,6 +175,9 @@ def environment(method: Method, probe: Path) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "HF_DATASETS_CACHE": str(probe.with_name("datasets")),
     }
+    if method.launcher.startswith(GRAPEVINE):  # by default, it chooses the threads itself
+        del variables["OMP_NUM_THREADS"]
+    return variables
 
 
 def execute(name: str, script: Script, method: Method, scripts: Path, is_long: bool = False) -> Result:
