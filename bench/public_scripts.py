@@ -162,7 +162,7 @@ def data_of(name: str, script: Script, scripts: Path) -> Path:
     return folder
 
 
-def environment(method: Method, probe: Path) -> dict[str, str]:
+def environment(method: Method, probe: Path, is_long: bool) -> dict[str, str]:
     variables = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "support" / "step_probe"), os.getenv("PYTHONPATH")])),
@@ -175,7 +175,7 @@ def environment(method: Method, probe: Path) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "HF_DATASETS_CACHE": str(probe.with_name("datasets")),
     }
-    if method.launcher.startswith(GRAPEVINE):  # by default, it chooses the threads itself
+    if is_long:  # by default, Grapevine also tries one process with all cores
         del variables["OMP_NUM_THREADS"]
     return variables
 
@@ -188,7 +188,7 @@ def execute(name: str, script: Script, method: Method, scripts: Path, is_long: b
         for folder in (work := Path(temporary, "work")), (probe := Path(temporary, "steps")):
             folder.mkdir()
         command = [*host, sys.executable, *method.launcher.split(), *words]
-        variables, began = environment(method, probe), time.monotonic()
+        variables, began = environment(method, probe, is_long), time.monotonic()
         process = subprocess.Popen(command, cwd=work, env=variables, stdout=output, stderr=output)
         try:
             while process.poll() is None and time.monotonic() < began + MAX_SECONDS:
