@@ -21,7 +21,7 @@ COMMON: Final = {"peers": 6, "algorithm": "dpsgd", "lr": 0.2, "max_rounds": 200,
 #: The fault of peer 1 and the options of each row.
 ROWS: Final[dict[str, tuple[str, dict[str, object]]]] = {
     "none": ("", {}),
-    "none, Dirichlet(0.1) data": ("", {"partition": "dirichlet", "alpha": 0.1}),
+    "none, non-IID (`--alpha 0.1`)": ("", {"partition": "dirichlet", "alpha": 0.1}),
     "none, MATCHA": ("", {"algorithm": "matcha"}),
     "inputs times 255": ("input_scale = 255", {}),
     "wrong labels": ("wrong_labels = true", {}),
