@@ -3,7 +3,9 @@
 An optimizer knows neither its modules nor its schedulers, so Grapevine asks the garbage collector. A search also finds objects that are
 unrelated to the training; scope.py decides which ones may be sent or overwritten.
 
-modules                     to find buffers, frozen weights, copies and the names of weights
+The scans look for:
+
+    modules                     to find buffers, frozen weights, copies and the names of weights
     schedulers                  to copy those of the optimizers
     modules and tensors         to notice later what a `grapevine.join` block has changed
     lists and dicts of tensors  to copy an EMA from a checkpoint of version 0.3 or earlier
