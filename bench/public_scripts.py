@@ -59,7 +59,7 @@ MAX_SECONDS = 1800.0
 MEMORY_SECONDS = 5.0
 #: The long run has a row for each period of this many seconds.
 PERIOD_SECONDS = 120.0
-LONG = replace(SCRIPTS["timm"], steps=468, arguments=SCRIPTS["timm"].arguments.replace("--epochs 1", "--epochs 3"))
+LONG = replace(SCRIPTS["timm"], steps=468, arguments=SCRIPTS["timm"].arguments.replace("--epochs 1", "--epochs 2"))
 
 Result: TypeAlias = dict[str, Any]
 
