@@ -8,10 +8,12 @@ from typing import NamedTuple, cast
 from unittest import mock
 
 from grapevine.training.evaluate import Evaluator
+from grapevine.transport.client import PeerUnreachable
 from grapevine.transport.control import ControlSender
 from grapevine.wire.gossip_pb2 import ControlMessage
 from grapevine_topology.healing import HealingSchedule
 from tests.daemon.rig import config
+from tests.transport.memory import MemoryDonor
 from tests.virtual.cluster import VirtualCluster
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.schedule import Schedule
@@ -32,6 +34,21 @@ class Result(NamedTuple):
     traffic_during: float
     traffic_after: float
     num_agreeing: int
+
+
+class MortalDonor(MemoryDonor):
+    """A donor whose request fails when its process is killed, as a gRPC call does. MemoryDonor waits for the timeout instead."""
+
+    async def complete_snapshot(self, most: int, timeout: float = 30.0, *, of_script: bool = False) -> bytearray:
+        service = self._service()
+        request = asyncio.ensure_future(super().complete_snapshot(most, timeout, of_script=of_script))
+        try:
+            while not (await asyncio.wait([request], timeout=0.1))[0]:
+                if self._service() is not service:
+                    raise PeerUnreachable(f"the peer at {self._address} has restarted")
+            return request.result()
+        finally:
+            request.cancel()
 
 
 def replace_a_fifth(num_peers: int, seconds: float) -> Result:
@@ -75,5 +92,8 @@ def replace_a_fifth(num_peers: int, seconds: float) -> Result:
             await cluster.clean_up()
 
     SwitchableTask.trains = True
-    with mock.patch.object(ControlSender, "put", counting_put):
+    with (
+        mock.patch.object(ControlSender, "put", counting_put),
+        mock.patch("tests.transport.memory.MemoryDonor", MortalDonor),
+    ):
         return run_peers(main)
