@@ -1,7 +1,7 @@
 """Measure what `--compress` costs in loss: three small models on two hosts, against an exact run with 80 % of the steps.
 
-    python bench/compression.py             # execute the runs that the result file lacks, then print the table
-    python bench/compression.py --insert    # only print the table, and write it into the docs
+    python bench/compression_loss.py             # execute the runs that the result file lacks, then print the table
+    python bench/compression_loss.py --insert    # only print the table, and write it into the docs
 
 It needs root, the Debian packages iproute2 and dataset-fashion-mnist, and the packages of `make test-scripts`. It downloads MiniLM.
 """
