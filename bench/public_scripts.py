@@ -1,6 +1,6 @@
 """Measures the fixed cost and the steady step of three public scripts, with `python`, DDP and Grapevine's three engines.
 
-    python bench/public_scripts.py --scripts FOLDER            # about 40 minutes on two cores
+    python bench/public_scripts.py --scripts FOLDER            # about 50 minutes on two cores
     python bench/public_scripts.py --insert                    # write the saved results into the docs
 
 support/public_cases.py has their arguments. FOLDER must contain:
@@ -57,7 +57,7 @@ PACKAGES = (
 )
 MAX_SECONDS = 1800.0
 MEMORY_SECONDS = 5.0
-#: The long run has a row for each period of this many seconds.
+#: A long run has a row for each period of this many seconds.
 PERIOD_SECONDS = 120.0
 LONG = replace(SCRIPTS["timm"], steps=468, arguments=SCRIPTS["timm"].arguments.replace("--epochs 1", "--epochs 2"))
 
@@ -65,11 +65,14 @@ Result: TypeAlias = dict[str, Any]
 
 
 class Method(NamedTuple):
-    """A way to start a script. `launcher` has the arguments of Python that precede the script."""
+    """A way to start a script. `launcher` has the arguments of Python that precede the script.
+
+    `threads` is the value of OMP_NUM_THREADS. None leaves it unset, so that Grapevine also tries one process with all cores.
+    """
 
     title: str
     launcher: str = ""
-    threads: int = 1
+    threads: int | None = 1
     ranks: int = 1
 
 
@@ -83,6 +86,10 @@ METHODS = {
     "dpsgd": Method("`--algorithm dpsgd`", f"{GRAPEVINE} --algorithm dpsgd"),
 }
 ROWS = "python", "threads", "ddp", "default", "loader", "dpsgd"
+LONG_METHODS = {
+    "long": Method("default options", GRAPEVINE, threads=None),
+    "long-one-thread": Method("`OMP_NUM_THREADS=1`", GRAPEVINE),
+}
 
 
 class Step(NamedTuple):
@@ -162,7 +169,7 @@ def data_of(name: str, script: Script, scripts: Path) -> Path:
     return folder
 
 
-def environment(method: Method, probe: Path, is_long: bool) -> dict[str, str]:
+def environment(method: Method, probe: Path) -> dict[str, str]:
     variables = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join(filter(None, [str(HERE / "support" / "step_probe"), os.getenv("PYTHONPATH")])),
@@ -175,7 +182,7 @@ def environment(method: Method, probe: Path, is_long: bool) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "HF_DATASETS_CACHE": str(probe.with_name("datasets")),
     }
-    if is_long:  # by default, Grapevine also tries one process with all cores
+    if method.threads is None:
         del variables["OMP_NUM_THREADS"]
     return variables
 
@@ -188,7 +195,7 @@ def execute(name: str, script: Script, method: Method, scripts: Path, is_long: b
         for folder in (work := Path(temporary, "work")), (probe := Path(temporary, "steps")):
             folder.mkdir()
         command = [*host, sys.executable, *method.launcher.split(), *words]
-        variables, began = environment(method, probe, is_long), time.monotonic()
+        variables, began = environment(method, probe), time.monotonic()
         process = subprocess.Popen(command, cwd=work, env=variables, stdout=output, stderr=output)
         try:
             while process.poll() is None and time.monotonic() < began + MAX_SECONDS:
@@ -268,8 +275,8 @@ def table(saved: Mapping[str, Result], name: str) -> str:
     return "\n".join(lines)
 
 
-def long_table(run: Result) -> str:
-    lines = ["| seconds since the start | steps | mean step | sharded steps | peak memory |", "|---|--:|--:|--:|--:|"]
+def long_table(title: str, run: Result) -> str:
+    lines = [f"| {title}: seconds | steps | mean step | sharded steps | peak memory |", "|---|--:|--:|--:|--:|"]
     lines += [
         f"| {each['from']:.0f} to {each['to']:.0f} | {each['steps']} | {each['step']:.2f} s | {100 * each['sharded']:.0f} % "
         f"| {each['megabytes'] / 1000:.2f} GB |"
@@ -295,14 +302,15 @@ def measure(file: ResultFile, given: argparse.Namespace) -> None:
     for key, name, method in missing:
         file.add(key, execute(name, SCRIPTS[name], METHODS[method], scripts))
         print(f"{key}: {file.runs[key]}", flush=True)
-    if "long" in given.only and "long" not in file.runs:
-        file.add("long", execute("timm", LONG, METHODS["default"], scripts, is_long=True))
+    for key in LONG_METHODS:
+        if key in given.only and key not in file.runs:
+            file.add(key, execute("timm", LONG, LONG_METHODS[key], scripts, is_long=True))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--scripts", type=Path, metavar="FOLDER", help="without it, only print the saved results")
-    parser.add_argument("--only", nargs="+", choices=[*SCRIPTS, "long"], default=[*SCRIPTS, "long"])
+    parser.add_argument("--only", nargs="+", choices=[*SCRIPTS, *LONG_METHODS], default=[*SCRIPTS, *LONG_METHODS])
     parser.add_argument("--rounds", type=int, default=2, help="runs of each script with each method")
     parser.add_argument("--no-warm-up", dest="warm_up", action="store_false", help="the caches are filled already")
     parser.add_argument("--out", type=Path, default=HERE / "results" / "public_scripts.json")
@@ -319,8 +327,8 @@ def main() -> None:
     if given.scripts:
         measure(file, given)
     texts = {"public scripts": "\n\n".join(filter(None, (table(file.runs, name) for name in SCRIPTS)))}
-    if "long" in file.runs:
-        texts["public scripts, long run"] = long_table(file.runs["long"])
+    if tables := [long_table(method.title, file.runs[key]) for key, method in LONG_METHODS.items() if key in file.runs]:
+        texts["public scripts, long run"] = "\n\n".join(tables)
     for marker, text in texts.items():
         print(f"\n{text}")
         if given.insert:
