@@ -42,6 +42,7 @@ BOTTLENECKS: Final = {
     "codec": "compression",
     "saving": "saving the training state",
     "again": "recomputed samples",
+    "threads": "shared CPU cores",
 }
 #: The categories of the default engine's time breakdown, each with its display label. Together they cover the script's run time.
 TIME_PARTS: Final = {

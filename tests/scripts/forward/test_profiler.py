@@ -21,7 +21,7 @@ from grapevine.scripts.forward.hooks.profile.time_breakdown import TimeBreakdown
 from grapevine.scripts.forward.protocol.encoding import Message
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.local_messages import DaemonReply, ScriptTotals
-from grapevine.scripts.forward.protocol.messages import ShardingPlan, ShardReport
+from grapevine.scripts.forward.protocol.messages import Obstacle, ShardingPlan, ShardReport
 from grapevine.scripts.runtime.start_cost import StartCost
 from grapevine.scripts.system.loader_internals import fed_iterator
 
@@ -235,6 +235,31 @@ def test_shards_are_blamed_only_if_they_lose_more_than_the_exchanges(
     gain = started(signature, plan=ShardingPlan({}, {1: "short"}))
     make_step(gain, clock, {"whole 1": 1})
     assert cause in gain.reason()
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "thread_ratio", "num_peers", "seconds", "limit"),
+    [
+        ("short", 2, 2, 1.0, "threads"),
+        ("slower", 2, 2, 1.0, "threads"),
+        pytest.param("slower", 1, 2, 1.0, "slower", id="fixed threads"),
+        pytest.param("slower", 2, 3, 1.0, "slower", id="another host"),
+        pytest.param("short", 2, 2, 0.005, "short", id="short steps"),
+        pytest.param("rows", 2, 2, 1.0, "rows", id="small batches"),
+    ],
+)
+def test_the_advice_says_that_one_process_took_all_threads(
+    clock: SimpleNamespace, obstacle: Obstacle, thread_ratio: int, num_peers: int, seconds: float, limit: str
+) -> None:
+    plan = ShardingPlan({}, {1: obstacle}, is_worth_sharding=False)
+    profiler = started(signature_of(1, "Net"), plan=plan)
+    profiler.timer.thread_ratio = thread_ratio
+    profiler.handle_reply(DaemonReply(plan, num_peers=num_peers))
+    profiler.add("work", 1)
+    make_step(profiler, clock, {"whole 1": seconds})
+    profiler.report_at_once()
+    assert profiler.report()[1].limit == limit
+    assert any("one process with all threads" in line for line in profiler.summary()) == (limit == "threads")
 
 
 @pytest.mark.parametrize("step_seconds", [0.1, 3.0, 25.0])

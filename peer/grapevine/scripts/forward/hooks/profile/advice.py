@@ -44,10 +44,13 @@ FIXES: Final = {
     "late": "some peers were late, disconnected or excluded for part of the run",
     "saving": "this peer saves the training state for checkpoints or for peers that join late; raise --checkpoint-every",
     "again": "this peer recomputes samples, either for stragglers or because one forward pass has several backward passes",
+    "threads": "sharding was no faster than one process with all threads, so the others were idle; add hosts or GPUs, or use plain python",
 }
 _BOTTLENECK_OF_CATEGORY: Final = {"script": "loading", "sharing": "short"}
 #: For a submodule, these bottlenecks are only symptoms. The cause is that the enclosing module can't be sharded.
 _SUBMODULE_SYMPTOMS: Final = ("whole", "short", "flat", "results", "rows", "norm", "waiting", "again", "slower")
+#: These bottlenecks come from comparing a shard with a full batch. They are misleading if the full batch had more threads.
+_THREAD_SYMPTOMS: Final = ("short", "flat", "gradients", "waiting", "again", "slower")
 
 
 def replicated_account(signature: CallSignature) -> str:
@@ -106,6 +109,8 @@ class BottleneckAnalysis(NamedTuple):
             and (part == "whole" or self.gain < WORTH_SUGGESTING)
         ):
             name, signature = "whole", outer
+        if part == "whole" and name in _THREAD_SYMPTOMS and self._prefers_threads:
+            name = "threads"
         share = parts[part] / self.sums["all"]
         label = "the optimizer" if part == "optimizer" else TIME_PARTS[part]
         return name, f"{share:.0%} of the step time goes to {label}: {self._format_advice(name, signature)}"
@@ -142,6 +147,12 @@ class BottleneckAnalysis(NamedTuple):
     @property
     def _has_short_steps(self) -> bool:
         return self.sums["all"] < SHORT_SECONDS * self.sums["steps"]
+
+    @property
+    def _prefers_threads(self) -> bool:
+        """Whether this process had the threads of all peers during most of its replicated passes, in steps long enough to shard."""
+        had_all_threads = self.sums["all threads"] > seconds_by_category(self.sums)["whole"] / 2
+        return had_all_threads and not (self.is_remote or self._has_short_steps)
 
     def _format_advice(self, name: str, signature: CallSignature) -> str:
         """Return the message for the bottleneck `name`, filled in with the measurements of a call signature."""

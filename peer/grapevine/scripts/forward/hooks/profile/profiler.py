@@ -134,6 +134,7 @@ class Profiler:
         - "own work": the portion of "alone" that this peer computed.
         - "inefficient": the seconds lost because small shards have a lower throughput than full batches.
         - "incomplete": the duration of the steps in which a peer was missing.
+        - "all threads": the duration of the steps in which this peer had the threads of the idle peers of its host.
         - "loader": the seconds spent waiting for DataLoaders.
         - "rows", "own rows": the samples of all peers, and those that this peer computed.
         - "work": the number of input elements of the outermost forward passes.
@@ -281,6 +282,7 @@ class Profiler:
         self.bypass.add(timed, step["sharing"], needs_others=needs_others)
         for sums in (self._sums, self._at_step):
             sums["sharded work"] += step["work"] if way == "sharded" else 0.0
+            sums["all threads"] += step["all"] if way == "alone" and self.timer.thread_ratio > 1 else 0.0
         self._at_timed = self._at_step | {"last step": self.steps}
 
     def step_cost(self) -> StepCost:
