@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -105,6 +107,24 @@ async def test_the_beginning_of_a_sum_returns_before_the_end_of_the_vectors_exis
     for vector in vectors:
         torch.testing.assert_close(vector, values[[*owners]].sum(0))
         assert vector.equal(vectors[0])
+
+
+@pytest.mark.parametrize("hosts", [(0, 0), (0, 1)])
+async def test_a_result_is_freed_without_the_garbage_collector(
+    hosts: tuple[int, ...], request: pytest.FixtureRequest
+) -> None:
+    """While a peer is behind, each result has its own buffer of the model's size. A full collection can be minutes away."""
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    async with scripts(*hosts) as cluster:
+        results = []
+        for step in (1, 3, 5):
+            adding = cluster.begin(*decide(hosts, [0], step=step), torch.ones(2, SIZE))
+            cluster.sums[0].fill(StreamProgress(SIZE))
+            await adding
+            results.append(weakref.ref(cluster.sums[1]._buffered[step,][0].untyped_storage()))
+        cluster.sums[1].forget_before((3,))
+        assert [result() is None for result in results] == [True, False, False]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

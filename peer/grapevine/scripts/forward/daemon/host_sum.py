@@ -87,6 +87,7 @@ class HostReduce:
         if not self.result.done():
             self._timer.cancel()
             self._vectors = {}
+            self.listeners = []  # they refer to this object, and that cycle would keep the result in memory
             self.result.set_result(result)
             self._has_changed.set()
 
