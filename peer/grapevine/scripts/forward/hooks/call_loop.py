@@ -226,8 +226,11 @@ class CallLoop(Engine):
         self._context.begin_training()
         self._begin_skipping()
         models = self._hooks.parts.fast_forward.modules.alive()
-        if self._context.num_cores and not accelerators_of(each for model in models for each in model.parameters()):
-            self._connect().profiler.timer.thread_ratio = self._context.num_cores / self._num_threads
+        num_cores = self._context.num_cores
+        # Any other number of threads was set by the script, and `_see_reply` leaves it unchanged.
+        can_add_threads = num_cores and torch.get_num_threads() in (self._num_threads, num_cores)
+        if can_add_threads and not accelerators_of(each for model in models for each in model.parameters()):
+            self._connect().profiler.timer.thread_ratio = num_cores / self._num_threads
         if self._context.scope is not None:
             self._context.scope.record_tensors()
         forward = self._hooks.parts.fast_forward
