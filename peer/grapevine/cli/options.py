@@ -238,6 +238,8 @@ def default_of(name: str) -> str:
             by_default.setdefault(_text(field.default), []).append(value)
     if stated := DEFAULT.search(declared(name).description or ""):
         return stated[1]
+    if declared(name).default is True:  # the help shows only `--no-x`, where "true" would mean the opposite
+        return flag(name)
     if not by_default:
         return ""
     most_common, *others = sorted(by_default, key=lambda default: -len(by_default[default]))

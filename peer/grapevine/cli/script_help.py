@@ -44,7 +44,7 @@ _TEXTS: Final = {
     "weighting": "How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the peer has "
     "computed (default: samples; peers with relay)",
     "mix_moments": "With --partition own and dpsgd or matcha, neighbours also average the second moments of Adam or AdamW. "
-    "--no-mix-moments keeps them local, and so do --mix-gradients and --no-mix-gradients (default: true)",
+    "--no-mix-moments keeps them local, and so do --mix-gradients and --no-mix-gradients (default: --mix-moments)",
     "partition": "iid: all peers have the same dataset, and shard its batches. own: federated training, in which each peer (site) "
     "trains on its own, possibly non-IID dataset and never sends it (default: iid)",
     "local_steps": "For slow links: number of optimizer steps between two synchronizations. Without other gossip options, it selects "
