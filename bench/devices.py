@@ -44,18 +44,16 @@ def against_ddp(case: str, run: Run) -> Rows:
 
 
 def on_links() -> Rows:
-    if slow_links.is_possible():
-        # If sharding is slower, it is retried in about steps 11 to 15. They must not determine the median.
-        run = Run("", "layers.py --step-ms 2000 --steps 30", "slow links", 2, options="--full-precision", mbit=1000)
-        yield from against_ddp("2 hosts, 1 Gbit/s, 25M parameters, 2 s alone", run)
+    # If sharding is slower, it is retried in about steps 11 to 15. They must not determine the median.
+    run = Run("", "layers.py --step-ms 2000 --steps 30", "slow links", 2, options="--full-precision", mbit=1000)
+    yield from against_ddp("2 hosts, 1 Gbit/s, 25M parameters, 2 s alone", run)
 
 
 def on_trusted_network(millions: int) -> Rows:
     script = f"layers.py --parameters {millions}000000 --step-ms {20 * millions} --steps 17 --warm-up 10"
     run = Run("", script, "slow links", 2, options="--trusted-network --full-precision", mbit=0)
     case = f"2 hosts, `--trusted-network`, unthrottled, {millions}M parameters, {millions / 50:g} s alone"
-    if slow_links.is_possible():
-        yield from against_ddp(case, run)
+    yield from against_ddp(case, run)
 
 
 def on_accelerators() -> Rows:
@@ -79,6 +77,8 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=list(CASES), default=list(CASES), metavar="NAME")
     parser.add_argument("--accelerator", action="store_true")
     given = parser.parse_args()
+    if not (given.accelerator or slow_links.is_possible()):
+        raise SystemExit("emulated links need root and the package iproute2")
     print(
         f"| step time, {time.strftime('%Y-%m-%d')} | Grapevine | reference | speedup |", "|---|--:|--:|--:|", sep="\n"
     )
