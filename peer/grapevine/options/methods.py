@@ -326,7 +326,8 @@ class HasParameterServer(Options):
 
 class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
     head_computes: bool = Field(
-        default=True, description="Whether the parameter server also computes gradients [alike]"
+        default=True,
+        description="The parameter server also computes gradients. With --no-head-computes, it only applies them [alike]",
     )
     backup_workers: int = Field(
         default=0,

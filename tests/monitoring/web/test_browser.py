@@ -85,7 +85,7 @@ def test_the_page_of_a_real_cluster(browser: Browser, tmp_path: Path) -> None:
             expect(page.locator(f"#peer-{peer} td").nth(1)).to_have_text(re.compile(r"[1-9]\d*"), timeout=TIMEOUT_MS)
         expect(page.locator("#events")).to_contain_text("peer 0 is a straggler", timeout=TIMEOUT_MS)
         expect(page.locator("#loss path.mean")).to_have_count(1, timeout=TIMEOUT_MS)
-        expect(page.locator("#reasons")).to_contain_text("this peer finished its batch")
+        expect(page.locator("#reasons")).to_contain_text("the local batch was finished")
         expect(page.locator("#links tr")).to_have_count(2)
         expect(page.locator("#links td").first).to_have_text(re.compile(r"^[\d.]+ ms$"), timeout=TIMEOUT_MS)
         expect(page.locator("#links td").nth(1)).to_have_text(re.compile(r"^[\d.]+ [kM]B/s$"), timeout=TIMEOUT_MS)

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 #: The reasons that end a round (`CloseReason`), each with a text that can follow the word "because".
 CLOSE_REASONS: Final = {
-    "quota": "this peer finished its batch",
+    "quota": "the local batch was finished",
     "word": "another peer finished first",
     "quorum": "enough neighbours finished",
     "deadline": "its time limit was reached",

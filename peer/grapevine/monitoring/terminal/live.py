@@ -289,7 +289,7 @@ def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         return
     kind, full = traits_of(report["config"]["algorithm"]), "of all peers"
     if kind.has_rounds:
-        how = f"closed {by_reason(report['rounds_by_reason'])}"
+        how = f"all peers together closed {by_reason(report['rounds_by_reason'])}"
         full = f"{report['finished_fraction']:.0%} of the samples in full rounds"
     elif kind.shares_batches:
         how = "synchronous steps"
