@@ -20,6 +20,8 @@ from tests.docker.engine import (
 from tests.docker.scripts import exit_code, output, wait_for
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800)]
+#: Sharding must pay on a busy host too. With the demo's short steps, the leader can then keep healthy peers idle.
+LONG_STEPS = {"GRAPEVINE_CHUNK_SECONDS": "0.15"}
 
 #: The largest allowed size of the image without GPU support, in bytes. Its size was 1.07 GB.
 MAX_BYTES = 1.3e9
@@ -141,6 +143,7 @@ def test_training_continues_during_a_crash_a_pause_and_a_network_failure(project
     """First peer 2 is killed. Later peer 1 is paused, and peer 3 loses its network. Each time, the other peers must continue, and the
     disturbed peer must catch up afterwards. docker/chaos.py causes these faults. It runs first on this machine, and then in the compose
     service `chaos`."""
+    project.environment |= LONG_STEPS
     project.up()
     project.wait_for_rounds(0, 1, 2, 3)
 
@@ -199,6 +202,7 @@ def test_peers_share_batches_again_after_they_restarted_one_by_one(project: Proj
     train, and at the end each must take part in the steps."""
     project.environment["GRAPEVINE_PEERS"] = "3"
     project.environment["GRAPEVINE_STRAGGLER"] = "0=1x"  # a straggler may get no shard
+    project.environment |= LONG_STEPS
     project.up()
     project.wait_for_rounds(0, 1, 2)
     for peer, actions in enumerate((["restart"], ["restart"], ["kill", "start"])):
