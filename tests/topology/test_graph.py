@@ -130,7 +130,7 @@ def test_invalid_numbers_of_peers_are_rejected() -> None:
     with pytest.raises(TopologyError, match="the product is odd"):
         build("random-regular", 7, degree=3)
     with pytest.raises(TopologyError, match="too few"):
-        build("ring", 1)
+        build("ring", 0)
     with pytest.raises(TopologyError, match="the number of peers is missing"):
         build("ring", None)
 
@@ -138,7 +138,7 @@ def test_invalid_numbers_of_peers_are_rejected() -> None:
 @pytest.mark.parametrize(
     ("num_peers", "edges", "matchings", "message"),
     [
-        (1, (), None, "1 peer is too few"),
+        (0, (), None, "0 peers are too few"),
         (3, ((0, 1), (2, 1)), None, "is not a pair i < j"),
         (3, ((0, 1), (1, 3)), None, "is not a pair i < j of peers 0 .. 2"),
         (3, ((1, 2), (0, 1)), None, "sort the edges"),

@@ -39,9 +39,10 @@ class TopologyError(ValueError):
     """A topology or a schedule is invalid. The message says what is wrong and how to fix it."""
 
 
-def check_num_peers(name: str, num_peers: int) -> None:
-    if num_peers < 2:
-        raise TopologyError(f"{name}: {num_peers} peer{'s' * (num_peers != 1)} is too few; a topology needs at least 2")
+def check_num_peers(name: str, num_peers: int, at_least: int = 2) -> None:
+    if num_peers < at_least:
+        peers = "1 peer is" if num_peers == 1 else f"{num_peers} peers are"
+        raise TopologyError(f"{name}: {peers} too few; this topology needs at least {at_least}")
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ class Topology:
 
     Args:
         name: The name in messages.
-        num_peers: The number of peers, at least 2.
+        num_peers: The number of peers. A single peer has no edges.
         edges: Sorted pairs ``(i, j)`` with ``i < j``.
         matchings: A decomposition of the edges into matchings for MATCHA. By default, Grapevine computes one.
         weights: The mixing weight of each edge, or None for Metropolis weights. A peer's self-weight is 1 minus its edge weights.
@@ -115,7 +116,7 @@ class Topology:
         return [cls.make_edges(num_peers, seed)]
 
     def __post_init__(self) -> None:
-        check_num_peers(self.name, self.num_peers)
+        check_num_peers(self.name, self.num_peers, at_least=1)
         for i, j in self.edges:
             if not 0 <= i < j < self.num_peers:
                 raise TopologyError(
@@ -449,7 +450,8 @@ def build(
     if name in TOPOLOGIES:
         if num_peers is None:
             raise TopologyError(f"{name}: the number of peers is missing; set it with --peers")
-        check_num_peers(name, num_peers)
+        if num_peers < 2:
+            return Topology(name, num_peers, ())
         options = RandomOptions(seed, degree, probability, radius)
         return Topology(name, num_peers, tuple(sorted(TOPOLOGIES[name](num_peers, options))))
     if (

@@ -77,6 +77,8 @@ def compute(topology: Topology, budget: float, progress: Callable[[], None] = la
     """
     _check_budget(budget)
     n = topology.num_peers
+    if n == 1:
+        return MatchaPlan((), (), budget, lambda2=0.0, alpha=0.5, rho=0.0)  # alpha is that of a pair
     if n > MAX_PEERS:
         raise TopologyError(
             f"{topology.name}: {n} peers are too many to compute the weights of MATCHA; use at most {MAX_PEERS}"

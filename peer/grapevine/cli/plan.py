@@ -42,6 +42,8 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -
     for name, message in config.misplaced().items():
         if name == "topology_options" or (name in CHOICE_OPTIONS and CHOICE_OPTIONS[name].choice == "topology"):
             raise ConfigError(message)
+    if config.peers == 1:
+        raise ConfigError("--peers: a single peer has no edges to show; use --peers 2 or more")
     topology = _build(config)
     if isinstance(topology, DirectedSchedule):
         _show_directed(topology, console, as_json=as_json)

@@ -29,7 +29,7 @@ from grapevine.monitoring.terminal.table import (
     warnings_in,
     what_trains,
 )
-from grapevine.options.config import MAX_PEERS, SCRIPT
+from grapevine.options.config import MAX_PEERS, SCRIPT, peers_text
 from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
@@ -113,7 +113,7 @@ def _header(crawl: Crawl) -> Text:
     if first.task == SCRIPT:
         num_hosts = len({script.host for row in crawl.rows.values() if (script := row.script) is not None})
         how = (f" on {num_hosts} hosts" if num_hosts > 1 else " on one host") + ("" if shares_batches(first) else how)
-    text = Text(f"run {run!r}: {_num_peers(crawl)} peers{how}, {what}\n", style="dim")
+    text = Text(f"run {run!r}: {peers_text(_num_peers(crawl))}{how}, {what}\n", style="dim")
     text.append_text(_totals(crawl))
     for line in (*_about_faults(crawl), *_about_scripts(crawl), *_about_links(crawl)):
         text.append("\n").append_text(line)

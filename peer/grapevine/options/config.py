@@ -266,7 +266,8 @@ class Config(BaseModel):
     )
     addresses: tuple[str, ...] = Field(
         (),
-        description="HOST:PORT at which the others reach a peer. Repeat the option for every peer, in the order of their ids",
+        description="HOST:PORT at which the others reach a peer. Repeat the option for every peer, in the order of their ids. "
+        "--peers 1 needs none",
     )
     secret_file: Path | None = Field(
         None,
@@ -411,7 +412,7 @@ class Config(BaseModel):
                 f"chunks: a batch of {self.batch_size} samples can't be divided into {self.chunks} equal chunks; use {near}"
             )
         if self.min_peers is not None and self.min_peers > self.peers:
-            raise ValueError(f"min_peers: the run has only {self.peers} peers, not {self.min_peers}")
+            raise ValueError(f"min_peers: the run has only {peers_text(self.peers)}, not {self.min_peers}")
         if self.checkpoint is None and self.checkpoint_every != type(self).model_fields["checkpoint_every"].default:
             raise ValueError("checkpoint_every: this option needs --checkpoint FOLDER")
         return self
@@ -555,6 +556,11 @@ def joined(names: Iterable[str], last_word: str = "and") -> str:
     """Join names to a phrase such as "a, b and c", with `last_word` as the conjunction."""
     *rest, last = names
     return f"{', '.join(rest)} {last_word} {last}" if rest else last
+
+
+def peers_text(count: int) -> str:
+    """Return "1 peer", "2 peers" and so on."""
+    return f"{count} peer{'s' * (count != 1)}"
 
 
 def choices(name: str) -> tuple[str, ...]:

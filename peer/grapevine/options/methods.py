@@ -319,9 +319,11 @@ class HasParameterServer(Options):
         return self.head
 
     def conflict(self, config: RunOptions) -> str | None:
-        if self.head < config.peers:
-            return None
-        return f"--head: there is no peer {self.head} among {config.peers}; ids go from 0 to {config.peers - 1}"
+        if self.head >= config.peers:
+            return f"--head: there is no peer {self.head} among {config.peers}; ids go from 0 to {config.peers - 1}"
+        if not config.num_computing:
+            return "--peers: the parameter server computes no gradients, so it needs a worker; use --peers 2 or more"
+        return None
 
 
 class SyncSGDOptions(HasParameterServer, LocalStepsOptions):

@@ -31,7 +31,7 @@ from grapevine.launch.slots.former_slots import former_slots
 from grapevine.launch.slots.known_peers import recall
 from grapevine.launch.slots.tickets import Ticket
 from grapevine.members.records import SLOT_KEPT_SECONDS
-from grapevine.options.config import MAX_PEERS, SCRIPT, Config, flag, is_alike, options_of_run, validated
+from grapevine.options.config import MAX_PEERS, SCRIPT, Config, flag, is_alike, options_of_run, peers_text, validated
 from grapevine.options.plug_ins import OPTION_TABLES, check_named_locally
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
@@ -98,13 +98,15 @@ class Slot(NamedTuple):
 
 def configured_slot(config: Config) -> Slot:
     """Return the slot that the options of `grapevine peer` describe. Raise ConfigError."""
+    if config.peers == 1 and config.peer is None:
+        config = config.model_copy(update={"peer": 0})
     peer = config.peer
     if peer is None:
         raise ConfigError("--peer: set the id of this peer, from 0 to peers-1, with --peer, GRAPEVINE_PEER or RANK")
     is_added = config.peers <= peer == len(config.addresses) - 1  # the run grows, as with `grapevine join`
-    if len(config.addresses) != config.peers and not is_added:
+    if len(config.addresses) != config.peers and not is_added and (config.addresses or config.peers > 1):
         raise ConfigError(
-            f"--address: {len(config.addresses)} addresses for {config.peers} peers; set HOST:PORT of every peer, in the order of ids"
+            f"--address: {len(config.addresses)} addresses for {peers_text(config.peers)}; set HOST:PORT of every peer, in the order of ids"
         )
     for address in config.addresses:
         check_address(address)
@@ -112,7 +114,7 @@ def configured_slot(config: Config) -> Slot:
             raise ConfigError(f"--address: two peers have the address {address}; each needs its own")
     if peer >= config.peers and not is_added:
         raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}; ids go from 0 to {config.peers - 1}")
-    if "listen" not in config.model_fields_set:
+    if config.addresses and "listen" not in config.model_fields_set:
         config = config.model_copy(update={"listen": address_to_listen_at(config.addresses[peer])})
     keyring = keyring_for(
         [*config.addresses, config.listen], find_keyring(config.certificates, config.secret_file, os.environ)

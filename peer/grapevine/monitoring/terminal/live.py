@@ -74,8 +74,9 @@ class ProgressView(Reporter):
     def ready(self, address: str) -> None:
         """Announce that all peers are training, with the address of one of them for local clients."""
         peers = self._config.peers
-        hint = "" if self.as_json else f"; to watch them in another terminal: grapevine top {address}"
-        self.emit(f"{peers} peers train{hint}", "ready", style="dim", address=address, peers=peers)
+        who, them = ("1 peer trains", "it") if peers == 1 else (f"{peers} peers train", "them")
+        hint = "" if self.as_json else f"; to watch {them} in another terminal: grapevine top {address}"
+        self.emit(f"{who}{hint}", "ready", style="dim", address=address, peers=peers)
         self._shown_at = time.monotonic()
 
     def show(self, curve: Curve, statuses: Sequence[StatusReply | None], alone: Curve = ()) -> None:
@@ -89,7 +90,7 @@ class ProgressView(Reporter):
         self._shown_at = time.monotonic()
         line = f"{seen.seconds:7.1f} s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}"
         facts = {**asdict(seen), "idle_fraction": None, "answering": len(answering)}
-        if not self._config.method.shares_batches:  # otherwise all peers have the same model
+        if len(statuses) != 1 and not self._config.method.shares_batches:  # otherwise all peers have the same model
             line += f"  consensus distance {seen.consensus_distance:7.4f}"
         if answering:
             facts["idle_fraction"] = idle = fmean(status.idle_fraction for status in answering)
@@ -186,7 +187,9 @@ def describe(config: Config) -> str:
     wire = f", {config.wire_dtype} on the wire" if config.wire_dtype not in (None, "fp32") else ""
     where = f"{config.peers} peers, {config.algorithm} {on_topology(config.topology)}, {how}"
     where += f", batches of {config.batch_size} per peer"
-    if config.method.shares_batches:
+    if config.peers == 1:
+        where = f"1 peer, {config.algorithm}, batches of {config.batch_size} samples"
+    elif config.method.shares_batches:
         where = f"{config.peers} peers share batches of {config.step_samples} samples"
     return f"{where}{wire}{scenario}{stragglers}, task {config.task}"
 
@@ -287,6 +290,10 @@ def _faults(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
 def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if not report["peers"]:
         return
+    if report["config"]["peers"] == 1:
+        yield "rounds", known(report["rounds"]), ""
+        yield "samples", f"{report['samples']:,}", ""
+        return
     kind, full = traits_of(report["config"]["algorithm"]), "of all peers"
     if kind.has_rounds:
         how = f"all peers together closed {by_reason(report['rounds_by_reason'])}"
@@ -311,7 +318,7 @@ def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
 
 def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     config = report["config"]
-    name = model_name(config["algorithm"])
+    name = model_name(config["algorithm"]) if config["peers"] > 1 else "the model"
     servers = [row for row in report["peers"] if row["peer"] == config.get("head")]
     if name == SERVER_MODEL and (not servers or servers[0]["consensus_distance"] is None):
         name = "mean of the workers; the parameter server died"
@@ -321,7 +328,7 @@ def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
     if report["test_accuracy"] is not None:
         yield "test accuracy", f"{report['test_accuracy']:.1%}", f"{name}, {_share_of(report, 'test', 'test')}"
-    has_one_model = traits_of(config["algorithm"]).shares_batches
+    has_one_model = config["peers"] == 1 or traits_of(config["algorithm"]).shares_batches
     if report["worst_peer_test_accuracy"] is not None and not has_one_model:
         yield "", f"{report['worst_peer_test_accuracy']:.1%}", "worst peer"
     for metric, value in report["metrics"].items():
@@ -339,6 +346,7 @@ def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
 def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if report["peers"]:
         yield "idle time", f"{report['idle_fraction']:.1%}", "of the trainers' time"
+    if report["peers"] and report["config"]["peers"] > 1:
         if traits_of(report["config"]["algorithm"]).has_rounds or report["max_staleness"]:
             yield "staleness", known(report["max_staleness"]), "updates at most, for a gradient"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
