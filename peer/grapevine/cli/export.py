@@ -90,7 +90,7 @@ class Mean:
             except NotSaved as error:
                 raise Fatal(ExitCode.CONFIG, str(error)) from None
         what = f"the mean of {len(self.peers)} of {max(config.peers, max(self.peers) + 1)} peers"
-        if _shares_batches(first):
+        if _shares_batches(first) or config.peers == len(self.peers) == 1:
             what = f"the newest model, from peer {first.peer}"
         reporter.emit(f"round {first.round}: {what}", "exported", round=first.round, peers=len(self.peers))
         reporter.model(path, is_state_dict=saves_state_dict(task))

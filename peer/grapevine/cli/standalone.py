@@ -201,8 +201,9 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
     config, port = slot.config, bound.metrics_port
     metrics = f", metrics on port {port}" if port > 0 else ""
     page = page_address(config.listen, port, slot.keyring, config.page) if port > 0 else None
+    waiting = "; waiting for the other peers" if config.peers > 1 or slot.number else ""
     reporter.emit(
-        f"peer {slot.number} listens on {bound.address}{metrics}; waiting for the other peers",
+        f"peer {slot.number} listens on {bound.address}{metrics}{waiting}",
         "listening",
         style="dim",
         address=bound.address,
@@ -217,7 +218,7 @@ def _announce_training(peer: Peer, reporter: Reporter) -> None:
     ready, peers = peer.num_ready(), peer.control.coordination.members.num_slots
     who = f"all {peers} peers are ready" if ready == peers else f"{ready} of {peers} peers are ready"
     resumed = f"; it continues in {peer.resumed}" if peer.resumed else ""
-    reporter.emit(f"peer {peer.peer}: {who}, training{resumed}", "training", style="dim")
+    reporter.emit(f"peer {peer.peer}: {who if peers > 1 else 'ready'}, training{resumed}", "training", style="dim")
 
 
 async def _track(peer: Peer, results: Results) -> None:

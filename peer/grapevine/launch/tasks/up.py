@@ -40,7 +40,7 @@ from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.report.report import Run, make_report, totals, with_data_shares
 from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
 from grapevine.monitoring.tracing import check_tracing
-from grapevine.options.config import Config
+from grapevine.options.config import Config, peers_text
 from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -162,7 +162,7 @@ class LocalRun:
             task, num_elements = await unless_stopped(self.stop, loading)
             self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
             self.results.explain_missing_model()
-            self.view.show_status(f"starting {config.peers} peers ...")
+            self.view.show_status(f"starting {peers_text(config.peers)} ...")
             started_at = time.monotonic()
             for child in await unless_stopped(self.stop, self._background.run(launcher.spawn)):
                 launcher.add(child)
@@ -231,6 +231,8 @@ class LocalRun:
         launcher, config = self.launcher, self.config
 
         def loaded() -> str:
+            if config.peers == 1:
+                return "the peer is loading its data"
             return f"{sum(bool(child.address) for child in launcher.children)} of {config.peers} peers have loaded their data"
 
         await self._show_wait(launcher.send_addresses(), loaded)
