@@ -51,7 +51,10 @@ def peer_environment(given: Mapping[str, str], in_file: Mapping[str, str], demo:
     for name in sorted(RESERVED.keys() & given.keys()):
         raise join.CannotJoin(join.CONFIG, f"unset {name}: with Compose, {RESERVED[name]}")
     if "GRAPEVINE_TASK" not in (*given, *in_file):
-        return {**{name: text for name, text in demo.items() if name not in in_file}, **given}
+        defaults = {name: text for name, text in demo.items() if name not in in_file}
+        if {**in_file, **given}.get("GRAPEVINE_OPTIMIZER", "sgd") not in ("sgd", "momentum"):
+            defaults.pop("GRAPEVINE_LR", None)  # the demo's rate is for SGD
+        return {**defaults, **given}
     # Up to release 0.4, the demo's settings were in cluster.toml.
     kept = [name for name, text in demo.items() if in_file.get(name) == text and name not in given]
     if "GRAPEVINE_TASK" not in kept and {"GRAPEVINE_STRAGGLER", "GRAPEVINE_CHUNK_SECONDS"}.intersection(kept):

@@ -20,7 +20,7 @@ DEMO = ROOT / "docker" / "demo.toml"
 def config_of(folder: Path, edit: str, variables: dict[str, str]) -> Config:
     (file := folder / "cluster.toml").write_text((ROOT / "docker" / "cluster.toml").read_text() + edit)
     environment = peer_environment(variables, variables_of(file), variables_of(DEMO))
-    return load({}, environment, file, lambda task: {"lr": 0.01, "batch_size": 24})
+    return load({}, environment, file, lambda task: {"lr": 0.01, "batch_size": 24} if ":" in task else {})
 
 
 @pytest.mark.parametrize(
@@ -29,10 +29,12 @@ def config_of(folder: Path, edit: str, variables: dict[str, str]) -> Config:
         ("", {}, (64, 0.3, 0.03, ("0=4x",))),
         ("lr = 0.2", {"GRAPEVINE_STRAGGLER": ""}, (64, 0.2, 0.03, ())),
         ("", {"GRAPEVINE_TASK": "own:Task"}, (24, 0.01, 0, ())),
-        ('task = "digits"\nlr = 0.3', {}, (24, 0.3, 0, ())),
+        ('task = "digits"\nlr = 0.3', {}, (16, 0.3, 0, ())),
         (DEMO.read_text(), {}, (64, 0.3, 0.03, ("0=4x",))),
+        ("", {"GRAPEVINE_OPTIMIZER": "adam"}, (64, 0.001, 0.03, ("0=4x",))),
+        ('optimizer = "adam"', {"GRAPEVINE_LR": "0.3"}, (64, 0.3, 0.03, ("0=4x",))),
     ],
-    ids=["demo", "changed demo", "own task", "task in the file", "file of 0.4"],
+    ids=["demo", "changed demo", "own task", "task in the file", "file of 0.4", "adam", "adam with a rate"],
 )
 def test_the_settings_of_the_demo_apply_only_without_a_task(
     edit: str, variables: dict[str, str], expected: object, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -58,6 +58,9 @@ SCRIPT = "script"
 
 MAX_PEERS = 100_000
 
+#: torch's default learning rates of the built-in optimizers for which SGD's rate is far too large.
+ADAPTIVE_RATES = {"adam": 1e-3, "adamw": 1e-3}
+
 #: Options that have another name on the command line. The user repeats `--address` for each address, so this name is in the singular.
 FLAGS = {"addresses": "--address", "algorithm_options": "--algorithm-option", "topology_options": "--topology-option"}
 
@@ -186,7 +189,7 @@ class Config(BaseModel):
         "0: use one pass, unless the peer is a straggler or an emulated device, and chunks give the same gradient. With shared-batch, "
         "this only affects --chunk-seconds (default: 0; built-in tasks have 4 or 8)",
     )
-    lr: float = Field(0.1, gt=0, description="Learning rate [alike]")
+    lr: float = Field(0.1, gt=0, description="Learning rate (default: 0.1; 0.001 for adam and adamw) [alike]")
     optimizer: str = Field(
         "sgd", description="Optimizer: sgd, momentum, adam or adamw. A task can define others [alike]"
     )
@@ -376,7 +379,7 @@ class Config(BaseModel):
     @classmethod
     def _with_choice_options(cls, values: Any, handler: ModelWrapValidatorHandler[Config]) -> Config:
         """First validate the options that every run has, then those of the chosen algorithm, topology, closing policy and partition. The
-        defaults of an algorithm do not count as set by the user."""
+        defaults of an algorithm or optimizer do not count as set by the user."""
         if not isinstance(values, Mapping):
             return handler(values)
         if values.get("topology") == "one-peer-exponential":  # an earlier name
@@ -385,6 +388,8 @@ class Config(BaseModel):
         defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
         if not is_class_spec(str(values.get("task", ""))):
             defaults.setdefault("chunks", CHUNKS)
+        if rate := ADAPTIVE_RATES.get(str(values.get("optimizer"))):
+            defaults["lr"] = rate
         made = handler({**defaults, **{name: value for name, value in values.items() if name not in CHOICE_OPTIONS}})
         made.model_fields_set.difference_update(defaults.keys() - values.keys())
         left = {name: value for name, value in values.items() if name in CHOICE_OPTIONS}
@@ -450,6 +455,11 @@ class Config(BaseModel):
                     f"{flag(name)}: {value} is built in, and this option is for {flag(choice)} module:Class"
                 )
         return messages
+
+    @property
+    def is_lr_given(self) -> bool:
+        """Whether the user or the task's `defaults` set `lr`. Otherwise it is the default for `optimizer`."""
+        return "lr" in self.model_fields_set
 
     @property
     def is_iid(self) -> bool:

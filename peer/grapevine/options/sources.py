@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
-from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config, flag, validated
+from grapevine.options.config import ADAPTIVE_RATES, OPTIONS, REMOVED_OPTIONS, Config, flag, validated
 from grapevine.options.plug_ins import OPTION_TABLES, overridden
 from grapevine.security.secret import VARIABLE
 from grapevine.system.exit_codes import ConfigError
@@ -63,7 +63,10 @@ def load(
     seen(given)
     given = without_removed(given)
     task = given.get("task", Config.model_fields["task"].default)
-    defaults = defaults_of(task) if isinstance(task, str) else {}
+    defaults = dict(defaults_of(task)) if isinstance(task, str) else {}
+    # A task that names no optimizer keeps its rate, which may be meant for the one on the command line.
+    if defaults.get("optimizer") in ("sgd", "momentum") and str(given.get("optimizer")) in ADAPTIVE_RATES:
+        defaults.pop("lr", None)
     try:
         config = validated({**defaults, **given})
     except ConfigError as error:

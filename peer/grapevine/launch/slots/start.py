@@ -132,8 +132,9 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
         "target_loss": None,
         "report": None,
     }
-    # A peer has all options set, so a host that joins it gets the same defaults.
-    return Slot(peer, Config.model_validate_json(config.model_copy(update=own).model_dump_json()), keyring, {})
+    # A peer has all options set, so a host that joins it gets the same defaults. The default rate is left to the task's optimizer.
+    options = config.model_copy(update=own).model_dump_json(exclude=None if config.is_lr_given else {"lr"})
+    return Slot(peer, Config.model_validate_json(options), keyring, {})
 
 
 @dataclass

@@ -54,7 +54,7 @@ class DigitsMLP(_Digits):
     """A 64-256-128-10 MLP with ReLU and 50,826 parameters. Benchmarks use this task."""
 
     name = "digits"
-    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"lr": 0.1, "batch_size": 16, "chunks": 8})
+    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"batch_size": 16, "chunks": 8})
 
     def model(self) -> nn.Module:
         return nn.Sequential(
@@ -66,7 +66,7 @@ class DigitsCNN(_Digits):
     """A network with two convolutions and BatchNorm. Peers average the running statistics of BatchNorm like parameters."""
 
     name = "digits-cnn"
-    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"lr": 0.1, "batch_size": 64, "chunks": 4})
+    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"batch_size": 64, "chunks": 4})
 
     def model(self) -> nn.Module:
         return nn.Sequential(

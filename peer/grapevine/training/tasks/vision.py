@@ -74,7 +74,7 @@ class FashionMNIST(_Images):
     """Fashion-MNIST with two strided convolutions and a linear layer: 9,226 parameters."""
 
     name = "fashion-mnist"
-    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"lr": 0.1, "batch_size": 32, "chunks": 8})
+    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"batch_size": 32, "chunks": 8})
     repeatable: ClassVar[bool] = True
 
     def _read(self, *, train: bool) -> tuple[Tensor, Tensor]:
@@ -97,7 +97,7 @@ class CIFAR10(_Images):
 
     name = "cifar10"
     classes: ClassVar[int] = 10
-    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"lr": 0.1, "batch_size": 128, "chunks": 4})
+    defaults: ClassVar[Mapping[str, object]] = MappingProxyType({"batch_size": 128, "chunks": 4})
 
     def _read(self, *, train: bool) -> tuple[Tensor, Tensor]:
         return read_cifar(self.classes, train=train)
