@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, count, islice
 from multiprocessing import parent_process
 from multiprocessing.reduction import ForkingPickler
 from operator import methodcaller
@@ -29,6 +29,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 from grapevine.training.data import SampleStream
+from grapevine.training.streams import Epochs
 
 #: The workers of a stream take turns after this many samples. Positions in checkpoints refer to the resulting order.
 BLOCK: Final = 8
@@ -121,35 +122,36 @@ class _Sampler:
             indices = self._order.next().tolist()
 
 
-def stream_epochs(
-    shards: list[IterableDataset[Any]], options: Mapping[str, Any], seed: int, batch_samples: int
-) -> Iterator[Iterator[Any]]:
+def stream_epochs(epochs: Epochs, options: Mapping[str, Any], seed: int, batch_samples: int) -> Iterator[Iterator[Any]]:
     """Yield one epoch of each shard in turn, without end. Peers with the same seed get the same order.
 
     A stream that does not shard itself among workers gets one worker, because each further one would repeat all samples."""
-    stream, num_workers = shards[0], options["num_workers"]
+    stream, num_workers = epochs.start(0), options["num_workers"]
     if num_workers > 1 and not _shards_itself(stream, options):
         num_workers = 1
     ahead = (options.get("prefetch_factor") or 2) * math.ceil(batch_samples / BLOCK)
-    if len(shards) > 1:
-        stream, options = _InTurn(shards, options.get("worker_init_fn")), {**options, "worker_init_fn": None}
+    if not epochs.are_alike:
+        stream, options = _InTurn(epochs, options.get("worker_init_fn")), {**options, "worker_init_fn": None}
     loader = _loader(stream, options, seed, batch_size=BLOCK, num_workers=num_workers, prefetch_factor=ahead)
-    while True:
+    for following in count(1):
         yield chain.from_iterable(loader)
+        # Hugging Face increments an epoch in shared memory. If it were not set here first, two workers could both increment it.
+        epochs.start(following)
 
 
 class _InTurn(IterableDataset[Any]):
-    """Gives a persistent worker the next shard in each epoch. The task's code sees that shard as the worker's dataset."""
+    """Starts each epoch in a persistent worker, with the next shard. The task's code sees that shard as the worker's dataset."""
 
-    def __init__(self, shards: list[IterableDataset[Any]], initialize: Callable[[int], None] | None) -> None:
-        self._shards, self._initialize, self._epoch = shards, initialize, -1
+    def __init__(self, epochs: Epochs, initialize: Callable[[int], None] | None) -> None:
+        self._epochs, self._initialize, self._epoch = epochs, initialize, -1
 
     def __iter__(self) -> Iterator[Any]:
         self._epoch += 1
-        shard, worker = self._shards[self._epoch % len(self._shards)], get_worker_info()
+        shards, worker = self._epochs.shards, get_worker_info()
+        shard = self._epochs.start(self._epoch) if self._epoch else shards[0]  # the worker inherits epoch 0
         assert worker is not None
         object.__setattr__(worker, "dataset", shard)
-        if self._initialize is not None and self._epoch < len(self._shards):
+        if self._initialize is not None and self._epoch < len(shards):
             self._initialize(worker.id)
         yield from shard
 

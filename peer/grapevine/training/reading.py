@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import copy
 import itertools
+import logging
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -15,14 +16,18 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
+from grapevine.system.logs import event
 from grapevine.training.data import Indices, SampleStream, ShardedStream
 from grapevine.training.loader_workers import Loaded, Prefetched, stream_epochs
+from grapevine.training.streams import Epochs, has_epochs, peek
 from grapevine.training.task import Batch, TaskError
 
 #: How many of the last samples of a stream are kept in memory, because simulated peers read one stream at different positions.
 KEPT_SAMPLES: Final = 512
 #: The number of samples of a stream on which models are evaluated, if --eval-samples is not given.
 EVALUATED_SAMPLES: Final = 2000
+
+log = logging.getLogger("grapevine.peer")
 
 
 class StreamDataset(Dataset[Any]):
@@ -83,6 +88,8 @@ _Source: TypeAlias = Callable[[list[int], int], Loaded]
 def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: SampleStream | None = None) -> Reader:
     """Return a function that reads batches of a data set.
 
+    The reader of a stream calls its `set_epoch`. So checks and evaluations must pass the stream through `first_samples`.
+
     Args:
         options: The options for torch's DataLoader (`Task.loader`).
         order: The order in which the peer uses its samples. Without it, no worker processes of a DataLoader read samples in advance.
@@ -90,6 +97,8 @@ def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: Sampl
     collate = options.get("collate_fn", default_collate)
     if isinstance(dataset, IterableDataset):
         return _SequentialReader(_stream_source(dataset, options, order), collate, order, is_stream=True)
+    if has_epochs(dataset):
+        _warn_about_epochs(type(dataset).__name__)
     if order is not None and options.get("num_workers", 0):
         in_workers = None if collate is default_collate else partial(_collate_copies, collate)
         return _SequentialReader(Prefetched(dataset, options, order, in_workers).take, collate, order, is_stream=False)
@@ -108,15 +117,29 @@ def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: Sampl
     return read_samples
 
 
+@cache
+def _warn_about_epochs(name: str) -> None:
+    """Warn once. `set_epoch` may reorder or resize a map-style dataset, but the partition and the evaluation rely on its indices."""
+    log.warning(
+        "Grapevine does not call %s.set_epoch(), because it shuffles a map-style dataset itself; "
+        "if the samples must change with the epoch, use an IterableDataset",
+        name,
+        extra=event("set-epoch-unused", dataset=name),
+    )
+
+
 def _stream_source(stream: IterableDataset[Any], options: Mapping[str, Any], order: SampleStream | None) -> _Source:
     """Return a function that reads samples of a stream by their numbers. A shard is opened when it is first needed."""
     every = order.every if order is not None else None
+    original = stream.whole if isinstance(stream, ShardedStream) else stream
+    current: dict[int, int] = {}
 
     def numbered(shards: list[IterableDataset[Any]], *, is_own: bool = True, is_shared: bool = False) -> StreamDataset:
+        epochs = Epochs(shards, original, current)
         if order is None or not (is_own and options.get("num_workers", 0)):
-            return StreamDataset(shards[0], partial(itertools.cycle, shards))
+            return StreamDataset(shards[0], epochs.read)
         seed = order.common_seed if is_shared else order.seed  # peers that share a stream must shuffle it alike
-        return StreamDataset(shards[0], partial(stream_epochs, shards, options, seed, order.batch_samples))
+        return StreamDataset(shards[0], partial(stream_epochs, epochs, options, seed, order.batch_samples))
 
     count = 1  # of the peers whose turns rotate
     if isinstance(stream, ShardedStream):
@@ -125,8 +148,8 @@ def _stream_source(stream: IterableDataset[Any], options: Mapping[str, Any], ord
             n, own = stream.count, every.first if every else None
             of_peer = [numbered(stream.shards_of(peer), is_own=peer == own) for peer in range(n)]
             return lambda indices, position: Loaded([of_peer[i % n][i // n] for i in indices])
-        count, stream = stream.count if has_shard and stream.rotates else 1, stream.whole
-    whole = numbered([stream], is_shared=every is not None and every.step > 1)
+        count = stream.count if has_shard and stream.rotates else 1
+    whole = numbered([original], is_shared=every is not None and every.step > 1)
     return lambda indices, position: Loaded([whole.rotated(i, count) for i in indices])
 
 
@@ -213,4 +236,4 @@ def first_samples(dataset: Dataset[Any], most: int) -> Dataset[Any]:
     """
     if not isinstance(dataset, IterableDataset):
         return dataset
-    return _Stored(itertools.islice(dataset, most or EVALUATED_SAMPLES))
+    return _Stored(peek(dataset, most or EVALUATED_SAMPLES))
