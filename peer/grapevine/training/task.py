@@ -15,7 +15,6 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import islice
 from types import MappingProxyType, ModuleType
 from typing import Any, ClassVar, NamedTuple, TypeAlias
 
@@ -29,6 +28,7 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_co
 from grapevine.system.user_modules import searched_first
 from grapevine.training.devices import has_pinned_memory, is_accelerator, seed_accelerator
 from grapevine.training.fake_quantizers import observe_weights
+from grapevine.training.streams import peek
 from grapevine_topology.suggestion import closest_name
 
 Optimizer: TypeAlias = torch.optim.Optimizer
@@ -521,7 +521,7 @@ def _two_samples(task: Task, method: str) -> tuple[Dataset[Any], list[Any]]:
     with _explained(f"{method}() of task {task.name!r} failed"):
         dataset: Dataset[Any] = getattr(task, method)()
         if isinstance(dataset, IterableDataset):
-            samples = list(islice(dataset, 2))
+            samples = peek(dataset, 2)
         else:
             samples = [dataset[i] for i in range(min(2, num_samples(dataset)))]
     if not samples:
