@@ -169,6 +169,7 @@ DROPS: Final = (
 #: other texts are counted as "other".
 REFUSALS: Final = (
     *("run", "num_peers", "fingerprint", "peer", "hello", "protocol", "duplicate", "certificate", "data", "secret"),
+    "problem",
     "revoked",
     "evicted",
     "forwarding",
@@ -631,8 +632,9 @@ SECTIONS["Neighbours and membership"] = [
         "Refused connections to other peers, by reason",
         {
             "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, evicted, duplicate, hello, data, "
-            "forwarding, other, or the name of an option. "
+            "problem, forwarding, other, or the name of an option. "
             "Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
+            "Problem: they have different training data or frozen weights. "
             "Peer, certificate: the id is wrong. Duplicate: another process has this id. "
             "Hello, data: the other peer sent invalid data. Forwarding: this peer refused a request to forward a connection"
         },

@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from grapevine.options.problem import Problem, Sketch, difference
 from grapevine.security.certificates import peer_name
 from grapevine.system.version import __version__
 from grapevine.transport.message_stream import Bytes
 from grapevine.wire import gossip_pb2 as wire
 
-PROTOCOL: Final = 25
+PROTOCOL: Final = 26
 """The version of the protocol between peers. Two peers can connect only if they have the same version."""
 
 MAX_CONTROL_BYTES: Final = 64 * 1024
@@ -37,6 +38,7 @@ class Identity:
         settings: The options that must be equal on all peers, as text.
         process: A number that differs between two processes of one peer.
         max_growth: How many slots the run can add to `num_peers`. It follows from the settings, and is not sent.
+        problem: A summary of the data and the frozen weights. It only needs to be equal up to rounding.
     """
 
     run: str
@@ -46,6 +48,7 @@ class Identity:
     settings: Mapping[str, str]
     process: int = field(default_factory=lambda: time.time_ns(), compare=False)
     max_growth: int = field(default=0, compare=False)
+    problem: Problem = field(default_factory=Problem, compare=False, repr=False)
 
     @property
     def max_peers(self) -> int:
@@ -89,7 +92,7 @@ class Refusal:
     Attributes:
         message: The explanation for the user.
         field: The setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello,
-            duplicate, data, revoked, evicted, or the name of an option.
+            problem, duplicate, data, revoked, evicted, or the name of an option.
     """
 
     field: str
@@ -151,6 +154,8 @@ def check_hello(
             option = _quote(key) if " " in key else "--" + _quote(key).lstrip("-")  # a key with spaces is a description
             has = [f"has no {option}" if value is None else f"has {option} {_quote(value)}" for value in values]
             return Refusal(key, f"peer {remote.peer} {has[0]}, but this peer {has[1]}")
+    if different := difference(local.problem, remote.problem):
+        return Refusal("problem", f"{name} {different}")
     return None
 
 
@@ -179,7 +184,10 @@ def refusal_in_verdict(peer: int, message: Bytes) -> Refusal | None:
 
 
 def encode_hello(identity: Identity, tag_in: int, forwarder: str = "") -> bytes:
-    fields = {name: value for name, value in asdict(identity).items() if name != "max_growth"}
+    fields = {
+        name: getattr(identity, name) for name in ("run", "peer", "num_peers", "fingerprint", "settings", "process")
+    }
+    fields["problem"] = _encode_problem(identity.problem)
     hello = wire.Hello(protocol=PROTOCOL, release=__version__, session=tag_in, forwarder=forwarder, **fields)
     return wire.ControlMessage(hello=hello).SerializeToString()
 
@@ -189,7 +197,31 @@ def forwarder_in(hello: wire.Hello) -> str:
 
 
 def identity_in(hello: wire.Hello) -> Identity:
-    return Identity(hello.run, hello.peer, hello.num_peers, hello.fingerprint, dict(hello.settings), hello.process)
+    return Identity(
+        hello.run,
+        hello.peer,
+        hello.num_peers,
+        hello.fingerprint,
+        dict(hello.settings),
+        hello.process,
+        problem=_decode_problem(hello.problem),
+    )
+
+
+def _encode_problem(problem: Problem) -> wire.Problem:
+    labels, frozen = (
+        [wire.Sketch(key=each.key, values=each.values, tolerance=each.tolerance) for each in sketches]
+        for sketches in (problem.labels, problem.frozen)
+    )
+    return wire.Problem(num_samples=problem.num_samples, labels=labels, frozen=frozen)
+
+
+def _decode_problem(message: wire.Problem) -> Problem:
+    labels, frozen = (
+        tuple(Sketch(each.key, tuple(each.values), each.tolerance) for each in sketches)
+        for sketches in (message.labels, message.frozen)
+    )
+    return Problem(message.num_samples, labels, frozen)
 
 
 def parse_control(message: Bytes) -> wire.ControlMessage | None:

@@ -236,6 +236,7 @@ class Hello(_message.Message):
     PROCESS_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     FORWARDER_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
     protocol: _builtins.int
     """Version of this protocol. Both peers must use the same one."""
     run: _builtins.str
@@ -258,6 +259,10 @@ class Hello(_message.Message):
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Options that must be equal on all peers, as text, by option name."""
 
+    @_builtins.property
+    def problem(self) -> Global___Problem:
+        """What the sender trains on. Empty for scripts, and with private data."""
+
     def __init__(
         self,
         *,
@@ -271,14 +276,81 @@ class Hello(_message.Message):
         process: _builtins.int = ...,
         release: _builtins.str = ...,
         forwarder: _builtins.str = ...,
+        problem: Global___Problem | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["problem", b"problem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "forwarder", b"forwarder", "num_peers", b"num_peers", "peer", b"peer", "process", b"process", "protocol", b"protocol", "release", b"release", "run", b"run", "session", b"session", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "forwarder", b"forwarder", "num_peers", b"num_peers", "peer", b"peer", "problem", b"problem", "process", b"process", "protocol", b"protocol", "release", b"release", "run", b"run", "session", b"session", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Hello: _TypeAlias = Hello  # noqa: Y015
+
+@_typing.final
+class Problem(_message.Message):
+    """A summary of a task's training set and frozen weights. Peers compare only the parts that both have."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_SAMPLES_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    FROZEN_FIELD_NUMBER: _builtins.int
+    num_samples: _builtins.int
+    """The length of the training set; 0 if it is unknown."""
+    @_builtins.property
+    def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """One sketch for each field of the labels, with one value per sample."""
+
+    @_builtins.property
+    def frozen(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """One sketch for each frozen tensor."""
+
+    def __init__(
+        self,
+        *,
+        num_samples: _builtins.int = ...,
+        labels: _abc.Iterable[Global___Sketch] | None = ...,
+        frozen: _abc.Iterable[Global___Sketch] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["frozen", b"frozen", "labels", b"labels", "num_samples", b"num_samples"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
+
+@_typing.final
+class Sketch(_message.Message):
+    """Random projections of tensors, which peers compare with a tolerance."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    TOLERANCE_FIELD_NUMBER: _builtins.int
+    key: _builtins.int
+    """The CRC-32 of the name of the tensor or field."""
+    tolerance: _builtins.float
+    """The largest difference of a value that counts as rounding."""
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """The projections."""
+
+    def __init__(
+        self,
+        *,
+        key: _builtins.int = ...,
+        values: _abc.Iterable[_builtins.float] | None = ...,
+        tolerance: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "tolerance", b"tolerance", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Sketch: _TypeAlias = Sketch  # noqa: Y015
 
 @_typing.final
 class Verdict(_message.Message):
