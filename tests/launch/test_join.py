@@ -188,3 +188,9 @@ def test_a_full_gossip_run_grows(tmp_path: Path) -> None:
         ends = [process.communicate(DONE_WITHIN) for process in running]
     assert [process.returncode for process in running] == [0, 0, 0], ends
     assert files_of(tmp_path / "saved", 2)
+
+
+def test_the_seed_of_the_cluster_leaves_the_random_numbers_of_a_new_site_private() -> None:
+    invitation = answer(new_keyring(), partition="own", seed=7)
+    config = start.take_slot("127.0.0.1:7000", invitation, set(), {"listen": "127.0.0.1:7002"}).config
+    assert (config.seed, config.has_private_randomness) == (7, True)

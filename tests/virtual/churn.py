@@ -53,7 +53,13 @@ class MortalDonor(MemoryDonor):
 
 def replace_a_fifth(num_peers: int, seconds: float) -> Result:
     """Train with batches of two seconds on a random graph of degree 4. The kills are spread evenly over `seconds`."""
-    task = {"task": "tests.virtual.trainer:SwitchableTask", "partition": "own", "lr": 0.05, "max_rounds": None}
+    task = {
+        "task": "tests.virtual.trainer:SwitchableTask",
+        "partition": "own",
+        "seed": 0,
+        "lr": 0.05,
+        "max_rounds": None,
+    }
     options = config(peers=num_peers, topology="random-regular", chunks=4, chunk_seconds=0.5, preset="lan", **task)
     num_bytes, put = 0, ControlSender.put
     evaluator = Evaluator(SwitchableTask(), options.seed, options.eval_samples)

@@ -23,6 +23,8 @@ from typing import Final
 MIN_CHARACTERS: Final = 32
 #: The environment variable with the secret. While a cluster changes its secret, it contains both the old and the new one.
 VARIABLE: Final = "GRAPEVINE_SECRET"
+#: The subfolder of `--checkpoint` that holds the secret seeds of sites. `--hosts` never copies a folder with this name.
+SEEDS: Final = ".grapevine-seeds"
 
 
 class InvalidSecret(ValueError):

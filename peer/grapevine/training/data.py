@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
+from grapevine.system.generators import SECRET_BIT
 from grapevine.training.task import Task, num_samples, overrides, stream_shard, suggest
 from grapevine_topology.randomness import stable_seed
 
@@ -198,6 +199,19 @@ def _draw_classes(
     return taken
 
 
+class PrivateSeeds(NamedTuple):
+    """The secrets that replace the run's seed for a peer with private data.
+
+    Attributes:
+        order: For the order of the samples. It survives a restart, because a checkpoint stores a position in this order.
+        draws: For the task's random numbers. It is new at each start: if a repeated step added the same noise to another gradient, a
+            partner could cancel the noise by subtraction.
+    """
+
+    order: int
+    draws: int
+
+
 class SampleStream:
     """An infinite sampler that returns one peer's sample indices, one chunk at a time.
 
@@ -207,6 +221,7 @@ class SampleStream:
         stride: The global batch size, if the peers shard each batch. They then use the same order, and each `next` skips to this peer's
             shard of the next batch. If None, the peer uses every sample.
         batch_samples: The most samples that the peer reads at once, if that is more than a chunk. Readers size their buffers by it.
+        private: If given, it replaces `seed`.
     """
 
     def __init__(
@@ -217,6 +232,7 @@ class SampleStream:
         chunk_samples: int,
         stride: int | None = None,
         batch_samples: int = 0,
+        private: PrivateSeeds | None = None,
     ) -> None:
         self.every = share if isinstance(share, EveryNth) else None
         if not isinstance(share, RotatingShards):
@@ -229,7 +245,8 @@ class SampleStream:
             raise PartitionError(
                 f"peer {peer} cannot draw chunks of {chunk_samples} from {len(self._indices)} samples."
             )
-        self._seed = seed
+        self._seed, self._draws_seed = private or (seed, seed)
+        self._mark = SECRET_BIT if private else 0
         self._peer = peer
         self.chunk_samples = chunk_samples
         self.batch_samples = max(batch_samples, chunk_samples)
@@ -246,11 +263,16 @@ class SampleStream:
     @property
     def seed(self) -> int:
         """The seed for the random numbers that the code of the task draws while it computes the next gradient (`seeded`)."""
-        return stable_seed(self._seed, "draws", self._peer, self.position)
+        return stable_seed(self._draws_seed, "draws", self._peer, self.position) | self._mark
+
+    @property
+    def shuffle_seed(self) -> int:
+        """The seed for a stream that only this peer reads. Unlike `seed`, it survives a restart with private data too."""
+        return stable_seed(self._seed, "draws", self._peer, self.position) | self._mark
 
     @property
     def common_seed(self) -> int:
-        """A seed that is the same on all peers."""
+        """A seed that is the same on all peers that share their data."""
         return stable_seed(self._seed, "common draws")
 
     def seek(self, position: int) -> None:

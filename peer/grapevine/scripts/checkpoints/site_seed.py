@@ -8,10 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from grapevine.security.secret import create_secret, state_folder
+from grapevine.security.secret import SEEDS, create_secret, state_folder
 
-#: The subfolder of `--checkpoint` that holds the seeds. `--hosts` never copies a folder with this name.
-SEEDS: Final = ".grapevine-seeds"
 #: With `--hosts`, this variable has a random value for one host and one command. No other site learns it.
 NONCE: Final = "_GRAPEVINE_SITE_NONCE"
 MACHINE_ID: Final = Path("/etc/machine-id")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import random
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -14,26 +13,12 @@ import torch
 from numpy.random.mtrand import get_bit_generator
 
 from grapevine.scripts.runtime.patching import Method, patched, unpatched
-from grapevine.system.torch_internals import FIRST_TWISTER_WORD, outside_transforms
+from grapevine.system.generators import fill, words_of
+from grapevine.system.torch_internals import outside_transforms
 
-#: The number of 32-bit words in the state of a Mersenne Twister.
-NUM_WORDS: Final = 624
 #: The upper 16 bits of `torch.initial_seed()` tell where the state comes from, also after the script has saved and restored it.
 REPEATABLE, FRESH = 0x6A71, 0x6A72
 TAG_SHIFT: Final = 48
-
-
-def words_of(key: str, count: int = NUM_WORDS) -> list[int]:
-    """Derive 32-bit words from a key. They reveal neither the key nor the words of another key."""
-    return [*memoryview(hashlib.shake_256(key.encode()).digest(4 * count)).cast("I")]
-
-
-def fill(generator: torch.Generator, key: str) -> torch.Generator:
-    """Derive the full state of a newly seeded CPU generator from a key. `manual_seed` uses only 32 bits, which can be brute-forced."""
-    with outside_transforms():
-        state = generator.get_state()
-        state.numpy()[FIRST_TWISTER_WORD.start :][: 8 * NUM_WORDS].view(numpy.uint64)[:] = words_of(key)
-        return generator.set_state(state)
 
 
 def comparable(state: object) -> object:
