@@ -48,7 +48,7 @@ from grapevine.options.topology_file import static_graph
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.chunks.spreading import Spreader
-from grapevine.training.data import DataShare, EveryNth, PartitionError, SampleStream, partition_dataset
+from grapevine.training.data import DataShare, EveryNth, PartitionError, PrivateSeeds, SampleStream, partition_dataset
 from grapevine.training.devices import CPU
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
@@ -468,11 +468,15 @@ def _has_common_order(config: Config) -> bool:
     return config.method.shares_batches and config.partition == "iid"
 
 
-def make_stream(config: Config, shares: Sequence[DataShare], peer: int) -> SampleStream:
+def make_stream(
+    config: Config, shares: Sequence[DataShare], peer: int, private: PrivateSeeds | None = None
+) -> SampleStream:
     """Return the order in which a peer reads its samples, given all peers' data shards (`shares`)."""
     if _has_common_order(config):
         return SampleStream(shares[peer], config.seed, 0, config.chunk_samples, config.step_samples, config.batch_size)
-    return SampleStream(shares[peer], config.seed, peer, config.chunk_samples, batch_samples=config.batch_size)
+    return SampleStream(
+        shares[peer], config.seed, peer, config.chunk_samples, batch_samples=config.batch_size, private=private
+    )
 
 
 def make_accumulator(

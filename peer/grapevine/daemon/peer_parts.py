@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -29,6 +30,7 @@ from grapevine.assembly.parts import (
     nominal_chunk_seconds,
     project_schedule,
 )
+from grapevine.assembly.private_seeds import private_seeds
 from grapevine.assembly.splitting import make_planner
 from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, local_peers, make_gradient_worker
 from grapevine.gossip.core.algorithm import Algorithm, Optimizer
@@ -37,6 +39,7 @@ from grapevine.gossip.round_closing.policies import ClosingPolicy
 from grapevine.options.config import Config, flag
 from grapevine.options.scenario import Scenario
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
 from grapevine.system.torch_internals import BatchNorm
 from grapevine.training.chunks.accumulator import Samples
 from grapevine.training.chunks.chunk import LocalGradientWorker
@@ -45,6 +48,7 @@ from grapevine.training.data import with_shards
 from grapevine.training.devices import CPU, device_of_peer, free_bytes, has_streams
 from grapevine.training.flat import FlatModel, Layout
 from grapevine.training.optimizer import MasterOptimizer
+from grapevine.training.problem import describe_problem
 from grapevine.training.task import Task, build_model, check_task, load_task
 from grapevine.transport.base import Identity
 from grapevine_topology import Schedule
@@ -160,8 +164,11 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
     shares = make_shares(config, task, data, peer + 1)
     data = with_shards(task, data, shares[0])
-    order = partial(make_stream, config, shares, peer)
+    order = partial(make_stream, config, shares, peer, private_seeds(config, peer))
+    if config.has_private_randomness:  # the step hook may run where no chunk seeds the generators
+        seed_cpu_generators(secrets.randbits(63) | SECRET_BIT)
     module = build_model(task, config.seed)
+    problem = describe_problem(data, module, is_private=config.partition == "own")
     # A mostly frozen model has a small vector, and a second copy of its weights may not fit into memory.
     is_frozen = sum(-each.numel() if each.requires_grad else each.numel() for each in module.parameters()) > 0
     master = FlatModel(module) if is_frozen else None
@@ -199,7 +206,7 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
             gradient_worker=gradient_worker,
             trainer_kind=trainer_kind,
             fingerprint=fingerprint,
-            identity=identity(config, peer, schedule, fingerprint),
+            identity=replace(identity(config, peer, schedule, fingerprint), problem=problem),
             integers=gradient_worker.integers,
             data=data if trainer_kind == "thread" and not is_frozen else None,
             layout=master.layout,

@@ -324,6 +324,7 @@ class Config(BaseModel):
 
     _choice_values: dict[str, Options] = PrivateAttr(default_factory=dict)
     _misplaced: dict[str, object] = PrivateAttr(default_factory=dict)
+    _is_seed_inherited: bool = PrivateAttr(default=False)
 
     @field_validator("algorithm")
     @classmethod
@@ -426,6 +427,17 @@ class Config(BaseModel):
     def method(self) -> Options:
         """The options of the chosen algorithm."""
         return self._choice_values["algorithm"]
+
+    @property
+    def has_private_randomness(self) -> bool:
+        """Whether partners must be unable to predict a task's random numbers: the data is private, and the local user set no seed."""
+        return self.partition == "own" and (self._is_seed_inherited or "seed" not in self.model_fields_set)
+
+    def with_inherited_seed(self) -> Config:
+        """Return a copy whose seed does not count as the local user's choice, because it is a default or comes from another peer."""
+        made = self.model_copy()
+        made._is_seed_inherited = self.partition == "own" and "seed" in self.model_fields_set
+        return made
 
     def options_of(self, choice: str) -> dict[str, Any]:
         """Return the options that exist only with the chosen value of `choice`: "topology", "closing" or "partition"."""

@@ -75,7 +75,8 @@ def load(
             raise
         raise ConfigError(f"{file}: {error}") from None
     unwanted = config.misplaced().keys() - given.keys()
-    return validated({name: value for name, value in {**defaults, **given}.items() if name not in unwanted})
+    config = validated({name: value for name, value in {**defaults, **given}.items() if name not in unwanted})
+    return config if "seed" in given else config.with_inherited_seed()
 
 
 def without_removed(given: Mapping[str, object]) -> dict[str, object]:

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
+from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
 from grapevine.training.data import SampleStream
 from grapevine.training.streams import Epochs
 
@@ -203,7 +204,7 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
         "generator": torch.Generator().manual_seed(seed),
         **options,
         "collate_fn": list,
-        "worker_init_fn": partial(_start_worker, options.get("worker_init_fn")),
+        "worker_init_fn": partial(_start_worker, seed, options.get("worker_init_fn")),
         "persistent_workers": True,
         "drop_last": False,
         "in_order": True,
@@ -213,12 +214,14 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
     return DataLoader(dataset, **arguments)
 
 
-def _start_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
+def _start_worker(seed: int, initialize: Callable[[int], None] | None, worker: int) -> None:
     threading.Thread(target=_exit_with_parent, name="parent-watch", daemon=True).start()
     # Send tensors by value. In shared memory, each tensor of each prefetched sample would hold a file descriptor.
     ForkingPickler.register(Tensor, _by_value)
     for storage in (torch.TypedStorage, torch.UntypedStorage):
         ForkingPickler.register(storage, methodcaller("__reduce__"))
+    if seed & SECRET_BIT:  # the DataLoader has used only 32 bits of it
+        seed_cpu_generators(seed ^ (worker + 1))
     if initialize is not None:
         initialize(worker)
 

@@ -138,7 +138,7 @@ def _stream_source(stream: IterableDataset[Any], options: Mapping[str, Any], ord
         epochs = Epochs(shards, original, current)
         if order is None or not (is_own and options.get("num_workers", 0)):
             return StreamDataset(shards[0], epochs.read)
-        seed = order.common_seed if is_shared else order.seed  # peers that share a stream must shuffle it alike
+        seed = order.common_seed if is_shared else order.shuffle_seed  # peers must shuffle a shared stream alike
         return StreamDataset(shards[0], partial(stream_epochs, epochs, options, seed, order.batch_samples))
 
     count = 1  # of the peers whose turns rotate

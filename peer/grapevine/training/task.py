@@ -10,7 +10,6 @@ import importlib
 import inspect
 import math
 import os
-import random
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -25,6 +24,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
+from grapevine.system.generators import seed_cpu_generators
 from grapevine.system.user_modules import searched_first
 from grapevine.training.devices import has_pinned_memory, is_accelerator, seed_accelerator
 from grapevine.training.fake_quantizers import observe_weights
@@ -375,10 +375,7 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
     The seed of a chunk depends on the run, the peer and the position in its data. So the simulator draws the same numbers as the daemon,
     and so does a chunk that is computed again. Generators that the task creates itself are not seeded."""
     with _GENERATORS:
-        random.seed(seed)
-        np.random.seed(seed & 0xFFFFFFFF)
-        # Each torch.manual_seed would also queue a lazy call for every uninitialized accelerator.
-        torch.default_generator.manual_seed(seed)
+        seed_cpu_generators(seed)
         if is_accelerator(device):
             seed_accelerator(device, seed)
         yield

@@ -134,7 +134,8 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
     }
     # A peer has all options set, so a host that joins it gets the same defaults. The default rate is left to the task's optimizer.
     options = config.model_copy(update=own).model_dump_json(exclude=None if config.is_lr_given else {"lr"})
-    return Slot(peer, Config.model_validate_json(options), keyring, {})
+    full = Config.model_validate_json(options)
+    return Slot(peer, full.with_inherited_seed() if config.has_private_randomness else full, keyring, {})
 
 
 @dataclass
@@ -552,6 +553,8 @@ def take_slot(
     if is_script:
         _check_alike(address, validated(of_run), own)
     config = validated({"listen": listen, **of_run, **own, "addresses": addresses})
+    if "seed" not in own:
+        config = config.with_inherited_seed()
     return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script)
 
 
