@@ -20,7 +20,8 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
-from grapevine.training.task import Batch, Task, build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import Batch, Task, build_model
 
 ROOT = Path(__file__).parents[1]
 #: Where the Makefile installs timm.
@@ -61,7 +62,7 @@ def compare(name: str, samples: int | None, options: list[str]) -> list[str]:
     """Return the table rows of an example."""
     spec, usual = EXAMPLES[name]
     report = with_grapevine(spec, samples or usual, options)
-    task = load_task(spec, check=False)
+    task = load_task(spec)
     model, evaluate = build_model(task, report["config"]["seed"]), torch.no_grad()(task.evaluate)
     untrained = evaluate(model.eval())
     plain_loop(task, model, report["config"], report["samples"])

@@ -38,7 +38,9 @@ from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import build_model
 
 
 @dataclass(frozen=True)
@@ -135,7 +137,7 @@ def blocking(name: str, peers: int, lr: float, seed: int) -> dict[str, float | N
     """
     torch.set_num_threads(1)
     case = CASES[name]
-    model, evaluator, times = Model(case, seed), Evaluator(load_task(case.task), seed, 2000), TargetTimes(case)
+    model, evaluator, times = Model(case, seed), Evaluator(Replica(load_task(case.task), seed), 2000), TargetTimes(case)
     for step in range(1, int(case.max_seconds) + 1):
         gradient = model.gradient(peers * BATCH)
         with torch.no_grad():

@@ -41,7 +41,9 @@ from grapevine.security.keyring import Keyring, new_keyring
 from grapevine.security.secret import VARIABLE
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import build_model
 from grapevine.transport.client import PeerClient, PeerUnreachable
 
 FAULTS = ("kill", "restart", "pause", "cut")
@@ -277,7 +279,7 @@ def final_loss(machines: list[Machine], config: Config) -> float:
     models = [load_file(machine.model) for machine in machines if machine.model.exists()]
     mean = FlatModel(build_model(task, config.seed))
     mean.module.load_state_dict({name: torch.stack([saved[name] for saved in models]).mean(0) for name in models[0]})
-    return Evaluator(task, config.seed, config.eval_samples).loss(mean.vector)
+    return Evaluator(Replica(task, config.seed), config.eval_samples).loss(mean.vector)
 
 
 def main() -> int:

@@ -33,6 +33,7 @@ COLUMNS = {
     "`--chunks 8`": ("MeanLoss", "--chunks", "8"),
     "default, mean loss": ("MeanLoss",),
     "default, class weights": ("ClassWeights",),
+    "default, hook with `self.net`": ("OwnModule",),
 }
 
 
@@ -62,6 +63,17 @@ class MeanLoss(Task):
 
 class ClassWeights(MeanLoss):
     weight = torch.tensor([1.0, 5.0])
+
+
+class OwnModule(MeanLoss):
+    """Its optimizer step uses the module, so it waits for a running pass."""
+
+    def model(self) -> nn.Module:
+        self.net = super().model()
+        return self.net
+
+    def before_optimizer_step(self, params: object) -> None:
+        nn.utils.clip_grad_norm_(self.net.parameters(), 1.0)
 
 
 def samples_per_second(seconds: float, straggler: str, task: str, *options: str) -> float:

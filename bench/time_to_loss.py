@@ -37,7 +37,8 @@ from support.runs import HERE, Result
 from grapevine.compare.baseline import train_alone
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
-from grapevine.training.task import build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import build_model
 
 STEP_SECONDS, LATENCY_SECONDS, CHUNKS, EVAL_SAMPLES = 0.3, 0.0005, 4, 5000
 #: How many steps it takes to send the fp32 model to both neighbours.

@@ -45,9 +45,11 @@ from grapevine.options.config import Config, validated
 from grapevine.training.data import Indices, SampleStream
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
+from grapevine.training.loading import load_task
 from grapevine.training.reading import batch_reader
+from grapevine.training.replica import Replica
 from grapevine.training.stragglers import Slowness
-from grapevine.training.task import build_model, load_task
+from grapevine.training.task import build_model
 
 KINDS = ("alone", "ddp", "ddp-shared", "local-sgd")
 
@@ -125,7 +127,7 @@ class EvaluationThread(threading.Thread):
 
     def __init__(self, config: Config, models: Tensor, steps: Tensor, origin: float, out: Path) -> None:
         super().__init__(daemon=True)
-        self._evaluator = Evaluator(load_task(config.task), config.seed)
+        self._evaluator = Evaluator(Replica(load_task(config.task), config.seed))
         self._target = config.target_loss or 0.0
         self._models, self._steps, self._origin, self._out = models, steps, origin, out
 
@@ -196,7 +198,7 @@ def simulate_baseline(config: Config, local_steps: int, limit: float) -> float:
     task = load_task(config.task)
     ranks = [(Batches(config, rank), FlatModel(build_model(task, config.seed))) for rank in range(config.peers)]
     optimizers = [torch.optim.SGD(flat.parameters(), lr=config.lr) for _, flat in ranks]
-    evaluator = Evaluator(task, config.seed)
+    evaluator = Evaluator(Replica(task, config.seed))
     step_seconds = config.batch_chunks * config.chunk_seconds
     for step in range(1, int(limit / step_seconds) + 1):
         for (batches, flat), optimizer in zip(ranks, optimizers, strict=True):

@@ -18,12 +18,12 @@ former_names.install("grapevine")
 __all__ = ["Cluster", "ClusterError", "Task", "__version__", "clock", "join", "part", "register_state"]
 
 if TYPE_CHECKING:
+    from grapevine.checkpoints.registered import register_state as register_state
     from grapevine.scripts.cluster import Cluster as Cluster
     from grapevine.scripts.cluster import clock as clock
     from grapevine.scripts.cluster import part as part
     from grapevine.scripts.own_loop import join as join
     from grapevine.scripts.runtime.daemon_connection import ClusterError as ClusterError
-    from grapevine.scripts.runtime.recovery.registered import register_state as register_state
     from grapevine.training.task import Task as Task
 
 
@@ -43,7 +43,7 @@ def __getattr__(name: str) -> Any:
 
             return getattr(cluster, name)
         if name == "register_state":
-            from grapevine.scripts.runtime.recovery.registered import register_state
+            from grapevine.checkpoints.registered import register_state
 
             return register_state
         if name == "Task":

@@ -12,7 +12,7 @@ import time_to_loss as bench
 from support.runs import Result
 from time_to_loss import DEFAULTS, FAST, OLD, ORACLE, SLOW, Row
 
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task
 
 
 @pytest.fixture

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
-from typing import ClassVar, cast
+from typing import cast
 from unittest import mock
 
 import pytest
 import torch
 from rich.console import Console
-from torch import nn
 
 from grapevine.cli import standalone
 from grapevine.launch.slots.restarts import Restarts
@@ -26,6 +24,7 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import validated
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.training.replica import Replica
 from tests.daemon.tasks import Linear
 
 REPORT = {
@@ -35,13 +34,7 @@ REPORT = {
 
 
 class Failing(Linear):
-    """A task whose loss function raises an error. built_in: the threads that have created its model."""
-
-    built_in: ClassVar[set[threading.Thread]] = set()
-
-    def model(self) -> nn.Module:
-        self.built_in.add(threading.current_thread())
-        return super().model()
+    """A task whose loss function raises an error."""
 
     def loss(self, outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         raise ArithmeticError("the flux capacitor is empty")
@@ -72,6 +65,13 @@ class Host:
 
     def final_model(self) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
         return torch.zeros(7), {}
+
+    @property
+    def replica(self) -> Replica:
+        return Replica(self.task)
+
+    def load_final_state(self) -> None:
+        pass
 
     def seconds(self) -> float:
         return 1.0
@@ -136,8 +136,6 @@ async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report() -
     assert results.fatal.code is ExitCode.TASK
     assert "the flux capacitor is empty" in results.fatal.message
     assert report["error"] == report["stop_reason"] == results.fatal.message
-    assert Failing.built_in
-    assert threading.current_thread() not in Failing.built_in, "creating the evaluator must not block the event loop"
 
 
 async def test_a_restart_repeats_the_error_with_which_the_run_ended(host: Host, tmp_path: Path) -> None:

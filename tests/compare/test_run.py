@@ -75,7 +75,7 @@ def test_the_command_line_of_a_config_results_in_the_same_config(monkeypatch: py
     assert "--tracing" in words
     seen: list[Config] = []
 
-    def check(read: Config, _: object) -> None:
+    def check(read: Config) -> None:
         seen.append(read)
         raise Fatal(ExitCode.CONFIG, "end of the test")
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
-from grapevine.daemon.trainer_choice import PROCESS_FROM
+from grapevine.daemon.trainer_choice import HEAVY_FROM
 from grapevine.training.task import Task
 
 NUM_SAMPLES, NUM_INPUTS = 96, 6
@@ -84,10 +84,10 @@ class Wide16(Wide):
 
 
 class Large(Linear):
-    """A model so large that a separate process computes its gradients by default. The gradients still take little time."""
+    """A model so large that several cores compute its gradients. The gradients still take little time."""
 
     def model(self) -> nn.Module:
-        hidden = math.isqrt(PROCESS_FROM) + 1
+        hidden = math.isqrt(HEAVY_FROM) + 1
         return nn.Sequential(nn.Linear(NUM_INPUTS, hidden), nn.Linear(hidden, hidden), nn.Linear(hidden, 1))
 
 

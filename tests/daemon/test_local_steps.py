@@ -23,7 +23,8 @@ from grapevine.sim.simulator import Simulation
 from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.data import SampleStream
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import OPTIMIZERS, build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import OPTIMIZERS, build_model
 from grapevine.transport.handshake import check_hello
 from tests.daemon.rig import Rig, config
 
@@ -136,7 +137,7 @@ async def test_one_local_step_of_plain_sgd_is_a_step_with_the_mean_gradient(monk
         )
         return Accumulator(y.numel(), config.chunks, InFlight(config.in_flight), local)
 
-    monkeypatch.setattr("grapevine.daemon.peer_parts.make_accumulator", one_local_step)
+    monkeypatch.setattr("grapevine.assembly.training.make_accumulator", one_local_step)
     rig = Rig(settings)
     await rig.run()
     torch.testing.assert_close(final_models(rig), final_models(expected), rtol=1e-5, atol=1e-6)

@@ -24,7 +24,9 @@ from grapevine.monitoring.metrics import METRICS, SECTIONS
 from grapevine.monitoring.prometheus_metrics import EVERY_SECONDS, LoopLag, PeerMetrics
 from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.evaluate import Cancelled, Evaluator
-from grapevine.training.task import Task, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import Task
 from tests.daemon.rig import TASK, Rig, config
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.trainer import in_virtual_time
@@ -280,17 +282,18 @@ async def test_the_lag_of_the_event_loop_is_measured() -> None:
 
 def test_an_evaluation_is_loss_and_accuracy_on_the_test_set() -> None:
     task = load_task("digits")
-    evaluator = Evaluator(task, seed=3)
-    vector = torch.randn(evaluator._model.vector.numel(), generator=torch.Generator().manual_seed(1)) * 0.1
+    evaluator = Evaluator(Replica(task, seed=3))
+    vector = torch.randn(evaluator._replica.model.vector.numel(), generator=torch.Generator().manual_seed(1)) * 0.1
     result = evaluator.evaluate(vector)
     assert result.accuracy == pytest.approx(evaluator.accuracy(vector))
     inputs, targets = task.test_data().tensors  # type: ignore[attr-defined]
+    evaluator._replica.model.load(vector)
     with torch.no_grad():
-        assert result.loss == pytest.approx(task.loss(evaluator._module(inputs), targets).item(), rel=1e-5)
+        assert result.loss == pytest.approx(task.loss(evaluator._replica.module(inputs), targets).item(), rel=1e-5)
     with pytest.raises(Cancelled):
         evaluator.evaluate(vector, lambda: True)
-    linear = Evaluator(load_task(TASK), seed=3)
-    without = linear.evaluate(torch.zeros(linear._model.vector.numel()))
+    linear = Evaluator(Replica(load_task(TASK), seed=3))
+    without = linear.evaluate(torch.zeros(linear._replica.model.vector.numel()))
     assert without.accuracy is None
     # The test set of this task is its training set.
     assert without.loss == pytest.approx(linear.loss(torch.zeros(7)), rel=1e-6)
@@ -315,13 +318,13 @@ async def test_a_peer_evaluates_its_own_model_if_it_is_configured_to() -> None:
 async def evaluated(task: Task) -> tuple[float, dict[str, object]]:
     """Evaluate the model of round 7 once. Return how many seconds the peer then waits until the next evaluation, and the metrics about
     evaluations."""
-    evaluator = Evaluator(task, seed=0)
+    evaluator = Evaluator(Replica(task, seed=0))
 
     async def snapshot() -> tuple[int, torch.Tensor]:
-        return 7, torch.zeros(evaluator._model.vector.numel())
+        return 7, torch.zeros(evaluator._replica.model.vector.numel())
 
     evaluation = Evaluation(
-        task, config(seed=0, eval_samples=0).model_copy(update={"metrics_eval_every": 0.001}), snapshot
+        Replica(task), config(seed=0, eval_samples=0).model_copy(update={"metrics_eval_every": 0.001}), snapshot
     )
     pause = await asyncio.to_thread(evaluation._evaluate, evaluator)
     peer: Any = SimpleNamespace(evaluation=evaluation, evaluated=evaluation.newest)
@@ -346,7 +349,7 @@ async def test_an_evaluation_takes_at_most_a_tenth_of_a_core(monkeypatch: pytest
 async def test_a_model_that_is_not_available_in_time_is_evaluated_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grapevine.monitoring.evaluation.SNAPSHOT_SECONDS", 0.02)
     task, given_up = load_task("tests.daemon.tasks:Graded"), asyncio.Event()
-    size = Evaluator(task, seed=0)._model.vector.numel()
+    size = Evaluator(Replica(task, seed=0))._replica.model.vector.numel()
     num_requests = 0
 
     async def snapshot() -> tuple[int, torch.Tensor]:
@@ -360,9 +363,8 @@ async def test_a_model_that_is_not_available_in_time_is_evaluated_later(monkeypa
         return 7, torch.zeros(size)
 
     evaluation = Evaluation(
-        task, config(seed=0, eval_samples=0).model_copy(update={"metrics_eval_every": 0.01}), snapshot
+        Replica(task), config(seed=0, eval_samples=0).model_copy(update={"metrics_eval_every": 0.01}), snapshot
     )
-    await evaluation.prepare()
     evaluation.start()
     async with asyncio.timeout(10):
         await given_up.wait()

@@ -9,14 +9,15 @@ from dataclasses import replace
 import pytest
 import torch
 
-from grapevine.assembly.parts import BAD_INPUT, make_model, make_optimizer, make_schedule, make_wire
+from grapevine.assembly.parts import BAD_INPUT, make_optimizer, make_schedule, make_wire
 from grapevine.gossip.actions import Action
 from grapevine.gossip.core.round import RoundReport
 from grapevine.members.deadlines import PRESETS
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
 from tests.daemon.rig import Rig, config
 from tests.virtual.trainer import in_virtual_time
 
@@ -198,7 +199,7 @@ async def test_ad_psgd_continues_without_a_dead_peer() -> None:
 def test_an_sgd_optimizer_of_the_task_supports_the_staleness_aware_learning_rate() -> None:
     options = config(algorithm="async-sgd", task="tests.gossip.tasks:OwnOptimizer", staleness_aware_lr=True)
     task = load_task(options.task)
-    model = make_model(options, task)
+    model = Replica(task, options.seed).model
     assert make_optimizer(options, task, model, model.vector).scales_with_gradient
 
 
@@ -261,7 +262,7 @@ def test_a_parameter_server_needs_a_star_and_an_optimizer_whose_steps_scale_with
         make_schedule(options)
         make_wire(options)
         task = load_task(options.task)
-        model = make_model(options, task)
+        model = Replica(task, options.seed).model
         make_optimizer(options, task, model, model.vector)
 
     with pytest.raises(BAD_INPUT, match=sentence) as refused:

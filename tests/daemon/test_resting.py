@@ -123,7 +123,7 @@ def test_the_export_has_the_newest_model(tmp_path: Path) -> None:
     run_in_virtual_time(scene())
 
 
-async def test_up_saves_the_newest_model_with_its_integer_buffers() -> None:
+async def test_up_saves_the_newest_model_with_the_state_of_its_peer() -> None:
     def client(round: int) -> Mock:
         async def snapshot(model: Tensor, timeout: float) -> int:
             model.fill_(round)
@@ -133,9 +133,8 @@ async def test_up_saves_the_newest_model_with_its_integer_buffers() -> None:
 
     observer = Observer([client(5), client(40)], torch.zeros(2, 1), 0.0, shares_batches=True)
     await observer.fetch()
-    children = [SimpleNamespace(peer=0, integers={"batches": 5}), SimpleNamespace(peer=1, integers={"batches": 40})]
+    children = [SimpleNamespace(peer=0, progress=(5, 5)), SimpleNamespace(peer=1, progress=(40, 40))]
     run = Mock(config=Machines().config, launcher=Mock(children=children, summaries=[]))
-    run.launcher.splits, run.launcher.holders = [], list
-    LocalRun._save_model(run, Mock(), observer)
-    _, model, integers, _ = run.results.save_model.call_args.args
-    assert (model.item(), integers) == (40, {"batches": 40})
+    LocalRun._save_model(run, observer, Mock())
+    assert run.results.save_model.call_args.args[0].item() == 40
+    assert LocalRun._rank(run, observer, 1) > LocalRun._rank(run, observer, 0)

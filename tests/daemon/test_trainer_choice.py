@@ -1,20 +1,16 @@
-"""Tests the option `--trainer`, which chooses whether a thread or a separate process computes the gradients.
-
-With `auto`, a thread replaces a process that fails.
-"""
+"""Tests the option `--trainer`, which chooses whether a thread or a separate process computes the gradients."""
 
 from __future__ import annotations
 
-import logging
-import math
 import os
 import socket
-import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -24,7 +20,7 @@ from torch import Tensor
 from grapevine.daemon import trainer_choice
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import assemble, warm_up
-from grapevine.daemon.trainer_choice import PROCESS_FROM, make_gradient_worker, num_cores, trainer_kind, why_no_process
+from grapevine.daemon.trainer_choice import HEAVY_FROM, make_gradient_worker, num_cores
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
 from grapevine.launch.tasks.forkserver import context
@@ -34,44 +30,37 @@ from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.gradient_process import GradientProcess
-from grapevine.training.task import TaskError
+from grapevine.training.devices import use_cores
+from grapevine.training.replica import Replica
+from grapevine.training.task import Task, TaskError
 from tests.daemon.rig import config
-from tests.daemon.tasks import Large
+from tests.daemon.tasks import Large, Linear
 
-AUTO = config(trainer="auto")
-WORKER, PARAMETER_SERVER = 1, 0
-
-
-@pytest.fixture
-def single_threaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pretend that this process has only one thread, like a peer that has just started. Only such a process may start a gradient
-    process."""
-    monkeypatch.setattr(trainer_choice, "num_threads", lambda: 1)
+WORKER = 1
 
 
-@pytest.mark.usefixtures("single_threaded")
-@pytest.mark.parametrize(
-    ("options", "peer", "size", "kind"),
-    [
-        (AUTO, WORKER, PROCESS_FROM, "process"),
-        (AUTO, WORKER, PROCESS_FROM - 1, "thread"),
-        (config(trainer="auto", device="cuda"), WORKER, PROCESS_FROM, "thread"),
-        (config(trainer="thread"), WORKER, PROCESS_FROM, "thread"),
-        (config(trainer="process"), WORKER, 1, "process"),
-        (config(trainer="process", device="cuda"), WORKER, 1, "process"),
-        (config(trainer="process", device="cuda", algorithm="relay"), WORKER, 1, "process"),
-        (config(trainer="auto", algorithm="async-sgd"), PARAMETER_SERVER, PROCESS_FROM, "thread"),
-        (config(trainer="auto", algorithm="async-sgd"), WORKER, PROCESS_FROM, "process"),
-        (config(trainer="auto", algorithm="sync-sgd"), PARAMETER_SERVER, PROCESS_FROM, "process"),
-        (config(trainer="auto", algorithm="relay"), WORKER, 1, "thread"),
-        (config(trainer="auto", algorithm="relay"), WORKER, PROCESS_FROM, "process"),
-    ],
-    ids=lambda value: f"{value.trainer}-{value.device}-{value.algorithm}" if isinstance(value, Config) else str(value),
-)
-def test_the_choice_depends_on_the_options_and_the_size_of_the_model(
-    options: Config, peer: int, size: int, kind: str
-) -> None:
-    assert trainer_kind(options, peer, size) == kind
+def worker_of(task: Task, **options: object) -> tuple[LocalGradientWorker | GradientProcess, str]:
+    replica = Replica(task).check()
+    return make_gradient_worker(config(**options), WORKER, replica, replica.train_data)
+
+
+def test_a_large_model_stays_in_the_process_of_its_peer() -> None:
+    assert worker_of(Large(), trainer="auto")[1] == "thread"
+
+
+def test_a_task_with_a_hook_is_not_copied_to_a_process(caplog: pytest.LogCaptureFixture) -> None:
+    task = type("Hooked", (Linear,), {"before_optimizer_step": lambda self, params: None})()
+    assert worker_of(task, trainer="process")[1] == "thread"
+    assert "not in a separate process: the optimizer step" in caplog.text
+
+
+def test_only_the_trainer_uses_several_cores() -> None:
+    def cores_of_thread(setup: Callable[[], object]) -> int:
+        with ThreadPoolExecutor(1, initializer=setup) as thread:
+            return thread.submit(torch.get_num_threads).result()
+
+    torch.set_num_threads(1)
+    assert [cores_of_thread(lambda: use_cores(2)), cores_of_thread(bool), torch.get_num_threads()] == [2, 1, 1]
 
 
 def test_a_peer_uses_its_part_of_the_cores(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -92,57 +81,27 @@ def test_a_peer_uses_its_part_of_the_cores(monkeypatch: pytest.MonkeyPatch, tmp_
 
 def test_the_documentation_has_the_right_size() -> None:
     document = (Path(__file__).parents[2] / "docs" / "guides" / "own-task.md").read_text()
-    assert f"at least {PROCESS_FROM:,} elements ({4 * PROCESS_FROM / 1e6:g} MB" in document
+    assert f"at least {HEAVY_FROM:,} parameters" in document
 
 
-@pytest.mark.usefixtures("single_threaded")
 def test_another_system_than_linux_supports_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.platform", "darwin")
-    assert trainer_kind(AUTO, WORKER, PROCESS_FROM) == "thread"
     with pytest.raises(
         ConfigError, match=r"^--trainer: a separate process for gradients needs Linux with /proc; use thread$"
     ):
-        trainer_kind(config(trainer="process"), WORKER, PROCESS_FROM)
+        worker_of(Linear(), trainer="process")
 
 
-def test_a_process_with_threads_or_cuda_is_not_forked(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    may_end = threading.Event()
-    other_thread = threading.Thread(target=may_end.wait)
-    other_thread.start()
-    with caplog.at_level(logging.INFO):
-        assert trainer_kind(AUTO, WORKER, PROCESS_FROM) == "thread"
-    may_end.set()
-    other_thread.join()
-    assert (
-        "peer 1 computes gradients in a thread, not in a separate process: this process has other threads"
-        in caplog.text
-    )
-    monkeypatch.setattr(trainer_choice, "num_threads", lambda: 1)
-    assert why_no_process() == ""
-    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
-    assert why_no_process().startswith("CUDA is initialized")
-
-
-@pytest.mark.usefixtures("single_threaded")
 @pytest.mark.parametrize("function", ["grapevine.training.chunks.gradient_process.map_vector", "os.fork"])
-def test_a_thread_computes_if_memory_or_processes_run_out(
-    function: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_it_is_an_error_if_memory_or_processes_run_out(function: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def none_left(*_: object) -> None:
         raise OSError(12, "Cannot allocate memory")
 
     monkeypatch.setattr(function, none_left)
-    task = Large()
-    gradient_worker, kind = make_gradient_worker(AUTO, WORKER, task, task.train_data())
-    assert (type(gradient_worker), kind) == (LocalGradientWorker, "thread")
-    assert "peer 1 computes gradients in a thread, not in a separate process: Cannot allocate memory" in caplog.text
-    assert gradient_worker.compute(np.arange(2)).finite
     with pytest.raises(
         ConfigError, match=r"^--trainer: can't start a process that computes gradients: Cannot allocate"
     ):
-        make_gradient_worker(config(trainer="process"), WORKER, task, task.train_data())
+        worker_of(Linear(), trainer="process")
 
 
 class FailsInAnotherProcess(Large):
@@ -170,25 +129,14 @@ class HangsInAnotherProcess(FailsInAnotherProcess):
         time.sleep(1000)
 
 
-class StartsThreadsOfALibrary(Large):
-    """A task that starts threads of OpenMP. Python does not list them, and a forked process does not have them. So the forked process would
-    hang."""
-
-    def __init__(self) -> None:
-        torch.set_num_threads(2)
-        torch.ones(500, 500) @ torch.ones(500, 500)
-
-
-def compute_by_default(task: type[Large], connection: Connection) -> None:
-    """Compute a chunk with `--trainer auto`, in a process without other threads.
+def compute_as_on_a_gpu(task: type[Large], connection: Connection) -> None:
+    """Compute a chunk with `--trainer process` as on a GPU, in a process without other threads.
 
     Send the result over the connection: (type of the gradient worker, its kind, sum of the gradient, whether a child process runs)."""
     torch.set_num_threads(1)
     trainer_choice.STALLED_SECONDS = 30.0 if task is not HangsInAnotherProcess else 0.3  # type: ignore[misc]
-    instance = task()
-    if task is StartsThreadsOfALibrary:
-        trainer_choice.STALLED_SECONDS = math.inf  # type: ignore[misc]
-    gradient_worker, kind = make_gradient_worker(AUTO, WORKER, instance, instance.train_data())
+    with mock.patch.object(trainer_choice, "device_of_peer", return_value=torch.device("cpu")):
+        gradient_worker, kind = worker_of(task(), trainer="process", device="cuda")
     gradient_worker.load(torch.full((gradient_worker.dim,), 1e-3))
     total = gradient_worker.compute(np.arange(4)).gradient.sum().item()
     forked = has_a_child()
@@ -206,12 +154,10 @@ def has_a_child() -> bool:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    "task", [Large, FailsInAnotherProcess, CrashesInAnotherProcess, HangsInAnotherProcess, StartsThreadsOfALibrary]
-)
+@pytest.mark.parametrize("task", [Large, FailsInAnotherProcess, CrashesInAnotherProcess, HangsInAnotherProcess])
 def test_a_thread_replaces_a_process_whose_first_chunk_fails(task: type[Large]) -> None:
     ours, theirs = context().Pipe(duplex=False)
-    process = context().Process(target=compute_by_default, args=(task, theirs))
+    process = context().Process(target=compute_as_on_a_gpu, args=(task, theirs))
     process.start()
     try:
         assert ours.poll(60), "the error is on standard error"
@@ -221,8 +167,7 @@ def test_a_thread_replaces_a_process_whose_first_chunk_fails(task: type[Large]) 
         process.kill()  # this also ends its child process
     expected = (GradientProcess, "process", True) if task is Large else (LocalGradientWorker, "thread", False)
     assert (gradient_worker, kind, forked) == expected
-    expected_task = Large()
-    reference, _ = make_gradient_worker(config(trainer="thread"), WORKER, expected_task, expected_task.train_data())
+    reference, _ = worker_of(Large(), trainer="thread")
     assert isinstance(reference, LocalGradientWorker)
     reference.load(torch.full((reference.dim,), 1e-3))
     assert total == pytest.approx(reference.compute(np.arange(4)).gradient.sum().item(), rel=1e-4)
@@ -261,7 +206,7 @@ def warm_up_without_data() -> None:
     """If a gradient process exists, the peer must not read data to warm up. Both processes share the position in an open file of the data
     set. So they would disturb each other."""
     torch.set_num_threads(1)
-    options = config(task="tests.daemon.test_trainer_choice:CountsCalls", trainer="auto")
+    options = config(task="tests.daemon.test_trainer_choice:CountsCalls", trainer="process")
     parts = assemble(options, WORKER, lambda event: None)
     assert parts.trainer_kind == "process"
     before = CountsCalls.calls

@@ -15,7 +15,8 @@ from grapevine.options.config import flag, validated
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import build_model
 from grapevine.transport.handshake import check_hello
 from grapevine.wire.compression import wire_format
 from grapevine.wire.wire_dtype import WireDtype

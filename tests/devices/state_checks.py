@@ -16,7 +16,7 @@ from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.runtime.devices import transfers
 from grapevine.scripts.runtime.loader.random_order import StepRandom
 from grapevine.scripts.runtime.recovery.inventory import Inventory
-from grapevine.training.task import seeded
+from grapevine.training.seeding import seeded
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import grapevine
-from grapevine.training.task import check_task
+from grapevine.training.replica import Replica
 from tests.ports import free_address
 
 GENERATOR = runpy.run_path(str(Path(__file__).parents[2] / "bench" / "pages" / "api_page.py"))
@@ -52,7 +52,7 @@ def test_the_package_lists_its_names_without_importing_torch() -> None:
 def test_the_example_task_is_valid() -> None:
     names: dict[str, Any] = {}
     exec(example("Task"), names)
-    check_task(names["Signs"]())
+    Replica(names["Signs"]()).check()
 
 
 @pytest.mark.slow

@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 import torch
 
-from grapevine.monitoring.report.model_file import open_model_file
+from grapevine.monitoring.report.model_file import open_model_file, pack_model
 from grapevine.options.config import validated
 from grapevine.training.data import EveryNth, SampleStream, with_shards
 from grapevine.training.flat import FlatModel
+from grapevine.training.loading import load_task
 from grapevine.training.reading import batch_reader
-from grapevine.training.task import build_model, load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import build_model
 from tests.examples.test_examples import LIMIT_SECONDS, ROOT, needs_fashion
 from tests.training.test_reading import Pairs
 
@@ -30,15 +32,14 @@ def test_peft_loads_the_saved_adapter(tmp_path: Path, monkeypatch: pytest.Monkey
     base, path = tmp_path / "base", tmp_path / "adapter_model.safetensors"
     GPT2LMHeadModel(GPT2Config(n_layer=1, n_head=1, n_embd=16)).save_pretrained(base)
     monkeypatch.chdir(ROOT)
-    task = load_task("examples.lora_task:Sentences", check=False)
+    task = load_task("examples.lora_task:Sentences")
     monkeypatch.setattr("examples.lora_task.MODEL", str(base))
     trained: Any = build_model(task, 0).eval()
     vector = FlatModel(trained).vector.normal_()
     file = open_model_file(validated({"save": str(path)}))
     assert file
     with closing(file):
-        file.prepare(task)
-        file.save(task, vector, {}, {})
+        file.write(pack_model(validated({}), Replica(task), vector, {}))
     assert path.stat().st_size < vector.nbytes + 2000
     trained.peft_config["default"].save_pretrained(tmp_path)
     loaded = PeftModel.from_pretrained(GPT2LMHeadModel.from_pretrained(base), tmp_path)

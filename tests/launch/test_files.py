@@ -8,21 +8,25 @@ import os
 import re
 import stat
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from grapevine.monitoring.report.model_file import NotSaved, open_model_file
+from grapevine.launch.tasks.results import Results
+from grapevine.monitoring.report.model_file import NotSaved, expected_bytes, open_model_file, pack_model
 from grapevine.monitoring.report.report import open_report
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.system.output import FileInUse, OutputFile
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
+from grapevine.training.replica import Replica
 from grapevine.training.task import build_model
 from tests.conftest import Grapevine
 from tests.launch.tasks import Signs, Stateful
@@ -65,7 +69,7 @@ def test_the_printed_lines_load_the_model_whose_loss_the_summary_reports(
     model = Stateful()
     load_with_printed_code(done.out, model)
     result = json.loads(report.read_text())
-    loss = Evaluator(Signs(), 0, 2000).loss(FlatModel(model).vector)
+    loss = Evaluator(Replica(Signs(), 0), 2000).loss(FlatModel(model).vector)
     assert loss == pytest.approx(result["train_loss"], rel=1e-6)
     assert (result["train_samples"], result["evaluated_train_samples"]) == (3000, 2000)
     assert "2,000 of 3,000 training samples" in done.out
@@ -138,17 +142,18 @@ def test_a_read_only_folder_does_not_prevent_training(monkeypatch: pytest.Monkey
         open_model_file(validated({"save": str(tmp_path / "m.safetensors")}))
 
 
+def save(task: Signs, path: Path, value: float = 1.0) -> Results:
+    config, replica = validated({"save": str(path)}), Replica(task)
+    with Results(config, Mock()) as results:
+        results.save_model(torch.full_like(replica.model.vector, value), {}, partial(pack_model, config, replica))
+    return results
+
+
 def test_a_model_with_nan_does_not_replace_the_last_saved_one(tmp_path: Path) -> None:
     path = tmp_path / "m.safetensors"
-    file = open_model_file(validated({"save": str(path)}))
-    assert file
-    vector = FlatModel(build_model(Signs(), 0)).vector
-    file.save(Signs(), vector, {}, {})
+    save(Signs(), path)
     before = path.read_bytes()
-    vector[3] = torch.nan
-    with pytest.raises(NotSaved, match="NaN or infinite"):
-        file.save(Signs(), vector, {}, {})
-    file.close()
+    assert "NaN or infinite" in str(save(Signs(), path, torch.nan).fatal)
     assert path.read_bytes() == before
 
 
@@ -157,7 +162,7 @@ def test_a_run_without_a_finished_round_saves_no_model(tmp_path: Path) -> None:
     assert file is not None
     vector = FlatModel(build_model(Signs(), 0)).vector
     with closing(file), pytest.raises(NotSaved, match="no round was finished"):
-        file.save(Signs(), vector, {}, {"rounds": 0})
+        file.check(vector, {"rounds": 0})
     assert not list(tmp_path.iterdir())
 
 
@@ -173,20 +178,19 @@ def test_a_model_state_that_is_not_a_tensor_is_refused_before_training(tmp_path:
     file = open_model_file(validated({"save": str(tmp_path / "m.safetensors")}))
     assert file
     with pytest.raises(ConfigError, match=r"does not support '_extra_state' in .*; use --save none"):
-        file.prepare(WithOdd())
+        file.reserve(expected_bytes(Replica(WithOdd())))
     file.close()
 
 
 @pytest.mark.parametrize(("state", "message"), [({}, "is empty"), (None, "failed: TypeError")])
-def test_a_wrong_saved_state_is_refused_before_training(tmp_path: Path, state: Any, message: str) -> None:
+def test_a_wrong_saved_state_is_an_error_but_loses_no_model(tmp_path: Path, state: Any, message: str) -> None:
     class Wrong(Signs):
         def saved_state(self, model: torch.nn.Module) -> Any:
+            model.get_parameter("first.weight").data.zero_()
             return state
 
-    file = open_model_file(validated({"save": str(tmp_path / "m.safetensors")}))
-    assert file
-    with closing(file), pytest.raises(ConfigError, match=rf"saved_state\(\) of the task {message}"):
-        file.prepare(Wrong())
+    assert f"saved_state() of the task {message}" in str(save(Wrong(), tmp_path / "m").fatal)
+    assert load_file(tmp_path / "m")["first.weight"].eq(1).all()
 
 
 def test_closing_a_file_does_not_unlock_it_for_a_second_run(tmp_path: Path) -> None:
@@ -267,9 +271,9 @@ def test_disk_space_for_the_final_model_is_reserved_at_the_start(tmp_path: Path)
     file = open_model_file(validated({"save": str(path)}))
     assert file
     module = build_model(Signs(), 0)
-    file.prepare(Signs())
+    file.reserve(expected_bytes(Replica(Signs())))
     (reserved,) = (entry.stat() for entry in tmp_path.iterdir())
-    file.save(Signs(), FlatModel(module).vector, {}, {"rounds": 3})
+    file.write(pack_model(validated({}), Replica(Signs()), FlatModel(module).vector, {"rounds": 3}))
     file.close()
     assert path.stat().st_ino == reserved.st_ino, "the model must use the reserved space"
     assert path.stat().st_size <= reserved.st_blocks * 512
@@ -287,9 +291,9 @@ def test_a_full_disk_at_the_start_is_reported(
         closing(chosen),
         pytest.raises(ConfigError, match=r"can't reserve .* MB for m.safetensors: No space .* free some"),
     ):
-        chosen.prepare(Signs())
+        chosen.reserve(expected_bytes(Replica(Signs())))
     with closing(default):
-        default.prepare(Signs())
+        default.reserve(expected_bytes(Replica(Signs())))
     assert "the final model may be lost: --save: can't reserve" in caplog.text
     with pytest.raises(ConfigError, match=r"--report: can't reserve 1.0 MB for r.json: No space left"):
         open_report(validated({"report": "r.json"}))

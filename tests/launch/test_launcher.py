@@ -15,7 +15,8 @@ import uvloop
 
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
 from grapevine.launch.slots.start import Slot
-from grapevine.launch.tasks.child import Channel, child_main
+from grapevine.launch.tasks.channel import Channel
+from grapevine.launch.tasks.child import child_main
 from grapevine.launch.tasks.forkserver import context
 from grapevine.launch.tasks.launcher import STOP_SECONDS, Child, Launcher
 from grapevine.options.config import validated

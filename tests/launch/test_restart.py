@@ -11,10 +11,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.assembly.parts import make_model
-from grapevine.options.config import validated
 from grapevine.security.keyring import private_keyring
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
 from grapevine.transport.client import PeerClient
 from tests.launch.forked_command import ForkedCommand
 from tests.launch.test_up import DONE_WITHIN, wait_for
@@ -23,7 +22,7 @@ from tests.ports import free_ports
 
 async def models(ports: list[int]) -> tuple[list[int], torch.Tensor]:
     """Fetch the models of the peers at these ports. Return the current round of each peer, and the n models [n, d]."""
-    size = make_model(validated({}), load_task("digits")).vector.numel()
+    size = Replica(load_task("digits"), 0).model.vector.numel()
     vectors, rounds = torch.zeros(len(ports), size), list[int]()
     for port, vector in zip(ports, vectors, strict=True):
         client = PeerClient(f"127.0.0.1:{port}", private_keyring().credentials(), DONE_WITHIN)
@@ -50,7 +49,7 @@ def test_after_a_rolling_restart_all_peers_still_train_one_model(tmp_path: Path)
     # With their own data, no peer rests on a busy machine. A resting peer would keep its old model.
     options = "chunk_seconds = 0.002\nmetrics_port = -1\nlr = 0.3\npartition = 'sorted'"
     config.write_text(f"peers = 3\naddresses = [{addresses}]\n{options}\n")
-    start = torch.as_tensor(make_model(validated({}), load_task("digits")).vector)
+    start = torch.as_tensor(Replica(load_task("digits"), 0).model.vector)
     with ExitStack() as processes:
 
         def started(peer: int) -> ForkedCommand:

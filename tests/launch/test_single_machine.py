@@ -8,8 +8,6 @@ from grapevine.launch.tasks.single_machine import SingleMachine
 from grapevine.monitoring.report.observation import Observation, compare
 from grapevine.monitoring.terminal.live import gain_of, gain_text, progress_text, reason_of
 from grapevine.options.config import validated
-from grapevine.training.evaluate import Evaluator
-from grapevine.training.task import load_task
 from grapevine.wire.gossip_pb2 import StatusReply
 
 
@@ -18,16 +16,15 @@ def curve(*losses: float, every: float = 10.0) -> list[Observation]:
 
 
 def test_the_single_machine_is_as_fast_as_the_fastest_peer_without_idle_time() -> None:
-    config = validated({"lr": 0.3})
-    task = load_task(config.task)
-    evaluator, machine = Evaluator(task, config.seed, 200), SingleMachine(config, task)
+    config = validated({"lr": 0.3, "eval_samples": 200})
+    machine = SingleMachine(config)
     slow = StatusReply(seconds=10.0, samples_started=160, idle_fraction=0.0)
     fast = StatusReply(seconds=10.0, samples_started=320, idle_fraction=0.5)
     machine.match_fastest([None, slow, fast])
     assert machine.speed == 4.0  # 20 batches of 16 samples in 5 s
-    machine.train_until(evaluator, 5.0, lambda: False)
+    machine.train_until(5.0, lambda: False)
     assert [(seen.seconds, seen.rounds) for seen in machine.curve] == [(0.0, 0), (5.0, 20)]
-    machine.catch_up(evaluator, 0.8 * machine.curve[0].loss, lambda: False)
+    machine.catch_up(0.8 * machine.curve[0].loss, lambda: False)
     last = machine.curve[-1]
     assert last.loss <= 0.8 * machine.curve[0].loss
     assert last.seconds == last.rounds / 4.0 > 5.0

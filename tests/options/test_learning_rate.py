@@ -12,7 +12,8 @@ from grapevine.cli.template import write_template
 from grapevine.launch.slots.start import local_slot
 from grapevine.options.config import options_of_run, validated
 from grapevine.options.sources import load
-from grapevine.training.task import BUILT_IN, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import BUILT_IN
 from tests.transport.rig import KEYRING
 
 ADAM = {"optimizer": "adam"}
@@ -47,5 +48,5 @@ def test_the_rate_and_its_origin_reach_all_peers(
 @pytest.mark.parametrize("task", BUILT_IN)
 @pytest.mark.parametrize("name", ["Adam", "AdamW"])
 def test_a_built_in_task_uses_the_default_rate_of_torch(task: str, name: str) -> None:
-    config = load({"task": task, "optimizer": name.lower()}, {}, None, lambda _: load_task(task, check=False).defaults)
+    config = load({"task": task, "optimizer": name.lower()}, {}, None, lambda _: load_task(task).defaults)
     assert config.lr == getattr(torch.optim, name)([torch.zeros(1)]).defaults["lr"]

@@ -34,8 +34,9 @@ def test_file_names_describe_their_content() -> None:
 def test_no_module_unpickles_data() -> None:
     """Pickled data from the network could contain code, which Python would execute.
 
-    host_batches.py reads only from the DataLoader workers of the same command, through a socket in a folder with mode 700."""
-    for path in (each for each in SOURCES if each.name != "host_batches.py"):
+    host_batches.py reads only from the DataLoader workers of the same command, through a socket in a folder with mode 700.
+    training/problem.py reads only what it has just written to memory, to copy a dataset."""
+    for path in (each for each in SOURCES if not (each.match("host_batches.py") or each.match("training/problem.py"))):
         assert not re.search(r"^\s*(import|from) pickle\b|torch\.load\(", path.read_text(), re.MULTILINE), path
 
 

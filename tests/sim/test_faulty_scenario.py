@@ -10,13 +10,14 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from grapevine.assembly.parts import make_model, make_real_scenario, make_scenario
+from grapevine.assembly.parts import make_real_scenario, make_scenario
 from grapevine.options.config import validated
 from grapevine.options.scenario import Fault
 from grapevine.sim.faults import FaultyGradientWorker
 from grapevine.sim.simulate import simulate
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.replica import Replica
 from grapevine.training.tasks.digits import DigitsMLP
 
 
@@ -25,10 +26,10 @@ def test_a_fault_gives_the_gradient_of_the_wrong_data_while_it_lasts(now: float,
     task, config, indices = DigitsMLP(), validated({}), np.arange(16)
     data = task.train_data()
     fault = Fault(peer=0, at=1, until=2, gradient_scale=-2, input_scale=16, wrong_labels=True)
-    found = FaultyGradientWorker(task, make_model(config, task), data, [fault], lambda: now).compute(indices)
+    found = FaultyGradientWorker(task, Replica(task, config.seed).model, data, [fault], lambda: now).compute(indices)
     if is_faulty:
         data = TensorDataset(data.tensors[0] * 16, (data.tensors[1] + 1) % 10)
-    expected = LocalGradientWorker(task, make_model(config, task), data).compute(indices)
+    expected = LocalGradientWorker(task, Replica(task, config.seed).model, data).compute(indices)
     torch.testing.assert_close(found.gradient, expected.gradient * (-2 if is_faulty else 1))
 
 

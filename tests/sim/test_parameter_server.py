@@ -12,7 +12,7 @@ import torch
 from rich.console import Console
 from torch import Tensor
 
-from grapevine.assembly.parts import make_model, make_optimizer, make_shares
+from grapevine.assembly.parts import make_optimizer, make_shares
 from grapevine.monitoring.terminal import live
 from grapevine.options.methods import AsyncSGDOptions
 from grapevine.sim.simulate import simulate
@@ -20,7 +20,8 @@ from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
 from tests.daemon.rig import config
 from tests.gossip import CLOSINGS
 
@@ -31,8 +32,8 @@ def one_machine(settings: dict[str, object], rounds: int) -> Tensor:
     made = config(**settings)
     task = load_task(made.task)
     data = task.train_data()
-    model = make_model(made, task)
-    gradient_worker, x = LocalGradientWorker(task, make_model(made, task), data), model.vector
+    model = Replica(task, made.seed).model
+    gradient_worker, x = LocalGradientWorker(task, Replica(task, made.seed).model, data), model.vector
     optimizer = make_optimizer(made, task, model, x)
     shares = make_shares(made, task, data)
     computing = [i for i in range(made.peers) if i != made.method.idle_peer]
@@ -202,8 +203,8 @@ def delayed(settings: dict[str, object], updates: int, delay: int, divisor: int 
     made = config(**settings)
     task = load_task(made.task)
     data = task.train_data()
-    model = make_model(made, task)
-    gradient_worker, x = LocalGradientWorker(task, make_model(made, task), data), model.vector
+    model = Replica(task, made.seed).model
+    gradient_worker, x = LocalGradientWorker(task, Replica(task, made.seed).model, data), model.vector
     optimizer = make_optimizer(made, task, model, x)
     stream = SampleStream(make_shares(made, task, data)[1], made.seed, 1, made.chunk_samples)
     waiting: list[Tensor] = []

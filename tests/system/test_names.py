@@ -17,7 +17,7 @@ from grapevine.system.former_names import present_name
 from grapevine.system.moved_modules import MOVED
 from grapevine.system.user_modules import put_first
 from grapevine.system.version import __version__
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task
 
 ROOT = Path(__file__).parents[2]
 #: Names that modules of Python, of Grapevine, or of version 0.1 have too.

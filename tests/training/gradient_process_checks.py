@@ -29,11 +29,12 @@ from grapevine.training.chunks.gradient_process import (
     GradientProcess,
     GradientWorkerDied,
     GradientWorkerFailed,
-    shared_model,
+    shared_vector,
 )
 from grapevine.training.data import Indices, SampleStream
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import Task, build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import Task, build_model
 from tests.training.counting import Counting
 from tests.training.random_task import RandomTask
 
@@ -46,7 +47,7 @@ def make_both(task: Task, first: Indices = FIRST, device: str = "cpu") -> tuple[
     first: the samples with which the new process tests itself. device: on which it computes."""
     torch.set_num_threads(1)
     data = task.train_data()
-    model = shared_model(build_model(task, 0))
+    model = FlatModel(build_model(task, 0), shared_vector)
     process = GradientProcess(LocalGradientWorker(task, model, data), model, first, device=device)
     return LocalGradientWorker(task, FlatModel(build_model(task, 0)), data), process
 
@@ -168,7 +169,7 @@ def the_self_test_detects_a_process_without_progress() -> None:
 
 def a_split_check_at_the_start_has_a_deadline() -> None:
     task = load_task("digits")
-    model = shared_model(build_model(task, 0))
+    model = FlatModel(build_model(task, 0), shared_vector)
     process = GradientProcess(LocalGradientWorker(task, model, task.train_data()), model, FIRST, check_seconds=0.01)
     os.kill(process.pid, signal.SIGSTOP)
     for _ in range(2):
@@ -256,7 +257,7 @@ class LoadsInWorker(Counting):
 def loader_workers_end_with_the_process() -> None:
     """The worker has prefetched samples that nobody will read, so it can't finish writing them."""
     task, (ahead, order) = LoadsInWorker(), (SampleStream(np.arange(30), 0, 0, 1) for _ in range(2))
-    model, first = shared_model(build_model(task, 0)), order.next()
+    model, first = FlatModel(build_model(task, 0), shared_vector), order.next()
     process = GradientProcess(LocalGradientWorker(task, model, LargeSamples(), ahead), model, first)
     try:
         pid = round(process.compute(order.next(), position=1).loss_sum)

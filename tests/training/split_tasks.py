@@ -159,5 +159,15 @@ class FixedBatchSize(Plain):
 
 
 EQUAL = Plain, Attention, SampleWeights
-DIFFERENT = ClassWeights, RareClass, OwnWeights, Normalized, Contrastive, TokenMean, ZeroHead
-DOUBTFUL = RareOwnWeights, RareBranch, RarePadding, RandomBranch, HardSamples, NumpyNoise, Annealed, FixedBatchSize
+DIFFERENT = ClassWeights, RareClass, OwnWeights, Normalized, Contrastive, TokenMean
+DOUBTFUL = (
+    RareOwnWeights,
+    RareBranch,
+    RarePadding,
+    RandomBranch,
+    HardSamples,
+    NumpyNoise,
+    Annealed,
+    FixedBatchSize,
+    ZeroHead,
+)

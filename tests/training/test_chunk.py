@@ -13,8 +13,9 @@ from torch.utils.data import Dataset, TensorDataset
 
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.flat import FlatModel
+from grapevine.training.loading import load_task
 from grapevine.training.reading import batch_reader
-from grapevine.training.task import Task, build_model, load_task
+from grapevine.training.task import Task, build_model
 from tests.training.counting import Counting, counting_worker
 
 

@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from grapevine.training.data import PartitionError, SampleStream, partition, partition_dataset
-from grapevine.training.task import TaskError, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import TaskError
 from tests.training.counting import Counting
 
 LABELS = np.arange(1000) % 10

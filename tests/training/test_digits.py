@@ -10,8 +10,10 @@ from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
+from grapevine.training.loading import load_task
 from grapevine.training.optimizer import MasterOptimizer
-from grapevine.training.task import build_model, load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import build_model
 
 CLASS_COUNTS = [178, 182, 177, 183, 181, 182, 181, 179, 174, 180]
 
@@ -35,7 +37,7 @@ def test_plain_sgd_reaches_a_low_loss(name: str) -> None:
     task = load_task(name)
     model = FlatModel(build_model(task, seed=0))
     x = model.vector.clone()
-    gradient_worker, evaluator = LocalGradientWorker(task, model, task.train_data()), Evaluator(task, seed=0)
+    gradient_worker, evaluator = LocalGradientWorker(task, model, task.train_data()), Evaluator(Replica(task, seed=0))
     stream = SampleStream(np.arange(1437), seed=0, peer=0, chunk_samples=128)
     optimizer = MasterOptimizer(task, model.layout, x, "sgd", lr=0.1)
     for step in range(1000):

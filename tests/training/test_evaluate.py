@@ -13,7 +13,9 @@ from grapevine.options.config import validated
 from grapevine.training import evaluate
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import TaskError, build_model, check_task, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import build_model
 from tests.training.counting import Counting
 
 
@@ -22,7 +24,7 @@ def test_evaluation_in_batches_equals_one_pass(name: str) -> None:
     task = load_task(name)
     task.eval_batch_size = 100  # 1437 is no multiple of 100, so the last batch is smaller
     model = FlatModel(build_model(task, seed=3))
-    evaluator, module = Evaluator(task, seed=0), model.module.eval()
+    evaluator, module = Evaluator(Replica(task, seed=0)), model.module.eval()
     inputs, targets = task.train_data()[:]
     with torch.no_grad():
         assert evaluator.loss(model.vector) == pytest.approx(task.loss(module(inputs), targets).item(), rel=1e-5)
@@ -33,8 +35,8 @@ def test_evaluation_in_batches_equals_one_pass(name: str) -> None:
 def test_a_large_set_is_evaluated_on_the_same_random_samples_each_time() -> None:
     task = Counting()
     vector = torch.arange(30.0)  # the loss of sample i is i
-    first, same, other = (Evaluator(task, seed, 8) for seed in (5, 5, 6))
-    small = Evaluator(task, 5, 30)
+    first, same, other = (Evaluator(Replica(task, seed), 8) for seed in (5, 5, 6))
+    small = Evaluator(Replica(task, 5), 30)
     assert first.loss(vector) == first.loss(vector) == same.loss(vector)
     assert first.loss(vector) != other.loss(vector)
     assert small.loss(vector) == 14.5
@@ -53,7 +55,7 @@ def test_a_batch_without_labels_is_skipped_and_none_has_a_single_sample() -> Non
             return outputs[outputs != 0].mean()
 
     vector = torch.tensor([0.0] * 28 + [3.0] * 2)
-    evaluator = Evaluator(PartlyLabelled(), 0, batch_size=29)
+    evaluator = Evaluator(Replica(PartlyLabelled(), 0), batch_size=29)
     assert evaluator.loss(vector) == evaluator.evaluate(vector).loss == 3
     vector[0] = math.nan  # a diverged model must not look good
     assert math.isnan(evaluator.loss(vector))
@@ -63,15 +65,18 @@ def test_an_evaluation_can_be_cancelled_after_each_batch(monkeypatch: pytest.Mon
     monkeypatch.setattr(evaluate, "BATCH", 10)
     answers = iter([False, True])
     with pytest.raises(Cancelled):
-        Evaluator(Counting(), seed=0).loss(torch.zeros(30), lambda: next(answers))
+        Evaluator(Replica(Counting(), seed=0)).loss(torch.zeros(30), lambda: next(answers))
     assert not list(answers)
 
 
 def test_evaluation_does_not_change_the_vector_and_accuracy_may_be_none() -> None:
-    evaluator, vector = Evaluator(Counting(), seed=0), torch.full((30,), 2.0)
+    evaluator, vector = Evaluator(Replica(Counting(), seed=0)), torch.full((30,), 2.0)
     assert evaluator.loss(vector) == 2.0
     assert evaluator.accuracy(vector) is None
     assert vector.tolist() == [2.0] * 30
+
+
+SIZES: list[int] = []
 
 
 class Limited(Counting):
@@ -80,12 +85,11 @@ class Limited(Counting):
     def __init__(self, capacity: int, eval_batch_size: int | None = None) -> None:
         super().__init__()
         self.capacity, self.eval_batch_size = capacity, eval_batch_size
-        self.sizes: list[int] = []
 
     def loss(self, outputs: Any, targets: Any) -> torch.Tensor:
-        self.sizes.append(len(targets))
         if len(targets) > self.capacity:
             raise torch.OutOfMemoryError
+        SIZES.append(len(targets))
         return super().loss(outputs, targets)
 
 
@@ -96,14 +100,12 @@ def test_the_batch_size_is_that_of_the_training_or_the_task_and_fits(
     capacity: int, own: int | None, sizes: list[int]
 ) -> None:
     task = Limited(capacity, own)
-    evaluator = make_evaluator(validated({"batch_size": 16}), task)
-    task.sizes.clear()
+    evaluator = make_evaluator(validated({"batch_size": 16}), Replica(task))
+    SIZES.clear()
     assert evaluator.loss(torch.arange(30.0)) == pytest.approx(14.5)
-    assert task.sizes == sizes
+    assert sizes == SIZES
 
 
-def test_impossible_batch_sizes_are_errors() -> None:
+def test_a_sample_that_does_not_fit_is_an_error() -> None:
     with pytest.raises(torch.OutOfMemoryError):
-        Evaluator(Limited(0), seed=0).warm_up()
-    with pytest.raises(TaskError, match="is -1, but must be a positive integer"):
-        check_task(Limited(30, -1))
+        Evaluator(Replica(Limited(0), seed=0)).loss(torch.zeros(30))

@@ -11,8 +11,10 @@ from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
+from grapevine.training.loading import load_task
 from grapevine.training.optimizer import MasterOptimizer
-from grapevine.training.task import build_model, load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import build_model
 
 ROOT = Path(__file__).parents[2]
 
@@ -23,7 +25,7 @@ def test_spirals_train(monkeypatch: pytest.MonkeyPatch) -> None:
     task = load_task("examples.my_task:Spirals")
     model = FlatModel(build_model(task, seed=0))
     x = model.vector.clone()
-    gradient_worker, evaluator = LocalGradientWorker(task, model, task.train_data()), Evaluator(task, seed=0)
+    gradient_worker, evaluator = LocalGradientWorker(task, model, task.train_data()), Evaluator(Replica(task, seed=0))
     stream = SampleStream(np.arange(2000), seed=0, peer=0, chunk_samples=64)
     optimizer = MasterOptimizer(task, model.layout, x, str(task.defaults["optimizer"]), lr=0.01)
     before = evaluator.loss(x)

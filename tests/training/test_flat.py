@@ -10,7 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import TaskError, build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import TaskError, build_model
 
 
 class _Odd(nn.Module):

@@ -16,9 +16,10 @@ from torch import nn
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import Indices
 from grapevine.training.flat import FlatModel
+from grapevine.training.loading import load_task
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.reading import batch_reader
-from grapevine.training.task import OPTIMIZERS, Optimizer, Task, build_model, load_task
+from grapevine.training.task import OPTIMIZERS, Optimizer, Task, build_model
 from grapevine.training.tasks.digits import DigitsMLP
 
 

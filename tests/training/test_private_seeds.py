@@ -18,7 +18,8 @@ from grapevine.options.sources import load
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.data import SampleStream
 from grapevine.training.loader_workers import stream_epochs
-from grapevine.training.task import seeded
+from grapevine.training.seeding import seeded
+from grapevine.training.streams import Epochs
 
 OWN = {"partition": "own", "algorithm": "dpsgd"}
 
@@ -67,7 +68,7 @@ class Noise(torch.utils.data.IterableDataset[float]):
 def test_the_lower_32_bits_of_a_seed_do_not_determine_the_noise(in_worker: bool) -> None:
     def noise(seed: int) -> set[float]:
         if in_worker:
-            return {*next(stream_epochs([Noise()], {"num_workers": 1}, seed, 2))}
+            return {*next(stream_epochs(Epochs([noise := Noise()], noise, {}), {"num_workers": 1}, seed, 2))}
         with seeded(seed, torch.device("cpu")):
             return {*Noise()}
 

@@ -20,9 +20,9 @@ from grapevine.sim.simulate import simulate
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import EveryNth, PartitionError, SampleStream, partition_dataset
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.flat import FlatModel
 from grapevine.training.reading import KEPT_SAMPLES, StreamDataset, batch_reader
-from grapevine.training.task import Task, TaskError, build_model, check_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import Task, TaskError, build_model
 
 SIZE = 60
 X = torch.randn(SIZE, 4, generator=torch.Generator().manual_seed(0))
@@ -124,7 +124,7 @@ class WithoutWorkers(WithWorkers):
 
 
 def gradient_worker(task: Task, order: SampleStream | None = None) -> LocalGradientWorker:
-    return LocalGradientWorker(task, FlatModel(build_model(task, seed=0)), check_task(task), order)
+    return LocalGradientWorker(task, (replica := Replica(task).check()).model, replica.train_data, order)
 
 
 @pytest.mark.parametrize("task", [Dicts(), Triples(), Streamed()])
@@ -135,7 +135,7 @@ def test_every_kind_of_sample_gives_the_same_gradient(task: Task) -> None:
     assert torch.equal(found.gradient, expected.gradient)
     assert found.loss_sum == expected.loss_sum
     vector = torch.ones(5)
-    assert Evaluator(task, 0).loss(vector) == pytest.approx(Evaluator(Pairs(), 0).loss(vector))
+    assert Evaluator(Replica(task, 0)).loss(vector) == pytest.approx(Evaluator(Replica(Pairs(), 0)).loss(vector))
 
 
 def test_an_input_can_be_its_own_target() -> None:

@@ -12,13 +12,15 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from grapevine.training.task import OPTIMIZERS, Task, TaskError, build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import OPTIMIZERS, Task, TaskError, build_model
 from tests.training.counting import Counting
 
 
 @pytest.mark.parametrize("spec", ["digits", "digits-cnn", "tests.training.counting:Counting"])
 def test_valid_tasks_can_be_loaded(spec: str) -> None:
-    task = load_task(spec)
+    task = Replica.load(spec, 0).check().task
     assert isinstance(task, Task)
     assert task.name
 
@@ -48,7 +50,7 @@ def test_valid_tasks_can_be_loaded(spec: str) -> None:
 )
 def test_the_error_message_names_the_mistake(spec: str, expected: str) -> None:
     with pytest.raises(TaskError) as caught:
-        load_task(spec)
+        Replica.load(spec, 0).check()
     message = str(caught.value)
     assert expected in message
     assert message.endswith(".")

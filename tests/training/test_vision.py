@@ -14,7 +14,9 @@ import torch
 from grapevine.options.config import validated
 from grapevine.options.sources import DATA_VARIABLE, load
 from grapevine.sim.simulate import simulate
-from grapevine.training.task import TaskError, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import TaskError
 from grapevine.training.tasks.vision import CropAndFlip
 from grapevine.training.tasks.vision_data import DEBIAN_FOLDER, read_fashion_mnist
 from tests.training.torchvision_checks import fashion_files
@@ -50,7 +52,7 @@ def test_files_are_read_in_place_and_damage_is_reported(tmp_path: Path, folder: 
     assert set(tmp_path.rglob("*")) == before
     os.truncate(tmp_path / folder / f"t10k-labels-idx1-ubyte{suffix}", 11)
     with pytest.raises(TaskError, match=r"can't read .*t10k-labels"):
-        load_task("fashion-mnist")
+        Replica.load("fashion-mnist", 0).check()
 
 
 def test_an_empty_folder_and_another_dataset_are_reported(tmp_path: Path) -> None:
@@ -65,12 +67,12 @@ def test_an_empty_folder_and_another_dataset_are_reported(tmp_path: Path) -> Non
 @pytest.mark.parametrize("name", ["fashion-mnist", "cifar10"])
 def test_the_error_without_torchvision_names_the_extra(name: str) -> None:
     with pytest.raises(TaskError, match=r"grapevine-train\[vision\]"):
-        load_task(load({"task": name}, {DATA_VARIABLE: "data"}).task)
+        Replica.load(load({"task": name}, {DATA_VARIABLE: "data"}).task, 0).check()
 
 
 @pytest.mark.parametrize(("name", "size"), [("fashion-mnist", 9_226), ("cifar10", 269_722), ("cifar100", 275_572)])
 def test_the_models_have_the_documented_sizes(name: str, size: int) -> None:
-    assert sum(each.numel() for each in load_task(name, check=False).model().parameters()) == size
+    assert sum(each.numel() for each in load_task(name).model().parameters()) == size
 
 
 def test_images_are_shifted_and_mirrored_only_in_training() -> None:

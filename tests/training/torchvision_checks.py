@@ -22,7 +22,9 @@ import pytest
 
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
-from grapevine.training.task import TaskError, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import TaskError
 from grapevine.training.tasks.vision_data import data_folder, read_cifar
 
 PIXELS = np.random.default_rng(0).integers(256, size=(4, 3072), dtype=np.uint8)
@@ -64,7 +66,7 @@ def main() -> None:
     publish_cifar(datasets.CIFAR100, 100, url)
     fashion.mirrors = [url]
     with pytest.raises(TaskError, match=r"can't download FashionMNIST.*404"):
-        load_task("fashion-mnist")
+        Replica.load("fashion-mnist", 0).check()
     files = {f"{name}.gz": gzip.compress(content) for name, content in fashion_files().items()}
     fashion.resources = [(name, write(Path(name), content)) for name, content in files.items()]
     assert load_task("fashion-mnist").train_data()[7][1] == 7
@@ -81,7 +83,7 @@ def main() -> None:
 
     (data_folder() / datasets.CIFAR10.base_folder / "test_batch").write_bytes(b"")
     with pytest.raises(TaskError, match="damaged files"):
-        load_task("cifar10")
+        Replica.load("cifar10", 0).check()
 
 
 if __name__ == "__main__":

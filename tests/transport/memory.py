@@ -191,6 +191,11 @@ class MemoryDonor(PeerClient):
             raise PeerUnreachable(f"the peer at {self._address} has no state to copy")
         return bytearray(state.numpy().tobytes())
 
+    async def ask_script(self, question: bytes, most: int, timeout: float) -> bytearray:
+        if self._is_cut or (reply := await self._service().answer(question)) is None:
+            raise PeerUnreachable(f"the peer at {self._address} has no answer")
+        return bytearray(reply.numpy().tobytes())
+
     async def close(self) -> None:
         """Do nothing, because there is no connection."""
 

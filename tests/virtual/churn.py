@@ -8,6 +8,7 @@ from typing import NamedTuple, cast
 from unittest import mock
 
 from grapevine.training.evaluate import Evaluator
+from grapevine.training.replica import Replica
 from grapevine.transport.client import PeerUnreachable
 from grapevine.transport.control import ControlSender
 from grapevine.wire.gossip_pb2 import ControlMessage
@@ -62,7 +63,7 @@ def replace_a_fifth(num_peers: int, seconds: float) -> Result:
     }
     options = config(peers=num_peers, topology="random-regular", chunks=4, chunk_seconds=0.5, preset="lan", **task)
     num_bytes, put = 0, ControlSender.put
-    evaluator = Evaluator(SwitchableTask(), options.seed, options.eval_samples)
+    evaluator = Evaluator(Replica(SwitchableTask(), options.seed), options.eval_samples)
 
     def counting_put(sender: ControlSender, message: ControlMessage) -> None:
         nonlocal num_bytes

@@ -7,19 +7,20 @@ from itertools import count, islice
 
 from torch import Tensor
 
-from grapevine.assembly.parts import make_model, make_optimizer
+from grapevine.assembly.parts import make_optimizer
 from grapevine.options.config import Config
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream, partition_dataset
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task
+from grapevine.training.replica import Replica
 
 
 def models_alone(settings: Config) -> Iterator[Tensor]:
     """Yield the model [d] of one machine after each step. The next step changes this tensor."""
     task = load_task(settings.task)
     data = task.train_data()
-    model = make_model(settings, task)
-    worker = LocalGradientWorker(task, make_model(settings, task), data)
+    model = Replica(task, settings.seed).model
+    worker = LocalGradientWorker(task, Replica(task, settings.seed).model, data)
     optimizer = make_optimizer(settings, task, model, model.vector)
     size = settings.step_samples
     order = SampleStream(partition_dataset(task, data, 1, seed=settings.seed)[0], settings.seed, 0, size)

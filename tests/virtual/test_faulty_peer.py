@@ -68,9 +68,9 @@ def named_by(peer: Peer) -> list[int]:
 @pytest.mark.slow
 async def test_a_faulty_peer_is_named_does_no_harm_and_returns(options: dict[str, object], healthy_rounds: int) -> None:
     async with running(**options) as peers:
-        faulty, loss = peers[1], peers[1].task.loss
+        faulty, loss = peers[1], peers[1].replica.task.loss
         await train(faulty, healthy_rounds)
-        with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
+        with patch.object(faulty.replica.task, "loss", lambda *batch: 200 * loss(*batch)):
             await train(faulty, STREAK + 3 * len(peers))
             assert [named_by(peer) for peer in peers] == [[1]] * len(peers)
             solution = torch.arange(1.0, NUM_INPUTS + 1)
@@ -108,8 +108,8 @@ async def test_the_whole_stale_batches_of_a_straggler_are_no_outliers() -> None:
 @in_virtual_time
 async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> None:
     async with running(optimizer="adam", lr=0.01, local_steps=2, peers=3) as peers:
-        faulty, loss = peers[1], peers[1].task.loss
-        with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
+        faulty, loss = peers[1], peers[1].replica.task.loss
+        with patch.object(faulty.replica.task, "loss", lambda *batch: 200 * loss(*batch)):
             await train(faulty, 18)
         await train(faulty, 18 // 2 + 5)
         healthy, returned = [unpack((await peer.snapshots.take()).numpy().tobytes()) for peer in peers[:2]]
@@ -121,8 +121,8 @@ async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> N
 @in_virtual_time
 async def test_a_fast_faulty_peer_does_no_harm_before_the_first_batch_of_the_others() -> None:
     async with running(algorithm="ring-all-reduce", peers=3, straggler=("0=60x", "2=60x")) as peers:
-        faulty, loss = peers[1], peers[1].task.loss
-        with patch.object(faulty.task, "loss", lambda *batch: 200 * loss(*batch)):
+        faulty, loss = peers[1], peers[1].replica.task.loss
+        with patch.object(faulty.replica.task, "loss", lambda *batch: 200 * loss(*batch)):
             await train(faulty, 3)
             assert faulty.parts.trainer.samples.dropped > 0
             assert peers[0].runner.master.params.norm() < torch.arange(1.0, NUM_INPUTS + 1).norm()

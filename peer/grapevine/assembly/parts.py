@@ -53,7 +53,7 @@ from grapevine.training.devices import CPU
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.stragglers import Slowness, StragglerError, parse
-from grapevine.training.task import Task, TaskError, build_model
+from grapevine.training.task import Task, TaskError
 from grapevine.wire.compression import WireFormat, wire_format
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import (
@@ -319,14 +319,6 @@ def planned_samples(config: Config) -> int | None:
     return config.max_rounds * config.num_computing * config.batch_size * config.local_steps
 
 
-def project_schedule(config: Config, state: PeerState, local_optimizer: Optimizer | None) -> None:
-    """Make a peer's learning-rate schedule end with `--max-rounds`, however many samples the rounds contain."""
-    if config.max_samples is None and (rounds := config.max_rounds) and planned_samples(config):
-        for optimizer in (state.optimizer, local_optimizer):
-            if isinstance(optimizer, MasterOptimizer):
-                optimizer.projected = lambda: state.projected_clock(rounds)
-
-
 def make_round_settings(config: Config) -> RoundSettings:
     method = config.method
     return RoundSettings(
@@ -530,7 +522,16 @@ def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor)
 
     Raise TaskError, or ConfigError if the algorithm does not support this optimizer.
     """
-    made = MasterOptimizer(task, model.layout, params, config.optimizer, config.lr, planned_samples(config))
+    made = MasterOptimizer(
+        task,
+        model.layout,
+        params,
+        config.optimizer,
+        config.lr,
+        planned_samples(config),
+        model=model,
+        is_lr_given=config.is_lr_given,
+    )
     scales_gradients = isinstance(config.method, AsyncSGDOptions) and config.method.staleness_aware_lr
     if scales_gradients and not made.scales_with_gradient:
         which = config.optimizer if made.is_builtin else f"the optimizer of task {config.task}"
@@ -554,8 +555,3 @@ def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor)
             f"--task: {config.algorithm} needs plain SGD, not the optimizer of task {config.task}; remove the task's method optimizer()"
         )
     return made
-
-
-def make_model(config: Config, task: Task) -> FlatModel:
-    """Return a new model with the initial parameters, which are equal on all peers. Raise TaskError."""
-    return FlatModel(build_model(task, config.seed))

@@ -13,7 +13,7 @@ import hashlib
 import json
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -26,8 +26,8 @@ from grapevine.checkpoints.packing import DTYPES, is_intact, pack, read_metadata
 from grapevine.system.version import __version__
 
 #: The number of the file format, which each file contains. Increase it with a change after which earlier versions of Grapevine would read
-#: new files incorrectly.
-FORMAT: Final = 1
+#: new files incorrectly. Format 2 adds `task_state`; a snapshot without it still has format 1.
+FORMAT: Final = 2
 
 #: Nested dicts and lists of tensors, numbers, strings and None, as in the state of a torch optimizer.
 Tree: TypeAlias = Any
@@ -57,6 +57,7 @@ class Snapshot:
         algorithm: The attributes of the algorithm that `Algorithm.saved_attributes` names.
         edges: The state that the peer has for each of its neighbours (`Algorithm.edges`). The peer can use it after a restart, but other
             peers can't.
+        task_state: The rest of a task's state (`Replica.state_dict`), such as frozen parameters that have changed.
     """
 
     settings: Mapping[str, Any]
@@ -71,6 +72,7 @@ class Snapshot:
     optimizer: Mapping[str, Tree]
     algorithm: Mapping[str, Tree]
     edges: Mapping[Any, Tree]
+    task_state: Mapping[str, Tree] = field(default_factory=dict)
 
     @property
     def is_quarantined(self) -> bool:
@@ -79,8 +81,13 @@ class Snapshot:
     def pack(self) -> Tensor:
         """Return a copy of this state as the bytes [n] of a file. Raises BadSnapshot if the format does not support a value."""
         tensors: dict[str, Tensor] = {}
-        tree = _without_tensors({field.name: getattr(self, field.name) for field in fields(self)}, "", tensors)
-        metadata = {"grapevine": __version__, "format": str(FORMAT), "snapshot": json.dumps(tree)}
+        names = [each.name for each in fields(self) if self.task_state or each.name != "task_state"]
+        tree = _without_tensors({name: getattr(self, name) for name in names}, "", tensors)
+        metadata = {
+            "grapevine": __version__,
+            "format": str(FORMAT if self.task_state else 1),
+            "snapshot": json.dumps(tree),
+        }
         return pack(tensors, metadata, checksum=True)
 
 
@@ -168,7 +175,14 @@ def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:
 def _is_valid(snapshot: Snapshot) -> bool:
     """Return whether the values of a snapshot that are not tensors are valid."""
     numbers = (snapshot.peer, snapshot.round, snapshot.samples_clock, snapshot.position)
-    parts = (snapshot.settings, snapshot.integers, snapshot.optimizer, snapshot.algorithm, snapshot.edges)
+    parts = (
+        snapshot.settings,
+        snapshot.integers,
+        snapshot.optimizer,
+        snapshot.algorithm,
+        snapshot.edges,
+        snapshot.task_state,
+    )
     return (
         all(type(number) is int and 0 <= number < 1 << 63 for number in numbers)
         and all(isinstance(part, dict) for part in parts)

@@ -101,11 +101,14 @@ def simulate(
     parameters: Annotated[
         int, typer.Option("--parameters", min=1, help="With --task timing: number of float32 parameters of the model")
     ] = 50_826,
+    model_file: Annotated[
+        Path | None, typer.Option("--save", metavar="FILE", help="Save the final model in this safetensors file")
+    ] = None,
 ) -> None:
     """Simulate a cluster in virtual time, in one process: hundreds of peers, or thousands with --task timing."""
     from grapevine.cli.simulate import run_simulation
 
-    run_simulation(config, console, exact=exact, num_parameters=parameters)
+    run_simulation(config, console, exact=exact, num_parameters=parameters, save=model_file)
 
 
 @app.command()

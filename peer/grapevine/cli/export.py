@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 from rich.console import Console
@@ -14,7 +15,7 @@ from grapevine.checkpoints.phases import folder_of, last_phase
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, read, unpack
 from grapevine.cli.options import check_allowed
 from grapevine.members.records import Checkpoint, choose_start
-from grapevine.monitoring.report.model_file import ModelFile, NotSaved, saves_state_dict
+from grapevine.monitoring.report.model_file import ModelFile, NotSaved, pack_model, restore_replica
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.options.config import SCRIPT, validated
@@ -23,8 +24,8 @@ from grapevine.scripts.export import checkpoints_in, newest_state, write_mean, w
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
-from grapevine.training.flat import FlatModel
-from grapevine.training.task import TaskError, build_model, load_task
+from grapevine.training.replica import progress_of
+from grapevine.training.task import TaskError
 
 #: The largest training state (model, optimizer and so on) that is accepted from a running peer, in bytes.
 MAX_STATE_BYTES = 1 << 38
@@ -37,7 +38,7 @@ class Mean:
     """Averages the models of several peers. Only the running mean and one model are in memory at a time.
 
     With `shared-batch`, the result is the newest model instead, because older ones belong to idle or lagging peers. Quarantined peers are
-    left out, unless there are no others.
+    left out, unless there are no others. A task's local state is that of the most trained peer.
 
     Args:
         task: The task whose code the user allows to run on this host (--task).
@@ -67,6 +68,8 @@ class Mean:
             self.peers = [self.first.peer]
         else:
             self.first.model.add_(snapshot.model - self.first.model, alpha=1 / len(self.peers))
+            if progress_of(snapshot.task_state) > progress_of(self.first.task_state):
+                self.first = replace(self.first, integers=snapshot.integers, task_state=snapshot.task_state)
 
     def write(self, path: Path, reporter: Reporter) -> None:
         first = self.first
@@ -77,23 +80,26 @@ class Mean:
         if first.settings["task"] == SCRIPT:
             write_mean(first, len(self.peers), path, reporter)
             return
-        try:
-            task = load_task(first.settings["task"], check=False)
-            if FlatModel(build_model(task, first.settings["seed"])).layout.fingerprint() != first.fingerprint:
-                raise ConfigError(f"export: the model of task {first.settings['task']} has changed since this run")
-        except TaskError as error:
-            raise ConfigError(str(error)) from None
         config = validated({name: first.settings[name] for name in ("run", "task", "algorithm", "peers", "seed")})
-        with closing(ModelFile(OutputFile("--save", path), config)) as file:
+        config = config.model_copy(update={"optimizer": first.settings.get("optimizer", config.optimizer)})
+        try:
+            replica = restore_replica(config, first.integers, first.task_state, first.fingerprint)
+        except TaskError as error:
+            raise ConfigError(f"export: {error}") from None
+        facts = {"rounds": first.round, "samples": first.samples_clock}
+        with closing(ModelFile(OutputFile("--save", path))) as file:
             try:
-                file.save(task, first.model, first.integers, {"rounds": first.round, "samples": first.samples_clock})
+                file.check(first.model, facts)
             except NotSaved as error:
                 raise Fatal(ExitCode.CONFIG, str(error)) from None
+            file.write(packed := pack_model(config, replica, first.model, facts))
         what = f"the mean of {len(self.peers)} of {max(config.peers, max(self.peers) + 1)} peers"
         if _shares_batches(first) or config.peers == len(self.peers) == 1:
             what = f"the newest model, from peer {first.peer}"
         reporter.emit(f"round {first.round}: {what}", "exported", round=first.round, peers=len(self.peers))
-        reporter.model(path, is_state_dict=saves_state_dict(task))
+        reporter.model(path, is_state_dict=packed.is_state_dict)
+        if packed.error:
+            raise Fatal(ExitCode.TASK, packed.error)
 
 
 def _shares_batches(snapshot: Snapshot) -> bool:

@@ -152,10 +152,11 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
 
 def _check_task(task: str) -> None:
     """Raise Fatal if the task can't be loaded on this host."""
-    from grapevine.training.task import TaskError, load_task
+    from grapevine.training.loading import load_task_class
+    from grapevine.training.task import TaskError
 
     try:
-        load_task(task, check=False)
+        load_task_class(task)
     except TaskError as error:
         copy = f"; copy {_file_of(task)} from another host of the cluster to this folder" if ":" in task else ""
         raise Fatal(

@@ -149,10 +149,11 @@ def _defaults_of(task: str) -> Mapping[str, object]:
     """Return the defaults that a task sets. Raise Fatal if the task can't be loaded."""
     if task in (Config.model_fields["task"].default, TIMING):
         return {}  # these tasks have the defaults of the config; this avoids the import of torch
-    from grapevine.training.task import TaskError, load_task
+    from grapevine.training.loading import task_defaults
+    from grapevine.training.task import TaskError
 
     try:
-        return load_task(task, check=False).defaults
+        return task_defaults(task)
     except TaskError as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
 

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from rich.console import Console
 
+from grapevine.assembly.parts import parameter_server_of
 from grapevine.launch.tasks.results import Results
 from grapevine.monitoring.report.divergence import divergence
+from grapevine.monitoring.report.model_file import pack_model
+from grapevine.monitoring.report.observation import model_of
 from grapevine.monitoring.terminal.console import ProgressLine, Reporter
 from grapevine.monitoring.terminal.live import describe, summary
 from grapevine.options.config import TIMING, Config
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
-from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
 #: With more peers that share their batches, a simulation takes minutes.
 MANY_PEERS = 100
 
 
-def run_simulation(config: Config, console: Console, *, exact: bool, num_parameters: int) -> None:
+def run_simulation(
+    config: Config, console: Console, *, exact: bool, num_parameters: int, save: Path | None = None
+) -> None:
     """Simulate a run, write its report, and print its summary. The arguments are the options of the command. Raise Fatal or ConfigError."""
 
     def on_start() -> None:
@@ -35,8 +41,18 @@ def run_simulation(config: Config, console: Console, *, exact: bool, num_paramet
             seen = simulation.curve[-1]
             line.show(f"{seen.seconds:9.1f} virtual s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}")
 
-    with Results(config.model_copy(update={"save": Path("none")}), Reporter(console)) as results:
-        report = simulate(config, exact=exact, num_parameters=num_parameters, on_start=on_start, progress=on_progress)
+    def on_end(simulation: Simulation) -> None:
+        if save is not None and (peers := simulation.scored()):
+            mean = model_of(simulation.models(), peers, parameter_server_of(config))
+            facts = {"rounds": simulation.rounds, "samples": simulation.samples()}
+            results.save_model(mean, facts, partial(pack_model, config, simulation.replica))
+
+    if save is not None and config.task == TIMING:
+        raise ConfigError(f"--save: --task {TIMING} has no model; leave it out")
+    with Results(config.model_copy(update={"save": save or Path("none")}), Reporter(console)) as results:
+        report = simulate(
+            config, exact=exact, num_parameters=num_parameters, on_start=on_start, progress=on_progress, on_end=on_end
+        )
         _check_loss(report)
         results.write_report(report)
     if config.task == TIMING:

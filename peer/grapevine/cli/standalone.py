@@ -22,6 +22,7 @@ from grapevine.launch.slots.start import Slot, configured_slot
 from grapevine.launch.tasks.results import Results, loss_of, make_evaluator
 from grapevine.monitoring.evaluation import pause_after
 from grapevine.monitoring.report.divergence import is_suspicious
+from grapevine.monitoring.report.model_file import expected_bytes, pack_model
 from grapevine.monitoring.report.trackers import check_tracker
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.tracing import check_tracing
@@ -31,6 +32,7 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import detached, exit_after_sigterm
+from grapevine.training.task import TaskError
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
 TRACK_SECONDS: Final = 1.0
@@ -95,7 +97,8 @@ async def _run(
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
         async with open_peer(slot, Peer) as peer:
-            results.prepare(peer.task)
+            if slot.config.save is not None:
+                results.reserve(expected_bytes(peer.replica))
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
             results.connect(slot.number)
             results.explain_missing_model()
@@ -119,7 +122,7 @@ async def _run(
             results.seconds_to_target = outcome.seconds
         if peer.seconds() or outcome is not None:
             facts = _describe_model(peer, summary.as_dict(), reporter)
-            await asyncio.to_thread(results.save_model, peer.task, *peer.final_model(), facts)
+            await asyncio.to_thread(_save_model, peer, results, facts)
         if results.fatal is None and (outcome is not None or peer.has_own_limit):
             await _check_final_loss(peer, results, reporter)
         report = {**summary.as_dict(), "seconds_to_target": results.seconds_to_target, "error": None}
@@ -139,6 +142,14 @@ async def _run(
             reporter.emit(message, "said", style="red")
         await asyncio.to_thread(results.write_report, report)
     return report, bool(peer.resumed)
+
+
+def _save_model(peer: Peer, results: Results, facts: Mapping[str, object]) -> None:
+    try:
+        peer.load_final_state()
+    except TaskError as error:
+        results.fatal = results.fatal or Fatal(ExitCode.TASK, f"peer {peer.peer}: {error}")
+    results.save_model(peer.final_model()[0], facts, partial(pack_model, results.config, peer.replica))
 
 
 def _advise(peer: Peer, reporter: Reporter) -> None:
@@ -167,7 +178,7 @@ def _describe_model(peer: Peer, report: Mapping[str, Any], reporter: Reporter) -
 
 
 async def _check_final_loss(peer: Peer, results: Results, reporter: Reporter) -> None:
-    """Evaluate the saved model if it may have reached the target or diverged. Other runs are spared loading the data again."""
+    """Evaluate the saved model if it may have reached the target or diverged."""
     config, outcome = results.config, peer.outcome
     recent = peer.totals.train_loss if outcome is None else outcome.batch_loss
     is_required = config.target_loss or is_suspicious(recent)
@@ -177,7 +188,7 @@ async def _check_final_loss(peer: Peer, results: Results, reporter: Reporter) ->
         return
 
     def check(cancelled: IsCancelled) -> None:
-        evaluator = make_evaluator(config, peer.task)
+        evaluator = make_evaluator(config, peer.replica)
         loss = loss_of(evaluator, peer.final_model()[0], cancelled)
         results.check_target(loss, peer.seconds())
         results.check_loss(loss, evaluator, cancelled)
@@ -238,7 +249,7 @@ async def _watch_loss(peer: Peer, results: Results) -> None:
         return
     peer.health.watch("evaluation", background.current_work)
     try:
-        evaluator = await background.run(lambda _: make_evaluator(config, peer.task))
+        evaluator = make_evaluator(config, peer.replica)
         assert peer.end is not None
         elapsed = 0.0
         while True:

@@ -21,9 +21,7 @@ from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.devices import device_of_peer
-from grapevine.training.evaluate import Evaluator
 from grapevine.training.stragglers import Slowness
-from grapevine.training.task import load_task
 
 #: The options that also apply without a cluster.
 _KEPT = {
@@ -60,11 +58,10 @@ def train_alone(config: Config, *, simulated: bool) -> dict[str, Any]:
         torch.set_num_threads(1)  # like a peer
     started, device = time.monotonic(), device_of_peer("cpu" if simulated else config.device, 0)
     try:
-        task = load_task(config.task)
-        machine = SingleMachine(config, task, device)
+        machine = SingleMachine(config, device)
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
-    evaluator = Evaluator(task, config.seed, config.eval_samples, device, config.batch_size)
+    evaluator = machine.evaluator
     curve: list[Observation] = []
     reached, failure = None, None
     for steps, seconds in _evaluation_times(machine, config, simulated=simulated):

@@ -13,7 +13,7 @@ from grapevine.compare.cells import ALONE, Cell, load
 from grapevine.options.config import Config
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.system.exit_codes import ConfigError
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task_class
 
 #: For each run (`Cell.key`), the hashes of its "task", "topology" and "algorithm".
 Fingerprints = dict[str, dict[str, str]]
@@ -21,7 +21,7 @@ Fingerprints = dict[str, dict[str, str]]
 
 def make_fingerprints(configs: Mapping[Cell, Config], task: str) -> Fingerprints:
     """Return the fingerprints of the runs of a comparison, whose options must be valid."""
-    common = {"task": _hash_source(type(load_task(task, check=False)))} if is_class_spec(task) else {}
+    common = {"task": _hash_source(load_task_class(task))} if is_class_spec(task) else {}
     fingerprints: Fingerprints = {}
     for cell, config in configs.items():
         if cell.algorithm == ALONE:

@@ -66,6 +66,10 @@ class FinalModel(ABC):
     def _adopt(self, number: int, mean: Tensor, checksum: int, source: Member | None) -> None:
         """Keep and publish a final model. `source` is the record of the peer that had it, or None if this peer has computed it."""
 
+    async def _complete(self, source: Member | None) -> bool:
+        """Get the parts of a final model that are not in its vector, before `_adopt`. Return whether that succeeded."""
+        return True
+
     @property
     def _own(self) -> LoopProgress:
         return self._members.own.loop
@@ -90,6 +94,7 @@ class FinalModel(ABC):
                 await self._follow(self._members.held[source].member, round)
         elif is_due and self._leader(number, others) == self._control.peer and self._partitions.is_settled():
             mean = await (self._copy(round) if self._has_one_model else self._average(others, round))
+            await self._complete(None)
             self._adopt(number, mean, await asyncio.to_thread(checksum, mean), None)
 
     async def _average(self, others: Collection[int], round: int) -> Tensor:
@@ -105,7 +110,11 @@ class FinalModel(ABC):
             if await asyncio.to_thread(checksum, mean) != source.loop.checksum:
                 self._ending.failed_fetches[source.slot] += source.slot in self._control.transport.linked()
                 return
-        self._adopt(source.loop.mean, mean, source.loop.checksum, source)
+        if await self._complete(source):
+            self._adopt(source.loop.mean, mean, source.loop.checksum, source)
+        else:
+            self.means.received = mean
+            self._ending.failed_fetches[source.slot] += source.slot in self._control.transport.linked()
 
     async def _read(self, place: slice, round: int) -> Tensor:
         """Return a copy of a slice of the model. Rounds may continue, so the lock is needed to avoid reading during the mixing."""

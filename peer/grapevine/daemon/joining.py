@@ -470,9 +470,9 @@ class JoiningWithState(Joining):
 
     async def _restore_site(self, *, is_late: bool) -> None:
         """Add a site's private state from its newest checkpoint to the state of another site. Raises BadSnapshot."""
-        if (self._config.task, self._config.partition) == (SCRIPT, "own") and self._checkpoints.found:
+        if self._config.partition == "own" and self._checkpoints.found:
             own = await self._checkpoints.read(self._checkpoints.found[-1].round)
-            self._snapshots.restore_script(own, is_late=is_late)
+            self._snapshots.restore_private(own, is_late=is_late)
 
     async def _receive(self, peer: int) -> Snapshot | None:
         """Copy the training state of another peer and return it. Return None if it sends none. Raises BadSnapshot if it is invalid."""

@@ -46,7 +46,8 @@ from grapevine.system.logs import event
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT, Samples, Verdict
 from grapevine.training.chunks.gradient_process import GradientWorkerDied, GradientWorkerFailed
 from grapevine.training.chunks.trainer import ChunkEvent, Trainer
-from grapevine.training.task import Task
+from grapevine.training.replica import Replica
+from grapevine.training.task import TaskError
 from grapevine.transport.base import ExchangeKey, Transport
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
 from grapevine.wire.gossip_pb2 import StatusReply
@@ -152,7 +153,7 @@ class Peer(BasePeer):
                 shapes=parts.shapes,
             )
         self.end = None if parts.task is None else self._make_end()
-        self._evaluation = Evaluation(parts.task, config, self.runner.snapshot)
+        self._evaluation = Evaluation(parts.replica, config, self.runner.snapshot)
         self.monitor.evaluation = self._evaluation.latest
         self.health.watch("evaluation", self._evaluation.current_work)
         if isinstance(parts.trainer, Trainer):
@@ -175,6 +176,7 @@ class Peer(BasePeer):
             end.changed.set()
 
         control.on_membership, control.neighbors.is_in_use = see_records, end.means.uses
+        self.answer = end.rest.answer
         end.is_behind = lambda: steps is not None and steps.is_behind
         return end
 
@@ -189,9 +191,9 @@ class Peer(BasePeer):
         return None if self.end is None else self.end.outcome
 
     @property
-    def task(self) -> Task:
-        assert self.parts.task is not None, "the training loop is a script of the user, without a task"
-        return self.parts.task
+    def replica(self) -> Replica:
+        assert self.parts.replica is not None, "the training loop is a script of the user, without a task"
+        return self.parts.replica
 
     # life cycle
 
@@ -203,7 +205,6 @@ class Peer(BasePeer):
         """
         control = self.control
         async with self._running():
-            await self._evaluation.prepare()
             if (end := self.end) is None:
                 await self._join(address_book, self._checkpoints.found)
             else:
@@ -258,6 +259,8 @@ class Peer(BasePeer):
             self._raise_fatal()
             if task_steps is not None and task_steps.has_ended:
                 self._reach_limit(COMPLETE)
+        except TaskError as error:
+            raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
         except RoundBroken as broken:
             self._raise_fatal()
             if not await self._has_left_in_order(broken.peer):
@@ -402,6 +405,7 @@ class Peer(BasePeer):
             self._stopped_at = at = min(self._stopped_at, self._loop.time())
             self._checkpoints.stop_by = at + stopping.CHECKPOINT_SECONDS + self._write_seconds
             self.monitor.scrape_by = at + stopping.SCRAPE_SECONDS
+        self._evaluation.cancel()  # the last round may need the module
         super().request_stop(reason, is_complete=is_complete, has_failed=has_failed)
 
     @property
@@ -477,7 +481,7 @@ class Peer(BasePeer):
         if isinstance(error, GradientWorkerDied):
             self._fail(Fatal(ExitCode.LOST, f"{name}: its trainer process {error}"))
         elif error is not None:
-            kind = "" if isinstance(error, GradientWorkerFailed) else f"{type(error).__name__}: "
+            kind = "" if isinstance(error, GradientWorkerFailed | TaskError) else f"{type(error).__name__}: "
             self._fail(Fatal(ExitCode.TASK, f"{name}: the task failed: {kind}{error}"))
         elif event.nonfinite_in_a_row >= NONFINITE_LIMIT:
             why = f"{event.nonfinite_in_a_row} chunks in a row had NaN or infinite gradients"
@@ -489,6 +493,12 @@ class Peer(BasePeer):
     def final_model(self) -> tuple[Tensor, Mapping[str, Tensor]]:
         """Return (the parameters [d], the integer buffers by name) of the run's final model, or else of this peer's replica."""
         return (self.end.model() if self.end else None) or (self.runner.master.params.cpu(), self.parts.integers)
+
+    def load_final_state(self) -> None:
+        """After the training, give the replica the state of `final_model`. This blocks. Raises TaskError."""
+        _, integers = self.final_model()
+        self.replica.end_training()
+        self.replica.load_state_dict(self.end.rest.state if self.end and self.outcome else {}, integers)
 
     async def snapshot(self) -> tuple[int, Tensor]:
         return await self.runner.snapshot()

@@ -16,10 +16,6 @@ from torch.utils.data import Dataset
 from grapevine.assembly.elasticity import MAX_GROWTH, growth_obstacle, schedule_of_peer
 from grapevine.assembly.parts import (
     handshake_options,
-    make_accumulator,
-    make_algorithm,
-    make_model,
-    make_optimizer,
     make_policy,
     make_real_scenario,
     make_schedule,
@@ -28,28 +24,38 @@ from grapevine.assembly.parts import (
     make_stream,
     mixes_on_device,
     nominal_chunk_seconds,
-    project_schedule,
 )
 from grapevine.assembly.private_seeds import private_seeds
 from grapevine.assembly.splitting import make_planner
-from grapevine.daemon.trainer_choice import TrainerKind, first_chunk, local_peers, make_gradient_worker
+from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
+from grapevine.daemon.trainer_choice import (
+    TrainerKind,
+    first_chunk,
+    is_heavy,
+    local_peers,
+    make_gradient_worker,
+    num_cores,
+)
 from grapevine.gossip.core.algorithm import Algorithm, Optimizer
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.gossip.round_closing.policies import ClosingPolicy
 from grapevine.options.config import Config, flag
 from grapevine.options.scenario import Scenario
+from grapevine.system.allocator import keep_free_memory
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
 from grapevine.system.torch_internals import BatchNorm
-from grapevine.training.chunks.accumulator import Samples
+from grapevine.training.chunks.accumulator import Accumulator, Samples
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
-from grapevine.training.data import with_shards
+from grapevine.training.data import ShardedStream, with_shards
 from grapevine.training.devices import CPU, device_of_peer, free_bytes, has_streams
-from grapevine.training.flat import FlatModel, Layout
+from grapevine.training.loading import load_task_class
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.problem import describe_problem
-from grapevine.training.task import Task, build_model, check_task, load_task
+from grapevine.training.replica import Replica
+from grapevine.training.rollback import Rollback
+from grapevine.training.task import Task
 from grapevine.transport.base import Identity
 from grapevine_topology import Schedule
 
@@ -105,20 +111,17 @@ class Parts:
     """The components of a peer, except for the transport.
 
     Attributes:
-        task: None if the training loop is a script of the user.
+        replica: The task's objects. None if the training loop is a script of the user.
         trainer_kind: Whether a thread or a process computes the gradients.
         fingerprint: A hash of the names, shapes and dtypes in the model. It must be equal on all peers.
-        integers: The integer buffers of the model in the trainer, by name.
-        data: The training set, for `warm_up`. None if another process computes the gradients, because then only that process may read the
-            data. Also None for a mostly frozen model, because the warm-up would copy it.
-        layout: The tensors in the vector of a task.
+        data: The training set as the peer reads it, for `warm_up`.
         min_samples: How many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
         shapes: The shapes of the trained parameters of a task.
         gradient_worker: Computes the gradients of a task. Once the trainer has started, only the trainer may use it.
         model_bytes: The size of all parameters of a task, including frozen ones.
     """
 
-    task: Task | None
+    replica: Replica | None
     schedule: Schedule
     scenario: Scenario
     algorithm: Algorithm
@@ -127,13 +130,20 @@ class Parts:
     trainer_kind: TrainerKind
     fingerprint: str
     identity: Identity
-    integers: Mapping[str, Tensor]
-    data: Dataset[Any] | None
-    layout: Layout | None = None
+    data: Dataset[Any] | None = None
     min_samples: int = 1
     shapes: tuple[tuple[int, ...], ...] = ()
     gradient_worker: GradientWorker | None = None
     model_bytes: int = 0
+
+    @property
+    def task(self) -> Task | None:
+        return None if self.replica is None else self.replica.task
+
+    @property
+    def integers(self) -> Mapping[str, Tensor]:
+        """The integer buffers of a task's model, by name."""
+        return {} if self.replica is None else self.replica.model.integers
 
 
 def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str, **more: str) -> Identity:
@@ -154,69 +164,87 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     Args:
         notify: A function that the trainer calls after each chunk.
     """
-    task = load_task(config.task, check=False)
+    load_task_class(config.task)
     device = device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
-    data = check_task(task)
+    if private := private_seeds(config, peer):  # the step hook may run where no chunk seeds the generators
+        seed_cpu_generators(secrets.randbits(63) | SECRET_BIT)
+    replica = load_replica(config, private)
+    task, module = replica.task, replica.module
     scenario = make_real_scenario(config)
     schedule = schedule_of_peer(config, make_schedule(config), peer)
     if peer >= config.peers and (obstacle := growth_obstacle(config, schedule)):
         raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}, and {obstacle}")
     # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
-    shares = make_shares(config, task, data, peer + 1)
-    data = with_shards(task, data, shares[0])
-    order = partial(make_stream, config, shares, peer, private_seeds(config, peer))
-    if config.has_private_randomness:  # the step hook may run where no chunk seeds the generators
-        seed_cpu_generators(secrets.randbits(63) | SECRET_BIT)
-    module = build_model(task, config.seed)
+    shares = make_shares(config, task, replica.train_data, peer + 1)
+    data = with_shards(task, replica.train_data, shares[0])
+    order = partial(make_stream, config, shares, peer, private)
     problem = describe_problem(data, module, is_private=config.partition == "own")
-    # A mostly frozen model has a small vector, and a second copy of its weights may not fit into memory.
-    is_frozen = sum(-each.numel() if each.requires_grad else each.numel() for each in module.parameters()) > 0
-    master = FlatModel(module) if is_frozen else None
     # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
-    gradient_worker, trainer_kind = make_gradient_worker(config, peer, task, data, order(), module)
+    gradient_worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order())
     try:
-        master = master or make_model(config, task)
-        fingerprint = master.layout.fingerprint()
-        device = device if trainer_kind == "thread" else CPU
-        vector, optimizer = master.vector, make_optimizer(config, task, master, master.vector)
-        if mixes_on_device(config) and optimizer.supports_any_device and _has_room(config, peer, device, vector):
-            optimizer = make_optimizer(config, task, master, vector := vector.to(device))
-        algorithm = make_algorithm(config, peer, vector, optimizer)
-        accumulator = make_accumulator(
-            config,
-            vector,
-            partial(make_optimizer, config, task, master),
-            owns_worker=True,
-            num_params=algorithm.state.num_parameters,
-            device=device,
-        )
+        initialize(config, replica, shares)
+        layout, device = replica.model.layout, device if trainer_kind == "thread" else CPU
+        fingerprint = layout.fingerprint()
+        algorithm, accumulator = _make_training(config, peer, replica, device)
+        if replica.findings.initialized:
+            gradient_worker.load(algorithm.state.params)
         stragglers, chunk_seconds = (
             make_stragglers(config, scenario, peer + 1)[peer],
             nominal_chunk_seconds(config, scenario),
         )
-        project_schedule(config, algorithm.state, accumulator.local_optimizer)
         planner = make_planner(config, is_emulated=bool(chunk_seconds or stragglers.trace or stragglers.draws))
+        cores = num_cores(config, peer) if trainer_kind == "thread" and is_heavy(replica) else 1
+        written = (
+            {"the number of values that the forward pass writes to": str(layout.num_buffers)} if layout.written else {}
+        )
         return Parts(
-            task=task,
+            replica=replica,
             schedule=schedule,
             scenario=scenario,
             algorithm=algorithm,
             closing=make_policy(config, peer),
-            trainer=Trainer(gradient_worker, order(), accumulator, stragglers, chunk_seconds, notify, planner=planner),
+            trainer=Trainer(
+                gradient_worker,
+                order(),
+                accumulator,
+                stragglers,
+                chunk_seconds,
+                notify,
+                planner=planner,
+                num_threads=cores,
+            ),
             gradient_worker=gradient_worker,
             trainer_kind=trainer_kind,
             fingerprint=fingerprint,
-            identity=replace(identity(config, peer, schedule, fingerprint), problem=problem),
-            integers=gradient_worker.integers,
-            data=data if trainer_kind == "thread" and not is_frozen else None,
-            layout=master.layout,
-            model_bytes=sum(each.numel() * each.element_size() for each in master.module.parameters()),
-            min_samples=1 + any(isinstance(layer, BatchNorm) for layer in master.module.modules()),
-            shapes=tuple((*each.shape,) for each in master.layout.parameters(master.vector).values()),
+            identity=replace(identity(config, peer, schedule, fingerprint, **written), problem=problem),
+            data=data,
+            model_bytes=sum(each.numel() * each.element_size() for each in module.parameters()),
+            min_samples=1 + any(isinstance(layer, BatchNorm) for layer in module.modules()),
+            shapes=tuple((*each.shape,) for each in replica.model.parameters()),
         )
     except BaseException:
         gradient_worker.close()
         raise
+
+
+def _make_training(config: Config, peer: int, replica: Replica, device: torch.device) -> tuple[Algorithm, Accumulator]:
+    """Return the algorithm and the accumulator, with the peer's model on the device if the optimizer supports that."""
+    model = replica.model
+
+    def make(place: torch.device) -> tuple[Algorithm, Accumulator]:
+        vector, optimizer = model.vector.to(place, copy=True), partial(optimizer_of, config, replica)
+        return make_training(
+            config, peer, vector, optimizer, num_params=model.layout.num_params, owns_worker=True, device=device
+        )
+
+    if mixes_on_device(config) and _has_room(config, peer, device, model.vector):
+        before = Rollback([replica.task, model.registry.objects])
+        algorithm, accumulator = make(device)
+        assert isinstance(algorithm.state.optimizer, MasterOptimizer)
+        if algorithm.state.optimizer.supports_any_device:
+            return algorithm, accumulator
+        before.restore()
+    return make(CPU)
 
 
 def _has_room(config: Config, peer: int, device: torch.device, vector: Tensor) -> bool:
@@ -228,22 +256,21 @@ def _has_room(config: Config, peer: int, device: torch.device, vector: Tensor) -
 
 
 def warm_up(config: Config, parts: Parts) -> None:
-    """Compute the gradient of one chunk and one step of the optimizer, and discard the results. The peer does not change.
+    """Compute the gradient of one chunk, and discard it. Call this before the process starts threads.
 
-    The first calls of torch functions are slow. Without this, they would delay the first round. Without `parts.data`, this function only
-    runs the step. A gradient process computes a first chunk itself.
+    The first calls of torch functions are slow. Without this, they would delay the first round. A gradient process warms up itself.
     """
-    if parts.task is None or parts.layout is None:
+    if parts.replica is None or parts.data is None:
         return  # the training loop is a script in another process
     assert isinstance(parts.trainer, Trainer)
+    worker, peer = parts.gradient_worker, parts.identity.peer
+    if isinstance(worker, LocalGradientWorker):
+        if is_heavy(parts.replica):
+            keep_free_memory()
+        with suppress(Exception):  # the first chunk of the training reports the error of a task
+            if parts.replica.task.loader.get("num_workers") and peer != config.method.idle_peer:
+                worker.start_loader(peer if config.method.shares_batches else 0)  # the position seeds the workers
+            shards = parts.data.shards if isinstance(parts.data, ShardedStream) else ()  # it may have only its own
+            own = shards[peer % len(shards)] if shards else parts.data
+            worker.warm_up(own, len(first_chunk(config, peer, parts.data)))
     parts.trainer.check_split()
-    with suppress(Exception):  # the first chunk of the training reports the error of a task
-        if parts.data is None:
-            vector, gradient = torch.zeros(parts.layout.dim), torch.zeros(parts.layout.dim)
-        else:
-            device = device_of_peer(config.device, parts.identity.peer)
-            model = FlatModel(build_model(parts.task, config.seed).to(device))
-            worker = LocalGradientWorker(parts.task, model, parts.data)
-            gradient = worker.compute(first_chunk(config, parts.identity.peer, parts.data)).gradient
-            vector, gradient = (each.to(parts.algorithm.state.params.device) for each in (model.vector, gradient))
-        MasterOptimizer(parts.task, parts.layout, vector, config.optimizer, config.lr).step(gradient, 0)

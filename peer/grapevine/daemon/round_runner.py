@@ -131,6 +131,11 @@ class RoundRunner:
         self._loop = asyncio.get_running_loop()
         self._exchanges_changed = Change()
         self._is_small = state.params.is_cpu and state.params.numel() <= INLINE // state.wire.work
+        optimizer = parts.trainer.local_optimizer or state.optimizer
+        self._step_lock = optimizer.lock if isinstance(optimizer, MasterOptimizer) else None
+        # A local step waits for that lock with the trainer's own, which `off_loop` would take in the other order.
+        self._is_small &= self._step_lock is None or parts.trainer.local_optimizer is None
+        self._num_queued = 0  # of the calls on the math thread
         self._math_thread = ThreadPoolExecutor(1, thread_name_prefix="grapevine-math")
         self._math_calls, self._is_in_math = 0, False
         self._view_timer: asyncio.TimerHandle | None = None
@@ -168,8 +173,23 @@ class RoundRunner:
             self._view_timer.cancel()
 
     async def off_loop(self, work: Callable[[], T]) -> T:
-        """Run a function on the math thread, so that it does not block the event loop. With small vectors, run it directly."""
-        return work() if self._is_small else await self._loop.run_in_executor(self._math_thread, self._tracked, work)
+        """Run a function on the math thread, so that it does not block the event loop.
+
+        With small vectors, run it directly, unless an optimizer step might have to wait for the objects of the task.
+        """
+        if self._is_small and not (self._num_queued or self._is_in_math):
+            if self._step_lock is None:
+                return work()
+            if self._step_lock.acquire(0):
+                try:
+                    return work()
+                finally:
+                    self._step_lock.release()
+        self._num_queued += 1
+        try:
+            return await self._loop.run_in_executor(self._math_thread, self._tracked, work)
+        finally:
+            self._num_queued -= 1
 
     def current_work(self) -> int | None:
         """Return a number that changes with each function on the math thread, such as an optimizer step, or None if none runs."""

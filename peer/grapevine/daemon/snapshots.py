@@ -14,10 +14,12 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
 from torch import Tensor
+from torch.nn.functional import pad
 
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, pack_tree, unpack, unpack_tree
@@ -32,6 +34,7 @@ from grapevine.members.records import State
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
+from grapevine.training.task import TaskError
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
@@ -39,7 +42,7 @@ log = logging.getLogger("grapevine.peer")
 
 #: The options that a snapshot contains. A peer compares them with its own when it loads the snapshot.
 SETTINGS: Final = ("run", "task", "algorithm", "optimizer", "peers", "seed")
-#: The room for a script's variables and other models, whose size does not depend on the trained model. A site sends none.
+#: The room for a script's variables or a task's local state, whose size does not depend on the trained model. A site sends only its model.
 VARIABLE_BYTES: Final = 16 << 30
 
 
@@ -60,8 +63,8 @@ class Snapshots:
         self, config: Config, parts: Parts, control: ControlLinks, runner: RoundRunner, seconds: Callable[[], float]
     ) -> None:
         self.seconds_before = 0.0
-        self.max_bytes = 16 * runner.master.params.nbytes + (64 << 20)
-        if parts.task is None and config.partition != "own":
+        self.max_bytes = 16 * runner.master.params.nbytes + parts.model_bytes + (64 << 20)
+        if config.partition != "own":
             self.max_bytes += VARIABLE_BYTES
         self.optimizer_state: Callable[[bool], Awaitable[Callable[[], dict[str, Any]]]] | None = None
         self.has_common_optimizer = parts.trainer.local_optimizer is None
@@ -146,6 +149,7 @@ class Snapshots:
             settings["sample counts"] = clock.to_share()
 
         def pack() -> Tensor:
+            task_state = self._task_state(is_own=with_edges)
             with self._runner.master.lock:
                 model = algorithm.model_to_share()
                 if not is_finite(model):
@@ -163,9 +167,20 @@ class Snapshots:
                     optimizer=(of_script or self._optimizer.state_dict)(),
                     algorithm={name: getattr(algorithm, name) for name in algorithm.saved_attributes},
                     edges=algorithm.edges() if with_edges else {},
+                    task_state=task_state,
                 ).pack()
 
         return await self._runner.off_loop(pack)
+
+    def _task_state(self, *, is_own: bool) -> dict[str, Any]:
+        if (replica := self._parts.replica) is None:
+            return {}
+        try:
+            state = replica.state_dict(only_module=self._config.partition == "own" and not is_own)
+        except TaskError as error:
+            raise BadSnapshot(f"lacks a part of the task: {error}".removesuffix(".")) from None
+        replica.local_state.warn_about_unsaved(state)
+        return state
 
     # snapshots of other peers
 
@@ -233,12 +248,14 @@ class Snapshots:
     # loading
 
     async def take_over(self, snapshot: Snapshot, round: int) -> None:
-        """Continue in that round with the snapshot of another peer, during the training. Load only the state that is equal on all peers."""
+        """Continue in that round with the snapshot of another peer, during the training."""
         await self._runner.off_loop(lambda: self._load(snapshot, {}, has_optimizer=self.has_common_optimizer))
+        await self._runner.off_loop(lambda: self._load_task_state(snapshot.task_state, snapshot.integers))
         await self._runner.resume(round, (snapshot.samples_clock, snapshot.model))
 
     async def restore(self, snapshot: Snapshot) -> None:
         """Load a snapshot of any peer before the training starts. The state of another algorithm or optimizer is not loaded."""
+        snapshot = self._with_offsets(snapshot)
         old = snapshot.settings
         same_task = old.get("task") == self._config.task
         same_algorithm = old.get("algorithm") == self._config.algorithm
@@ -251,6 +268,7 @@ class Snapshots:
             await self._runner.off_loop(load)
         else:
             load()  # on the event loop, as no message may be handled until `resume` has ended
+        self._load_task_state(snapshot.task_state, snapshot.integers)
         if same_algorithm and same_data and snapshot.edges:
             try:
                 self._parts.algorithm.restore_edges(snapshot.edges)
@@ -266,6 +284,38 @@ class Snapshots:
             clock.inherit(old.get("sample counts"))
         self.seconds_before = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
+
+    def _with_offsets(self, snapshot: Snapshot) -> Snapshot:
+        """Migrate a snapshot of format 1, whose vectors have no offsets for the parameters that the forward pass writes to."""
+        if self._parts.replica is None or not self._parts.replica.written or snapshot.task_state:
+            return snapshot
+        size, dim = snapshot.model.numel(), self._parts.replica.model.layout.dim
+
+        def padded(name: str, saved: Any) -> Any:
+            live = getattr(self._parts.algorithm, name, None)
+            is_short = (
+                isinstance(saved, Tensor)
+                and isinstance(live, Tensor)
+                and (saved.shape, live.shape) == ((size,), (dim,))
+            )
+            return pad(saved, (0, dim - size)) if is_short else saved
+
+        algorithm = {name: padded(name, saved) for name, saved in snapshot.algorithm.items()}
+        return replace(snapshot, model=pad(snapshot.model, (0, dim - size)), algorithm=algorithm, edges={})
+
+    def _load_task_state(self, state: Mapping[str, Any], integers: Mapping[str, Tensor]) -> None:
+        try:
+            if self._parts.replica is not None:
+                self._parts.replica.load_state_dict(state, integers)
+        except TaskError as error:
+            raise BadSnapshot(f"can't be used: {error}".removesuffix(".")) from None
+
+    def restore_private(self, snapshot: Snapshot, *, is_late: bool) -> None:
+        """Load only the private state of a site, which other sites never send, from an older local checkpoint."""
+        if self._parts.replica is None:
+            self.restore_script(snapshot, is_late=is_late)
+        else:
+            self._load_task_state({name: part for name, part in snapshot.task_state.items() if name != "module"}, {})
 
     def restore_script(self, snapshot: Snapshot, *, is_late: bool = False) -> None:
         """Load only the script's private state, which other sites never send, from an older local checkpoint.

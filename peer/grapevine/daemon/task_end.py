@@ -4,6 +4,7 @@ A peer that has reached the run's limit stays until all reachable peers have the
 during the training, and publishes the first one that is good enough. The replicas never change, so a run can resume exactly.
 
 The integer buffers are those of the leader, because a mean of integers is no integer. They follow the model in the same vector.
+Other state, such as an EMA teacher, is copied separately (final_state.py).
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from torch import Tensor
 from grapevine.assembly.parts import has_replicas, parameter_server_of
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.final_model import FinalModel
+from grapevine.daemon.final_state import FinalState
 from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.partition_watch import PartitionWatch
 from grapevine.daemon.peer_parts import Parts
@@ -71,6 +73,7 @@ class TaskEnd(FinalModel):
         stop: Ends the training of this peer with a reason, because the run is complete.
 
     Attributes:
+        rest: The state of the final model that is not in its vector.
         changed: The owner sets it after each urgent change of the records.
         is_behind: Returns whether this peer lacks steps of the common model.
     """
@@ -92,6 +95,8 @@ class TaskEnd(FinalModel):
         ending = TaskEnding(max(config.round_timeout, MIN_PATIENCE_SECONDS), self._server, has_one_model=one)
         size = self._size + len(pack_integers(parts.integers))
         super().__init__(control, runner, partitions, ending, size, config.round_timeout, has_one_model=one)
+        assert parts.replica is not None
+        self.rest = FinalState(parts.replica, control, config.round_timeout, is_private=config.partition == "own")
         self.limits = Limits(*(getattr(config, name) or 0.0 for name in Limits._fields))
         self.changed = asyncio.Event()
         self.is_behind: Callable[[], bool] = lambda: False
@@ -109,7 +114,8 @@ class TaskEnd(FinalModel):
         """Return the final model [d] and its integer buffers, if this peer has them."""
         if (mean := self.means.mean) is None:
             return None
-        return mean[: self._size], unpack_integers(mean[self._size :], self._parts.integers)
+        integers = self.rest.state.get("integers") or unpack_integers(mean[self._size :], self._parts.integers)
+        return mean[: self._size], integers
 
     def missing_sites(self) -> str:
         """Return the error message for a complete run that lacks the private data of a site, or ""."""
@@ -163,7 +169,7 @@ class TaskEnd(FinalModel):
         while True:
             samples = self._runner.totals.samples
             await asyncio.sleep(self._ending.patience / 4)
-            if self._is_transferring or self._runner.totals.samples > samples:
+            if self._is_transferring or self.rest.num_transfers or self._runner.totals.samples > samples:
                 self._publish(loop=self._own._replace(rounds=self._own.rounds + 1))
 
     async def check_target(self, loss_of: Callable[[Tensor], Awaitable[float]], seconds: float) -> None:
@@ -186,6 +192,7 @@ class TaskEnd(FinalModel):
         outcome = self._outcome(is_early=True)._replace(target_loss=self.limits.target_loss, seconds=seconds)
         if await loss_of(model[: self._size]) <= outcome.target_loss:
             crc = await asyncio.to_thread(checksum, model)
+            await self._complete(None)
             if self._members.own.state is State.TRAINING:
                 self._keep(model, crc, outcome)
 
@@ -262,7 +269,10 @@ class TaskEnd(FinalModel):
 
     def _keep(self, model: Tensor, checksum: int, outcome: Outcome) -> None:
         self.means.mean = model
-        self._publish(loop=self._own._replace(mean=1, checksum=checksum), outcome=outcome)
+        self._publish(
+            loop=self._own._replace(mean=1, checksum=checksum),
+            outcome=outcome._replace(has_state=bool(self.rest.state)),
+        )
 
     # `FinalModel`
 
@@ -276,6 +286,12 @@ class TaskEnd(FinalModel):
     def _excluded(self) -> set[int]:
         unusable = (j for j, each in self._peers().items() if each.loop.is_skipping or each.state < State.TRAINING)
         return super()._excluded().union(unusable)
+
+    async def _complete(self, source: Member | None) -> bool:
+        if source is not None:
+            return await self.rest.follow(source.slot, has_state=source.outcome.has_state)
+        await self.rest.choose(self._peers().keys() - {self._control.peer, *self._excluded()})
+        return True
 
     def _adopt(self, number: int, mean: Tensor, checksum: int, source: Member | None) -> None:
         if source is not None:

@@ -1,14 +1,7 @@
 """Chooses whether a thread or a separate process computes the gradients of a peer (`--trainer`). See docs/guides/own-task.md.
 
-`--trainer auto` chooses a process if the model is large and on the CPU. But in these cases a process is not possible, so a thread computes
-the gradients:
-
-- on a system other than Linux,
-- if this process already has other threads, which a fork does not copy,
-- if the new process fails in its first computation, or does not finish it.
-
-So `auto` works whenever a thread works. With `--trainer process`, the peer stops with an error in these cases. On a GPU, it logs a warning
-and uses a thread.
+A process has its own copy of the task, so only `--trainer process` selects one. Even then a thread computes, with a warning, if the task
+has state that the two copies would not share, or if the process fails on a GPU.
 """
 
 from __future__ import annotations
@@ -22,7 +15,6 @@ from pathlib import Path
 from typing import Any, Final, Literal
 
 import numpy as np
-import torch
 from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.options.config import Config
@@ -33,63 +25,79 @@ from grapevine.training.chunks.gradient_process import (
     GradientProcess,
     GradientWorkerDied,
     GradientWorkerFailed,
-    shared_model,
+    shared_vector,
 )
 from grapevine.training.data import Indices, SampleStream, ShardedStream
 from grapevine.training.devices import device_of_peer
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import Task, build_model, num_samples
+from grapevine.training.local_state import UnchangedEntries
+from grapevine.training.replica import Replica
+from grapevine.training.task import has_step_code, num_samples, overrides
 
 log = logging.getLogger("grapevine.peer")
 
 TrainerKind = Literal["thread", "process"]
 
-#: With `--trainer auto`, a process computes the gradients if the model has at least this many elements.
-#:
-#: A thread shares Python's interpreter lock with the exchanges of the peer, so they slow each other down. This loss grows with the size of
-#: the model. A process costs the same for every model: two messages for each chunk. Between 0.3 and 2.4 million elements both are equally
-#: fast.
-PROCESS_FROM: Final = 2_000_000
+#: A model with at least this many parameters is computed on several cores.
+HEAVY_FROM: Final = 2_000_000
 
 #: The cgroup file with a container's CPU quota and period.
 CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
 
-#: If the new process uses no processor time for this long during its first chunk, it hangs. `auto` then uses a thread.
+#: If the new process uses no processor time for this long during its first chunk, it hangs.
 STALLED_SECONDS: Final = 5.0
 
 
 def make_gradient_worker(
     config: Config,
     peer: int,
-    task: Task,
+    replica: Replica,
     data: Dataset[Any],
     order: SampleStream | None = None,
-    module: torch.nn.Module | None = None,
 ) -> tuple[LocalGradientWorker | GradientProcess, TrainerKind]:
     """Return (the object that computes the gradients of a peer, its kind). Raises ConfigError if `--trainer process` is not possible.
 
     Call this before the process starts threads, and before it allocates the vectors of the peer, of which a fork would keep a copy.
-
-    Args:
-        module: The initial model, if it is already built. Its parameters move into a new vector.
     """
-    model = FlatModel(build_model(task, config.seed) if module is None else module)
-    has_workers = bool(task.loader.get("num_workers"))
-    if trainer_kind(config, peer, model.layout.dim, has_workers=has_workers) == "process":
+    task = replica.task
+    if config.trainer == "process" and (why := _unsupported_system()):
+        raise ConfigError(f"--trainer: {why}; use thread")
+    if config.trainer == "process" and (why := _needs_one_process(replica)):
+        _log_fallback(peer, why)
+    elif config.trainer == "process":
         try:
-            model = shared_model(model.module)
+            model = replica.flatten(memory=shared_vector)
             worker = LocalGradientWorker(task, model, data, order)
+            worker.after_pass = UnchangedEntries(
+                replica.local_state, "a separate process would lose that; use --trainer thread"
+            ).check
+            replica.forget_data()
             return _start_process(config, peer, worker, model, first_chunk(config, peer, data)), "process"
         except (OSError, GradientWorkerDied, GradientWorkerFailed) as error:
-            if not _can_use_thread(config):
+            if config.device == "cpu":
                 raise ConfigError(
                     f"--trainer: can't start a process that computes gradients: {_describe(error)}; use thread"
                 ) from None
-            _log_fallback(logging.WARNING, peer, _describe(error))
-            model = FlatModel(model.module)
-    if config.device != "cpu":
-        model = FlatModel(model.module.to(device_of_peer(config.device, peer)))
-    return LocalGradientWorker(task, model, data, order), "thread"
+            _log_fallback(peer, _describe(error))
+    return LocalGradientWorker(
+        task, replica.flatten(device_of_peer(config.device, peer)), data, order, trades=True
+    ), "thread"
+
+
+def _needs_one_process(replica: Replica) -> str:
+    """Return why the passes must run on the same objects as the rest of the task, or ""."""
+    found = replica.findings
+    if names := (*found.initialized, *replica.written, *replica.moving_frozen):
+        return f"the forward pass writes to {names[0]!r}"
+    if has_step_code(replica.task) or overrides(replica.task, "saved_state") or replica.model.registry.objects:
+        return "the optimizer step or the saved state may share objects with the forward pass"
+    return ""
+
+
+def is_heavy(replica: Replica) -> bool:
+    """Return whether a pass is long enough to gain from several cores."""
+    is_large = sum(each.numel() for each in replica.module.parameters()) >= HEAVY_FROM
+    return replica.model.vector.is_cpu and (is_large or bool(replica.task.loader.get("num_workers")))
 
 
 def num_cores(config: Config, peer: int) -> int:
@@ -117,44 +125,6 @@ def available_cores() -> int:
     return cores
 
 
-def trainer_kind(config: Config, peer: int, num_elements: int, *, has_workers: bool = False) -> TrainerKind:
-    """Return whether a thread or a process computes the gradients of a model with this number of elements.
-
-    Args:
-        has_workers: Whether worker processes of a DataLoader read the data. The DataLoader forks them, which is not safe in a process with
-            threads. So `auto` then chooses a process for any size.
-
-    Raises:
-        ConfigError: If this system does not support `--trainer process`.
-    """
-    if config.trainer == "process" and (why := _unsupported_system()):
-        raise ConfigError(f"--trainer: {why}; use thread")
-    if config.trainer != "auto":
-        return config.trainer
-    is_large = num_elements >= PROCESS_FROM or has_workers
-    if peer == config.method.idle_peer or config.device != "cpu" or not is_large:
-        return "thread"
-    if why := why_no_process():
-        _log_fallback(logging.INFO, peer, why)
-    return "thread" if why else "process"
-
-
-def why_no_process() -> str:
-    """Return why this process can't fork another process for the gradients. Return "" if it can."""
-    if why := _unsupported_system():
-        return why
-    if num_threads() > 1:
-        return "this process has other threads, which a fork does not copy"
-    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        return "CUDA is initialized, and a forked process can't use it"
-    return ""
-
-
-def num_threads() -> int:
-    """Return the number of threads of this process, including those that C libraries started."""
-    return len(os.listdir("/proc/self/task"))
-
-
 def first_chunk(config: Config, peer: int, data: Dataset[Any]) -> Indices:
     """Return the indices of some samples, with which a new gradient worker computes its first gradient as a test."""
     size = config.chunk_samples if config.chunks or config.method.shares_batches else config.batch_size
@@ -166,7 +136,7 @@ def first_chunk(config: Config, peer: int, data: Dataset[Any]) -> Indices:
 def _start_process(
     config: Config, peer: int, worker: LocalGradientWorker, model: FlatModel, first: Indices
 ) -> GradientProcess:
-    """Start a process that computes gradients. If a thread can replace it, wait until it has computed a first gradient.
+    """Start a process that computes gradients. On a GPU, wait until it has computed a first gradient.
 
     Raises OSError, GradientWorkerDied or GradientWorkerFailed."""
     device = str(device_of_peer(config.device, peer))
@@ -174,17 +144,12 @@ def _start_process(
         worker, model, first, num_cores(config, peer), device, max(config.round_timeout, config.start_timeout)
     )
     try:
-        if _can_use_thread(config):
+        if config.device != "cpu":
             process.test(STALLED_SECONDS, config.start_timeout / 2)
     except BaseException:
         process.close()
         raise
     return process
-
-
-def _can_use_thread(config: Config) -> bool:
-    """Return whether a thread replaces a process that fails. On a GPU, this is always so."""
-    return config.trainer == "auto" or config.device != "cpu"
 
 
 def _unsupported_system() -> str:
@@ -193,9 +158,9 @@ def _unsupported_system() -> str:
     return "a separate process for gradients needs Linux with /proc"
 
 
-def _log_fallback(level: int, peer: int, reason: str) -> None:
+def _log_fallback(peer: int, reason: str) -> None:
     fields = event("computes-in-thread", reason=reason)
-    log.log(level, "peer %d computes gradients in a thread, not in a separate process: %s", peer, reason, extra=fields)
+    log.warning("peer %d computes gradients in a thread, not in a separate process: %s", peer, reason, extra=fields)
 
 
 def _describe(error: Exception) -> str:

@@ -30,6 +30,7 @@ class Outcome(NamedTuple):
     seconds: float = 0.0
     batch_loss: float = 0.0
     missing: tuple[Absence, ...] = ()
+    has_state: bool = False
 
     def is_valid(self, num_slots: int) -> bool:
         has_sites = len(self.missing) <= MAX_MISSING and all(

@@ -19,7 +19,7 @@ from torch import Tensor
 from grapevine.options.config import Config
 from grapevine.system.stopping import abandon
 from grapevine.training.evaluate import EvaluationResult, Evaluator
-from grapevine.training.task import Task
+from grapevine.training.replica import Replica
 
 log = logging.getLogger("grapevine.evaluation")
 
@@ -39,43 +39,40 @@ class Evaluation:
     """
 
     def __init__(
-        self, task: Task | None, config: Config, snapshot: Callable[[], Coroutine[Any, Any, tuple[int, Tensor]]]
+        self, replica: Replica | None, config: Config, snapshot: Callable[[], Coroutine[Any, Any, tuple[int, Tensor]]]
     ) -> None:
-        self._task = task
-        self._config = config
         self._every = config.metrics_eval_every
         self._snapshot = snapshot
         self._loop = asyncio.get_running_loop()
-        self._evaluator: Evaluator | None = None
+        self._evaluator = (
+            Evaluator(replica, config.eval_samples, config.batch_size) if replica and self._every else None
+        )
         self._stopping = threading.Event()
-        self._is_evaluating = False
+        self._is_evaluating = self._is_abandoned = False
         self._thread = threading.Thread(target=self._run, name="evaluation", daemon=True)
         self.seconds = (0.0, 0)  # total duration of the evaluations, and their number
         self.newest: tuple[int, EvaluationResult] | None = None  # (number of finished rounds, result)
 
-    async def prepare(self) -> None:
-        """Create the model for the evaluations. Call this before the training starts.
-
-        The creation of a model seeds the global random generator of torch, which the trainer may use too."""
-        config = self._config
-        try:
-            if self._every and self._task is not None:
-                self._evaluator = await asyncio.to_thread(
-                    Evaluator, self._task, config.seed, config.eval_samples, batch_size=config.batch_size
-                )
-        except Exception as error:
-            self._log_failure(error)
-
     def start(self) -> None:
         if self._evaluator is not None:
             self._thread.start()
+
+    def cancel(self) -> None:
+        """Stop evaluating. A long `Task.evaluate` is interrupted after STOP_SECONDS."""
+        if not self._stopping.is_set() and self._is_evaluating:
+            self._loop.call_later(STOP_SECONDS, self._abandon)
+        self._stopping.set()
 
     async def stop(self) -> None:
         """Stop evaluating, and wait briefly for the current evaluation. Idempotent."""
         self._stopping.set()
         if self._thread.is_alive():
             await self._loop.run_in_executor(None, self._thread.join, STOP_SECONDS)
-        if self._thread.is_alive() and self._is_evaluating:
+        self._abandon()
+
+    def _abandon(self) -> None:
+        if self._thread.is_alive() and self._is_evaluating and not self._is_abandoned:
+            self._is_abandoned = True
             abandon(self._thread)
 
     def current_work(self) -> int | None:
@@ -94,7 +91,7 @@ class Evaluation:
     # on the thread
 
     def _run(self) -> None:
-        assert self._evaluator is not None, "call prepare before start"
+        assert self._evaluator is not None
         try:
             pause = self._every
             while not self._stopping.wait(pause):

@@ -201,8 +201,8 @@ class Config(BaseModel):
     )
     trainer: Literal["auto", "thread", "process"] = Field(
         "auto",
-        description="Where a peer computes gradients. thread: in a thread of its own process; process: in a second process; auto: in a "
-        "second process if the model is large and on the CPU",
+        description="Where a peer computes gradients. thread: in a thread of its own process; process: in a second process, if the "
+        "task keeps no state; auto: thread",
     )
     device: str = Field(
         "cpu",

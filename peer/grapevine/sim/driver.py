@@ -52,6 +52,8 @@ class Environment(Fabric, Protocol):
 
     def model_bytes(self) -> int: ...
 
+    def copy_local_state(self, source: int, target: int) -> Callable[[], None]: ...
+
     def round_ended(self, peer: SimPeer, report: RoundReport) -> bool: ...
 
     def training_ended(self, peer: SimPeer) -> None: ...
@@ -383,6 +385,7 @@ class SimPeer:
                 setattr(self.algorithm, name, deepcopy(getattr(donor, name)))
             if isinstance(optimizer := self.algorithm.state.optimizer, MasterOptimizer):
                 optimizer.load_state_dict(cast(MasterOptimizer, donor.state.optimizer).state_dict())
+            self._simulation.copy_local_state(source, self.peer)()
             self.algorithm.state.continue_from(action.round, donor.state.samples_clock)
             self.algorithm.continue_with(donor.model_to_share())
             self.coordination.round = action.round

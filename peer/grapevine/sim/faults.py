@@ -56,9 +56,9 @@ class FaultyGradientWorker(LocalGradientWorker):
         return Batch(arguments, targets)
 
     def _count_classes(self, batch: Batch) -> int:
-        with torch.no_grad():
-            _, outputs = self._task.loss_and_outputs(self._module.eval(), batch)
-        self._module.train()
+        with self._model.trial(self._task), torch.no_grad():
+            self._model.show(self._model.vector.clone())
+            _, outputs = self._loss_and_outputs(self._module.eval(), batch)
         if Task.accuracy(self._task, outputs, batch.targets) is None:
             raise ConfigError("--scenario: wrong_labels needs a task with one class per sample; use gradient_scale")
         return int(outputs.shape[1])

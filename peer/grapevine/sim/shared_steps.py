@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, cast
 
 import torch
@@ -63,6 +63,7 @@ class CopiedState(NamedTuple):
     position: int
     model: Tensor
     optimizer: dict[str, Any]
+    load_local_state: Callable[[], None]
 
 
 class PendingAllReduce:
@@ -329,7 +330,12 @@ class SharedSteps:
         state, algorithm = self._algorithm.state, self._algorithm
         optimizer: dict[str, Any] = getattr(state.optimizer, "state_dict", dict)()
         copy = CopiedState(
-            self._sim_peer.round, state.samples_clock, algorithm.position, state.params.clone(), _cloned(optimizer)
+            self._sim_peer.round,
+            state.samples_clock,
+            algorithm.position,
+            state.params.clone(),
+            _cloned(optimizer),
+            self._environment.copy_local_state(self._sim_peer.peer, peer),
         )
         arrives_at = self._arrival(peer, max(self._environment.vector_bytes(state.params), 1))
         self._events.call_at(
@@ -360,6 +366,7 @@ class SharedSteps:
         self._effect = None
         state.samples_clock, algorithm.position = copied.samples_clock, copied.position
         state.params.copy_(copied.model)
+        copied.load_local_state()
         if copied.optimizer:
             cast(Any, state.optimizer).load_state_dict(copied.optimizer)
         self._sim_peer.coordination.round = copied.round

@@ -22,6 +22,7 @@ def simulate(
     num_parameters: int = 50_826,
     on_start: Callable[[], object] = lambda: None,
     progress: Callable[[Simulation], None] = lambda simulation: None,
+    on_end: Callable[[Simulation], None] = lambda simulation: None,
 ) -> dict[str, Any]:
     """Simulate a training run.
 
@@ -31,6 +32,7 @@ def simulate(
         num_parameters: The model size to assume for `--task timing`, which has no model.
         on_start: Called after the options are validated.
         progress: Called after each evaluation.
+        on_end: Called after the training.
 
     Returns:
         A report with the fields of a real run, in virtual time. The additional field `simulation` has the wall-clock duration, the number
@@ -49,6 +51,7 @@ def simulate(
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
     took = time.monotonic() - started
+    on_end(simulation)
     code = simulation.failure.code if simulation.failure is not None else ExitCode.OK
     cost = {"seconds": took, "events": simulation.event_queue.num_events, "exit_code": int(code)}
     return {**_report(config, simulation), "simulation": cost}
@@ -68,7 +71,7 @@ def _check(config: Config) -> None:
 
 def _report(config: Config, simulation: Simulation) -> dict[str, Any]:
     run = Run(
-        config=config,
+        config=config.model_copy(update={"lr": simulation.replicas[0].lr}) if simulation.replicas else config,
         error=simulation.failure.message if simulation.failure is not None else None,
         seconds_to_target=simulation.seconds_to_target,
         wall_seconds=simulation.event_queue.now,

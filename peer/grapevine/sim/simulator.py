@@ -8,6 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import replace
 from functools import cache, partial
 from typing import Final
@@ -19,10 +20,6 @@ from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.elasticity import can_heal
 from grapevine.assembly.parts import (
     has_replicas,
-    make_accumulator,
-    make_algorithm,
-    make_model,
-    make_optimizer,
     make_policy,
     make_round_settings,
     make_scenario,
@@ -34,9 +31,9 @@ from grapevine.assembly.parts import (
     max_rounds,
     nominal_chunk_seconds,
     parameter_server_of,
-    project_schedule,
 )
 from grapevine.assembly.splitting import make_planner, warn_about_split
+from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
 from grapevine.channel.gradient_worker import CheckSplit
 from grapevine.gossip.core.algorithm import Optimizer, RoundBroken
 from grapevine.gossip.core.round import RoundReport
@@ -59,7 +56,8 @@ from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import with_shards
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.task import BUILT_IN, load_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import BUILT_IN, has_step_code
 from grapevine_topology import Schedule
 from grapevine_topology.healing import HealingSchedule
 
@@ -104,6 +102,7 @@ class Simulation:
 
     Attributes:
         rounds: The number of rounds that the fastest peer has finished.
+        replicas: The task object and the module of each peer. Peers share one if the task declares that it has no state.
     """
 
     @_without_garbage_collection()
@@ -127,7 +126,8 @@ class Simulation:
         self.stop_reason = ""
         self.seconds_to_target: float | None = None
         self.failure: Fatal | None = None
-        self.evaluator: Evaluator | None = None
+        self.replicas: list[Replica] = []
+        self._evaluators = cache(partial(Evaluator, max_samples=config.eval_samples, batch_size=config.batch_size))
         self.rounds = 0
         self._progress = progress
         self._checks_split = has_replicas(config)
@@ -166,10 +166,11 @@ class Simulation:
         kind = PartDevice if config.method.shares_batches else Device
         stands_for = None if self._sized else self._num_parameters
         for i, (params, optimizer, gradients) in enumerate(trainings):
-            algorithm = make_algorithm(config, i, params, optimizer(params), stands_for)
-            accumulator = make_accumulator(config, params, optimizer, num_params=algorithm.state.num_parameters)
+            num_params = self.replicas[i].model.layout.num_params if self._sized else 0
+            algorithm, accumulator = make_training(
+                config, i, params, optimizer, num_params=num_params, num_elements=stands_for
+            )
             device = kind(gradients, accumulator, stragglers[i], chunk_seconds, self._planner.chunks)
-            project_schedule(config, algorithm.state, device.accumulator.local_optimizer)
             self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings))
 
     def _without_model(self) -> Iterator[_Training]:
@@ -179,27 +180,48 @@ class Simulation:
 
     def _with_model(self, exact: bool) -> Iterator[_Training]:
         config = self.config
-        task = load_task(config.task)
-        model = make_model(config, task)
-        data = task.train_data()
-        shares = make_shares(config, task, data)
-        data = with_shards(task, data, shares[0])
-        gradient_worker = LocalGradientWorker(task, make_model(config, task), data)
+        first = load_replica(config)
+        task, shares = first.task, make_shares(config, first.task, first.train_data)
+        data = with_shards(task, first.train_data, shares[0])
+        initialize(config, first, shares)
+        gradient_worker = LocalGradientWorker(task, first.model, data)
         is_equal = warn_about_split(config, gradient_worker, seconds=0)  # a time limit would make it nondeterministic
         if self._planner.needs_check or (is_equal and config.task not in BUILT_IN):
             is_equal = gradient_worker.check_split(CheckSplit(config.batch_size, config.chunk_samples)).is_equal
             self._planner.is_equal = is_equal
         fuse = is_equal and not exact
-        self._params = model.vector.repeat(config.peers, 1)
-        self.evaluator = Evaluator(task, config.seed, config.eval_samples, batch_size=config.batch_size)
+        self._params = first.model.vector.repeat(config.peers, 1)
+        is_stateless = (task.repeatable or config.task in BUILT_IN) and not (
+            has_step_code(task) or first.findings.mutable
+        )
         for i in range(config.peers):
-            stream = make_stream(config, shares, i)
+            replica, worker = first, gradient_worker
+            if i and not is_stateless:
+                replica = load_replica(config)
+                replica.share_data(first)
+                initialize(config, replica, shares)
+                worker = LocalGradientWorker(replica.task, replica.model, data)
             if faults := [fault for fault in self.scenario.fault if fault.peer == i]:
-                own = FaultyGradientWorker(task, make_model(config, task), data, faults, lambda: self.event_queue.now)
-                gradients = TaskGradients(own, stream, fuse=fuse)
-            else:
-                gradients = TaskGradients(gradient_worker, stream, fuse=fuse)
-            yield self._params[i], partial(make_optimizer, config, task, model), gradients
+                worker = FaultyGradientWorker(replica.task, replica.model, data, faults, lambda: self.event_queue.now)
+            self.replicas.append(replica)
+            gradients = TaskGradients(worker, make_stream(config, shares, i), fuse=fuse)
+            yield self._params[i], partial(optimizer_of, config, replica), gradients
+
+    @property
+    def replica(self) -> Replica:
+        """The replica whose local state belongs to the final model: that of the most trained healthy peer."""
+        return max((self.replicas[i] for i in self.scored() or [0]), key=lambda each: each.model.progress)
+
+    @property
+    def evaluator(self) -> Evaluator | None:
+        return self._evaluators(self.replica) if self._sized else None
+
+    def copy_local_state(self, source: int, target: int) -> Callable[[], None]:
+        """Copy the state of a peer that is not in its vector. Return a function that gives it to the peer that takes its model."""
+        if not self._sized or (donor := self.replicas[source]) is self.replicas[target]:
+            return lambda: None
+        state = donor.state_dict(only_module=self.config.partition == "own")
+        return partial(self.replicas[target].load_state_dict, state, deepcopy(donor.model.integers))
 
     # for the peers
 

@@ -216,6 +216,8 @@ step_post_hooks: Final[Callable[[torch.optim.Optimizer], dict[int, Any]]] = attr
 BatchNorm: Final[type[nn.Module]] = _find("torch.nn.modules.batchnorm:_BatchNorm")
 #: The base class of BatchNorm and InstanceNorm.
 NormBase: Final[type[nn.Module]] = _find("torch.nn.modules.batchnorm:_NormBase")
+#: The key of a module's extra state in its `state_dict()`.
+EXTRA_STATE: Final[str] = _find("torch.nn.modules.module:_EXTRA_STATE_KEY_SUFFIX")
 #: The original `Module.__call__`.
 call_module: Final[Callable[..., Any]] = _find("torch.nn:Module._wrapped_call_impl")
 #: A module has this attribute after `Module.__init__`.

@@ -33,6 +33,15 @@ def device_of_peer(name: str, peer: int) -> torch.device:
     return torch.device(kind, int(index) if index else peer % count)
 
 
+def use_cores(count: int) -> None:
+    """Let the operators of this thread use several cores. Other threads keep their setting."""
+    default = torch.get_num_threads()
+    torch.set_num_threads(count)
+    # That call has also changed the default of threads that have not used torch yet.
+    (reset := threading.Thread(target=torch.set_num_threads, args=(default,))).start()
+    reset.join()
+
+
 def is_accelerator(device: torch.device) -> bool:
     return device.type not in ("cpu", "meta")
 

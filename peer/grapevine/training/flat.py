@@ -1,10 +1,11 @@
 """Store a model as one contiguous vector, which peers send, average and update.
 
-    vector [d] = [trainable parameters [d_params] | persistent float buffers [d_buffers]]
+    vector [d] = [trainable parameters [d_params] | persistent float buffers, then offsets [d_buffers]]
 
 All values are finite and float32. Parameters and buffers of the module become views of the vector. Those that are bfloat16 or not finite
 are mirrored instead (mirrors.py), so change the vector with `FlatModel.load`. The vector does not contain integer buffers (BatchNorm's
-number of batches) and non-persistent buffers (masks and caches, equal on all peers).
+number of batches) and non-persistent buffers (masks and caches, equal on all peers). A parameter has an offset if the
+forward pass writes to it (`WrittenMirror`).
 """
 
 from __future__ import annotations
@@ -13,18 +14,30 @@ import hashlib
 import itertools
 import json
 import math
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
+from grapevine.checkpoints.registered import Registry
 from grapevine.system.torch_internals import non_persistent_buffers
+from grapevine.training.checksums import Checksums
+from grapevine.training.devices import synchronize
+from grapevine.training.entries import Entries
+from grapevine.training.fair_lock import FairLock
 from grapevine.training.fake_quantizers import derive_scale, fake_quantizers
-from grapevine.training.mirrors import Mirror, NonFiniteMirror
-from grapevine.training.task import TaskError
+from grapevine.training.mirrors import Mirror, NonFiniteMirror, WrittenMirror
+from grapevine.training.rollback import Rollback, storage_of
+from grapevine.training.task import Task, TaskError
+
+#: The suffix of an offset's name.
+OFFSET: Final = " (offset)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +47,7 @@ class Layout:
     Attributes:
         num_params: The number of parameter elements.
         num_buffers: The number of buffer elements. `dim` is the sum d of both counts.
+        written: The parameters whose offsets are the last buffers.
     """
 
     names: tuple[str, ...]
@@ -41,6 +55,7 @@ class Layout:
     dtypes: tuple[str, ...]
     num_params: int
     num_buffers: int
+    written: tuple[str, ...] = ()
 
     @property
     def dim(self) -> int:
@@ -51,8 +66,9 @@ class Layout:
         return [math.prod(shape) for shape in self.shapes]
 
     def fingerprint(self) -> str:
-        """Return a hash (SHA-256, in hex) of the names, shapes and dtypes. Only peers with equal hashes can average their vectors."""
-        text = json.dumps([self.names, self.shapes, self.dtypes, self.num_params], separators=(",", ":"))
+        """Return a hash (SHA-256, in hex) of the names, shapes and dtypes, without the offsets."""
+        parts = [each[: len(each) - len(self.written)] for each in (self.names, self.shapes, self.dtypes)]
+        text = json.dumps([*parts, self.num_params], separators=(",", ":"))
         return hashlib.sha256(text.encode()).hexdigest()
 
     def views(self, vector: Tensor) -> dict[str, Tensor]:
@@ -65,79 +81,230 @@ class Layout:
         views = self.views(vector)
         return {name: nn.Parameter(views[name]) for name in self.parameter_slices()}
 
+    def offsets(self, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
+        """Return each written parameter in a vector [d] with its offset, as views."""
+        views = self.views(vector) if self.written else {}
+        return [(views[name], views[name + OFFSET]) for name in self.written]
+
     def parameter_slices(self) -> dict[str, slice]:
         """Return the position of each trainable parameter in the vector, by name."""
         bounds = zip(self.names, itertools.pairwise(itertools.accumulate(self.sizes, initial=0)), strict=True)
         return {name: slice(start, stop) for name, (start, stop) in bounds if start < self.num_params}
 
 
+class Binding(NamedTuple):
+    """The memory in which a module sees a vector [d]: the place of each entry, and the mirrors of those that are no views, by name."""
+
+    places: dict[str, Tensor]
+    mirrors: dict[str, Mirror]
+
+
 class FlatModel:
-    """A model whose parameters and float buffers are stored in one flat vector [d], initialized from the given module.
+    """A module whose parameters and float buffers are stored in one flat working vector [d].
 
     Args:
-        memory: Allocates a zeroed CPU tensor of a given length, for the vector and for its gradient. By default, both are allocated on the
-            module's device.
+        memory: Allocates a zeroed CPU tensor of a given length, for the vector, its gradient and the integer buffers. By default, they
+            are on the module's device.
+        written: The trainable parameters that a forward pass may write to.
+        others: See `Entries`.
+
+    Attributes:
+        integers: The persistent integer buffers by name. They are not in the vector, because batch counters must not be averaged.
+        lock: Hold it to use the module. `load_vector` does not need it.
+        step_lock: An optimizer step holds it while it runs code of the task. Take `lock` first.
+        is_held: Whether the task can reach the module by itself, as with `self.net`.
+        progress: The numbers of optimizer steps and of passes that have formed the local state.
+        optimizers: The task's own optimizers and schedulers.
+        step_parameters: The views of the peer's model that the task gets in place of the module's parameters, with their names.
+        shared: See `Rollback`.
+        mutable: The ids of the tensors that a forward pass writes to.
 
     Raises:
-        TaskError: If a tensor has an unsupported dtype or is not initialised, or if no parameter is trainable or one is not finite.
+        TaskError: If `check_tensors` does.
     """
 
-    def __init__(self, module: nn.Module, memory: Callable[[int], Tensor] | None = None) -> None:
-        self.module = module
-        self._memory = memory
-        self._parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}
-        buffers = _mixed_buffers(module)
-        tensors: dict[str, Tensor] = {**self._parameters, **buffers}
-        if not self._parameters:
-            raise TaskError("the model has no trainable parameter.")
-        for name, tensor in tensors.items():
-            _check(name, tensor)
-        non_finite = {name for name, buffer in buffers.items() if not buffer.isfinite().all()}
+    def __init__(
+        self,
+        module: nn.Module,
+        memory: Callable[[int], Tensor] | None = None,
+        *,
+        written: Sequence[str] = (),
+        others: Iterable[Tensor] = (),
+        registry: Registry | None = None,
+    ) -> None:
+        check_tensors(module)
+        self.module, self._memory, self.registry = module, memory, registry or Registry()
+        self.named_parameters = {name: p for name, p in module.named_parameters() if p.requires_grad}
+        persistent = _persistent_buffers(module)
+        buffers = {name: each for name, each in persistent.items() if each.is_floating_point()}
+        self._non_finite = {name: b.detach().float().clone() for name, b in buffers.items() if not b.isfinite().all()}
         # A model that starts calibrated keeps its scales in the vector, where its checkpoints have them.
-        self._quantizers = fake_quantizers(module) if non_finite else []
+        self._quantizers = fake_quantizers(module) if self._non_finite else []
         derived = {id(quantizer.scale) for quantizer in self._quantizers}
-        tensors = {name: tensor for name, tensor in tensors.items() if id(tensor) not in derived}
-        self._mirrors = {
-            name: NonFiniteMirror(tensor) if name in non_finite else Mirror(tensor)
-            for name, tensor in tensors.items()
-            if name in non_finite or tensor.dtype != torch.float32
-        }
-        self._buffer_mirrors = [mirror for name, mirror in self._mirrors.items() if name in buffers]
-        stored = tensors | {name: mirror.stored for name, mirror in self._mirrors.items()}
+        stored = {name: t.detach() for name, t in (self.named_parameters | buffers).items() if id(t) not in derived}
+        stored |= {name: NonFiniteMirror.encode(initial) for name, initial in self._non_finite.items()}
+        stored |= {name + OFFSET: torch.zeros_like(stored[name]) for name in written}
+        num_params = sum(p.numel() for p in self.named_parameters.values())
         self.layout = Layout(
             names=tuple(stored),
             shapes=tuple(tuple(t.shape) for t in stored.values()),
             dtypes=tuple("float32" for _ in stored),
-            num_params=sum(p.numel() for p in self._parameters.values()),
-            num_buffers=sum(t.numel() for name, t in stored.items() if name in buffers),
+            num_params=num_params,
+            num_buffers=sum(t.numel() for t in stored.values()) - num_params,
+            written=tuple(written),
         )
-        flat = torch.cat([t.detach().reshape(-1) for t in stored.values()])
+        flat = torch.cat([t.reshape(-1).float() for t in stored.values()])
         self.vector = flat if memory is None else memory(flat.numel()).copy_(flat)
-        for name, view in self.layout.views(self.vector).items():
-            if name in self._mirrors:
-                self._mirrors[name].stored = view
-            else:
-                tensors[name].data = view
+        self.entries = Entries(module, self.named_parameters | persistent, others)
+        self._working = Binding({name: each.data for name, each in self.entries.tensors.items()}, {})
+        self._working = self.bind(self.vector)
+        for name, each in persistent.items():
+            if memory is not None and each.numel() and not each.is_floating_point():
+                shared = memory(2 * each.numel()).view(each.dtype)[: each.numel()]
+                self._working.places[name] = shared.view(each.shape).copy_(each)
+        self._enter(self._working)
+        places = {id(tensor): self._working.places[name] for name, tensor in persistent.items()}
+        saved, named = module.state_dict().keys(), module.named_buffers(remove_duplicate=False)
+        self.integers = {
+            n: places[id(b)] for n, b in named if n in saved and id(b) in places and not b.is_floating_point()
+        }
+        self._pass_mirrors = [m for name, m in self._working.mirrors.items() if name in buffers or name in written]
+        self.lock, self.step_lock = FairLock(), FairLock()
+        self.is_held, self.progress = False, [0, 0]
+        self.optimizers: list[object] = []
+        self.step_parameters: list[tuple[str, Tensor]] = []
+        self.shared = {storage_of(self.vector), *map(storage_of, self._working.places.values())}
+        self.mutable: Collection[int] = ()
+        self._deferred: deque[Callable[[], None]] = deque(maxlen=1)
+
+    # the working vector
 
     def load(self, vector: Tensor) -> None:
         """Copy these parameters and buffers [d] into the model."""
+        self.load_vector(vector)
+        self.derive_scales()
+
+    def load_vector(self, vector: Tensor) -> None:
+        """Like `load`, but without using the module. Call `derive_scales` before the next pass."""
         self.vector.copy_(vector)
-        for mirror in self._mirrors.values():
+        for mirror in self._working.mirrors.values():
             mirror.load()
+
+    def derive_scales(self) -> None:
         for quantizer in self._quantizers:
             derive_scale(quantizer)
 
     def load_buffers(self, buffers: Tensor) -> None:
         """Copy these float buffers [d_buffers] into the model."""
         self.buffers.copy_(buffers)
-        for mirror in self._buffer_mirrors:
+        for mirror in self._pass_mirrors:
             mirror.load()
 
-    def store_buffers(self) -> Tensor:
-        """Bring `buffers` up to date after a forward pass, and return it."""
-        for mirror in self._buffer_mirrors:
+    def store_buffers(self) -> None:
+        """Bring `buffers` and `integers` up to date after a pass. Raises TaskError."""
+        self.entries.keep_assignments(self._working.places)
+        for mirror in self._pass_mirrors:
             mirror.store()
-        return self.buffers
+
+    def store(self) -> None:
+        """Bring the whole vector up to date after the task has written to the module. Raises TaskError."""
+        self._store(self._working)
+
+    def watch_parameters(self) -> tuple[list[str], Checksums]:
+        """Return the names and the checksums of the trainable parameters that a pass must not write to."""
+        names = [name for name, p in self.named_parameters.items() if p.numel() and name not in self.layout.written]
+        are_views = self._working.mirrors.keys().isdisjoint(self.named_parameters)
+        return names, Checksums([self._working.places[name] for name in names], self.params if are_views else None)
+
+    # other vectors
+
+    def bind(self, vector: Tensor, *, as_masters: bool = False) -> Binding:
+        """Return a binding for a vector [d]. With `as_masters`, all parameters are float32 views, as an optimizer needs them."""
+        views, binding = self.layout.views(vector), Binding({**self._working.places}, {})
+        for name in views.keys() & binding.places.keys():
+            like, view = binding.places[name], views[name]
+            is_view = like.dtype == torch.float32 and name not in self._non_finite and name + OFFSET not in views
+            if is_view or (as_masters and name in self.named_parameters):
+                binding.places[name] = view
+                continue
+            place = binding.places[name] = torch.empty_like(like, device=vector.device)
+            if name in self._non_finite:
+                binding.mirrors[name] = NonFiniteMirror(place, view, self._non_finite[name])
+            elif name + OFFSET in views:
+                binding.mirrors[name] = WrittenMirror(place, view, views[name + OFFSET])
+            else:
+                binding.mirrors[name] = Mirror(place, view)
+        return binding
+
+    @contextmanager
+    def bound(self, binding: Binding) -> Iterator[None]:
+        """Let the module use another vector inside a `with` block, and keep its writes there. The caller holds `lock`."""
+        try:
+            self._enter(binding)
+            yield
+            self._store(binding)
+        finally:
+            self.entries.move_to(self._working.places)
+            synchronize(self.vector.device)  # the next user of the module may have another stream
+
+    @contextmanager
+    def trial(self, task: Task | None, *, watches: bool = False) -> Iterator[Rollback]:
+        """Take the module and the task from the training, and undo their changes at the end of a `with` block.
+
+        The block must begin with `show`, unless it runs on the trainer's thread and resets the working vector itself.
+        """
+        with self.lock, self.step_lock, self.registry.active():
+            self.run_deferred()
+            roots = [
+                task,
+                self.module,
+                vars(self.registry),
+                self.optimizers,
+                self.step_parameters,
+                self.entries.aliases,
+            ]
+            mutable = {*self.mutable, *map(id, self.module.buffers())}
+            with Rollback(roots, shared=self.shared, mutable=mutable, watches=watches) as rollback:
+                yield rollback
+
+    def show(self, vector: Tensor) -> None:
+        """Let the module use a vector [d], which it may change, and copies of the integer buffers, until the end of a `trial`."""
+        binding, views = self.bind(vector), self.layout.views(vector)
+        for name in binding.places.keys() - views.keys():
+            binding.places[name] = binding.places[name].to(vector.device, copy=True)
+        self._enter(binding)
+        for name, param in self.step_parameters:
+            param.data = views[name]
+        self.derive_scales()
+
+    def _enter(self, binding: Binding) -> None:
+        for mirror in binding.mirrors.values():
+            mirror.load()
+        self.entries.move_to(binding.places)
+
+    def _store(self, binding: Binding) -> None:
+        self.entries.keep_assignments(binding.places)
+        for mirror in binding.mirrors.values():
+            mirror.store()
+            mirror.load()
+
+    def when_free(self, work: Callable[[], None]) -> None:
+        """Run a function with `lock` now, or else leave it to the next user of the module. It replaces a function that still waits."""
+        self._deferred.append(work)
+        if self.lock.acquire(0):
+            try:
+                self.run_deferred()
+            finally:
+                self.lock.release()
+
+    def run_deferred(self) -> None:
+        while self._deferred:
+            self._deferred.pop()()
+
+    def other_tensors(self) -> dict[str, Tensor]:
+        """Return the frozen parameters, and the persistent buffers that did not exist at the start, by name."""
+        tensors = dict(self.module.named_parameters()) | _persistent_buffers(self.module)
+        return {name: tensor for name, tensor in tensors.items() if name not in self.entries.tensors}
 
     @cached_property
     def gradient(self) -> Tensor:
@@ -154,26 +321,26 @@ class FlatModel:
         """The float buffers [d_buffers] in the vector."""
         return self.vector[self.layout.num_params :]
 
-    @property
-    def integers(self) -> dict[str, Tensor]:
-        """The persistent integer buffers by name. They are not in the vector, because per-peer batch counters must not be averaged."""
-        saved = self.module.state_dict().keys()
-        buffers = self.module.named_buffers(remove_duplicate=False)
-        return {name: b for name, b in buffers if name in saved and not b.is_floating_point()}
-
     def parameters(self) -> list[nn.Parameter]:
         """Return the trainable parameters of the module, in the order of `vector`."""
-        return list(self._parameters.values())
+        return list(self.named_parameters.values())
 
 
-def _mixed_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return the persistent float buffers by name. Peers average them like parameters."""
+def check_tensors(module: nn.Module) -> None:
+    """Raise TaskError if a tensor has an unsupported dtype or is not initialised, or if no parameter is trainable or one is not finite."""
+    if not (parameters := {name: p for name, p in module.named_parameters() if p.requires_grad}):
+        raise TaskError("the model has no trainable parameter.")
+    for name, tensor in (parameters | _persistent_buffers(module)).items():
+        if name in parameters or tensor.is_floating_point():
+            _check(name, tensor)
+
+
+def _persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
     found: dict[str, Tensor] = {}
     seen: set[int] = set()
     for path, part in module.named_modules():
         for name, buffer in part.named_buffers(recurse=False):
-            local = name in non_persistent_buffers(part) or not buffer.is_floating_point()
-            if not local and id(buffer) not in seen:
+            if name not in non_persistent_buffers(part) and id(buffer) not in seen:
                 seen.add(id(buffer))
                 found[f"{path}.{name}" if path else name] = buffer
     return found

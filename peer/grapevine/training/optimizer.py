@@ -5,23 +5,30 @@ from __future__ import annotations
 import copy
 import inspect
 from collections.abc import Callable, Iterator
-from functools import cached_property
-from typing import Any
+from contextlib import nullcontext
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from grapevine.gossip.core.algorithm import SecondMoment
-from grapevine.training.flat import Layout
+from grapevine.system.torch_internals import views_like
+from grapevine.training.flat import FlatModel, Layout
+from grapevine.training.learning_rates import Schedulers, rates_of, scaled_step
 from grapevine.training.optimizer_reset import reset_state
-from grapevine.training.task import Optimizer, Task, overrides
+from grapevine.training.own_optimizer import build_optimizer, is_plain_torch, replace_parameters
+from grapevine.training.step_view import StepView
+from grapevine.training.task import Optimizer, Task, explained, overrides
 from grapevine.training.usage import Marks
+
+#: The key of a task's own schedule in the state of its optimizer.
+SCHEDULE: Final = "grapevine schedule"
 
 
 class MasterOptimizer:
     """Changes the vector x [d] in place, with the mean gradient of a round:
 
-    parameters   one step of the task's torch optimizer, lr = base lr * learning_rate_factor(samples)
+    parameters   one step of the task's torch optimizer, lr = its own lr * learning_rate_factor(samples)
     buffers      x -= gradient, because the "gradient" of a buffer is minus the change that training made to it
 
     The built-in optimizers treat all elements alike. So they get all parameters as one tensor, and a step of a small model takes a third of
@@ -29,18 +36,35 @@ class MasterOptimizer:
     makes itself, because an optimizer of torch would import torch._dynamo, which takes some seconds. If the task defines its own optimizer,
     that one gets each parameter with its name.
 
+    A step usually overlaps a straggler's pass, so the task gets views of x in place of the module's parameters. But if the step runs code
+    of the task that can reach the module, it waits for the pass, and the module itself uses x during the step.
+
     Attributes:
+        lr: The given rate, or else the default of the task's optimizer.
+        lock: The lock that a step waits for, if it involves objects of the task.
+        run_steps: Returns the number of steps that the run has finished, for a scheduler. By default, these are the own steps.
+        after_step: Called after a step that has used the module.
         has_hook: Whether the task defines `before_optimizer_step`.
         hook_in_step: Whether `step` calls this hook. Otherwise the algorithm calls `prepare_gradient`.
     """
 
     def __init__(
-        self, task: Task, layout: Layout, x: Tensor, name: str = "sgd", lr: float = 0.1, planned: int | None = None
+        self,
+        task: Task,
+        layout: Layout,
+        x: Tensor,
+        name: str = "sgd",
+        lr: float = 0.1,
+        planned: int | None = None,
+        *,
+        model: FlatModel | None = None,
+        is_lr_given: bool = True,
     ) -> None:
         """Create the optimizer for a task's model.
 
         Args:
             planned: The cluster's total number of samples at the end of the run, for the learning-rate schedule. None if unknown.
+            model: The module that the task trains in this process.
         """
         self._task = task
         self.num_params = layout.num_params
@@ -52,28 +76,44 @@ class MasterOptimizer:
             inspect.signature(task.learning_rate_factor).bind(0, planned)
         except TypeError:  # the schedule of a task for Grapevine 0.1 has no parameter `planned`
             self._planned = ()
-        alike = type(task).optimizer is Task.optimizer
-        self._named = layout.parameters(x)
-        self._slices = layout.parameter_slices()
-        self._whole = nn.Parameter(x[: layout.num_params])
-        self._marks = Marks(layout, x.device)
+        self._num_steps = 0
+        self.run_steps: Callable[[], int] = lambda: self._num_steps
+        self.after_step: Callable[[], None] = lambda: None
+        self._name, self.lr, self._model = name, lr, model
         self.has_hook = self.hook_in_step = overrides(task, "before_optimizer_step")
-        self._name, self._lr = name, lr
-        self.is_plain_sgd = alike and name == "sgd"  # a step is x - lr g, with one learning rate for all parameters
-        self.is_builtin = alike  # whether the task uses one of `OPTIMIZERS`
-        self._base_lrs = [lr] if self.is_plain_sgd else [float(group["lr"]) for group in self._optimizer.param_groups]
+        self.is_builtin = not overrides(task, "optimizer")  # whether the task uses one of `OPTIMIZERS`
+        self.is_plain_sgd = self.is_builtin and name == "sgd"  # a step is x - lr g, with one rate for all parameters
+        self._slices, self._offsets = layout.parameter_slices(), layout.offsets(x)
+        self._view = StepView(task, layout, x, model)
+        self._whole = nn.Parameter(self._view.vector[: layout.num_params])
+        self._marks = Marks(layout, x.device)
+        self._schedulers: Schedulers | None = None
+        self.base_learning_rate = lr
+        if not self.is_builtin:
+            self._build_own(is_lr_given=is_lr_given)
+        elif not self.is_plain_sgd:
+            self._optimizer = self._build(is_whole=True)
+        self.lock = self._view.lock
 
-    @cached_property
-    def _optimizer(self) -> Optimizer:
-        return self._build(is_whole=self.is_builtin)
+    @property
+    def _named(self) -> dict[str, nn.Parameter]:
+        return self._view.parameters
 
     def _build(self, *, is_whole: bool) -> Optimizer:
-        optimizer = self._task.optimizer({"": self._whole} if is_whole else dict(self._named), self._name, self._lr)
-        if type(optimizer) in (torch.optim.Adam, torch.optim.AdamW):
-            for group in optimizer.param_groups:
-                if group["fused"] is None and group["foreach"] is None and not group["differentiable"]:
-                    group["fused"] = True
-        return optimizer
+        return self._task.optimizer({"": self._whole} if is_whole else dict(self._named), self._name, self.lr)
+
+    def _build_own(self, *, is_lr_given: bool) -> None:
+        with self._view.entered():
+            made = build_optimizer(self._task, self._named, self._name, self.lr, is_lr_given=is_lr_given)
+        self._optimizer, self.lr = made.optimizer, made.lr
+        self._schedulers = Schedulers(made.optimizer, made.returned, made.schedulers)
+        if self._model is not None:
+            self._model.optimizers[:] = [made.optimizer, made.returned, *made.schedulers]
+        if not self.has_hook and is_plain_torch(made.optimizer):
+            replace_parameters(made.optimizer, self._view.leave_module())
+        groups = made.optimizer.param_groups
+        peaks = [group.get(key) for group in groups for key in ("lr", "initial_lr", "max_lr")]
+        self.base_learning_rate = max((float(each) for each in peaks if each is not None), default=0.0) or self.lr
 
     @property
     def _is_whole(self) -> bool:
@@ -98,12 +138,13 @@ class MasterOptimizer:
 
     @property
     def is_adam(self) -> bool:
-        return not self.is_plain_sgd and type(self._optimizer) in (torch.optim.Adam, torch.optim.AdamW)
+        is_beside_model = not self.is_plain_sgd and self._view.vector is self._x
+        return is_beside_model and type(self._optimizer) in (torch.optim.Adam, torch.optim.AdamW)
 
     @property
     def supports_any_device(self) -> bool:
         """Whether the optimizer is one of torch. Another one may keep its state on the host."""
-        return self.is_builtin or type(self._optimizer).__module__.startswith("torch.optim")
+        return self.is_builtin or self._view.uses_module or type(self._optimizer).__module__.startswith("torch.optim")
 
     def second_moments(self) -> Iterator[SecondMoment]:
         """Yield Adam's second moment of each parameter that has had a step."""
@@ -113,10 +154,6 @@ class MasterOptimizer:
                 if (state := self._optimizer.state.get(param)) and state["step"] and id(param) in starts:
                     start, correction = starts[id(param)], 1 - float(group["betas"][1]) ** float(state["step"])
                     yield SecondMoment(start, start + param.numel(), state["exp_avg_sq"].view(-1), correction)
-
-    @property
-    def base_learning_rate(self) -> float:
-        return max(self._base_lrs)
 
     def learning_rate_factor(self, samples_clock: int) -> float:
         """Return the factor for the learning rate after the cluster has trained on this number of samples."""
@@ -128,7 +165,7 @@ class MasterOptimizer:
         """Return the learning rate of plain SGD after the cluster has trained on this number of samples."""
         if not self.is_plain_sgd:
             raise RuntimeError("only plain SGD has one learning rate for all parameters.")
-        return self._base_lrs[0] * self.learning_rate_factor(samples_clock)
+        return self.lr * self.learning_rate_factor(samples_clock)
 
     @torch.no_grad()
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
@@ -137,46 +174,75 @@ class MasterOptimizer:
         num_params = self.num_params
         if num_params < len(self._x):
             self._x[num_params:].add_(gradient[num_params:], alpha=-scale)
+        for param, offset in self._offsets:
+            param.add_(offset)
+            offset.zero_()
         gradient = gradient[:num_params].contiguous()
         unused = self._marks.remove(gradient)
         if scale != 1.0 and (self.hook_in_step or not self.is_plain_sgd):
             gradient, scale = gradient.mul_(scale), 1.0
+        if self.is_builtin and not self.hook_in_step:
+            with nullcontext() if self._view.vector is self._x else self._view.entered():
+                self._step(gradient.to(self._whole.device), unused, scale, factor)
+        else:
+            with self._view.entered(), explained(f"the optimizer step of task {self._task.name!r} failed"):
+                self._step(gradient.to(self._whole.device), unused, scale, factor)
+            if self._view.uses_module:
+                self.after_step()
+        self._num_steps += 1
+        if self._model is not None:
+            self._model.progress[0] += 1
+
+    def _step(self, gradient: Tensor, unused: set[str], scale: float, factor: float) -> None:
+        if self._schedulers is not None:
+            self._schedulers.advance_to(self.run_steps())
         if self.hook_in_step:
             unused = self._run_hook(gradient, unused)
         if self.is_plain_sgd:
-            self._whole.add_(gradient, alpha=-self._base_lrs[0] * factor * scale)
+            self._whole.add_(gradient, alpha=-self.lr * factor * scale)
             return
         if unused and self._is_whole:
             if len(self._named) == 1:
                 return
             self._separate()
-        for group, base in zip(self._optimizer.param_groups, self._base_lrs, strict=True):
-            group["lr"] = base * factor
-        if self._is_whole:
+        if is_whole := self._is_whole:
             self._whole.grad = gradient
         else:
             self._attach(gradient, unused)
             _start_momentum(self._optimizer)
-        self._optimizer.step()
-        for param in (self._whole, *self._named.values()):
+        if factor == 1.0:
+            self._optimizer.step()
+        elif None not in rates_of(self._optimizer):
+            scaled_step(self._optimizer, factor)
+        else:  # without a rate, the factor applies to the change of the parameters
+            before = self._whole.clone()
+            self._optimizer.step()
+            self._view.keep_assignments()
+            self._whole.lerp_(before, 1 - factor)
+        for param in (self._whole,) if is_whole else self._named.values():
             param.grad = None  # the memory of the gradient is used again elsewhere
 
     def prepare_gradient(self, gradient: Tensor) -> None:
         """Apply the task's `before_optimizer_step` to a mean gradient [d], in place."""
         unused = self._marks.remove(gradient)
         if self.has_hook:
-            self._run_hook(gradient, unused)
+            with self._view.entered():
+                self._run_hook(on_device := gradient.to(self._whole.device), unused)
+                gradient.copy_(on_device)
 
     def _attach(self, gradient: Tensor, unused: set[str]) -> None:
-        for name, param in self._named.items():
-            param.grad = None if name in unused else self._part(gradient, name)
+        parts = views_like(gradient[: self.num_params], [*self._named.values()])
+        for (name, param), part in zip(self._named.items(), parts, strict=True):
+            param.grad = None if name in unused or not part.numel() else part
 
     @torch.no_grad()
     def _run_hook(self, gradient: Tensor, unused: set[str]) -> set[str]:
         """Let the task change the gradient. It may also replace a `.grad`, or set it to None. Return the parameters without one."""
         self._attach(gradient, unused)
         given = {name: param.grad for name, param in self._named.items()}
-        self._task.before_optimizer_step(dict(self._named))
+        with explained(f"before_optimizer_step() of task {self._task.name!r} failed"):
+            self._task.before_optimizer_step(dict(self._named))
+        self._view.keep_assignments()
         unused = {name for name, param in self._named.items() if param.grad is None}
         for name, param in self._named.items():
             if param.grad is not given[name]:
@@ -191,26 +257,38 @@ class MasterOptimizer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state dict. Its tensors are not copies, so clone them before the next step."""
-        return {"state": {}, "param_groups": []} if self.is_plain_sgd else self._optimizer.state_dict()
+        if self.is_plain_sgd:
+            return {"state": {}, "param_groups": []}
+        schedule = self._schedulers and self._schedulers.state_dict()
+        return {**self._optimizer.state_dict(), **({SCHEDULE: schedule} if schedule else {})}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a state that `state_dict` has returned, for instance in an earlier process. The configured learning rate stays the same.
+        """Load a state that `state_dict` has returned, for instance in an earlier process.
 
+        The configured learning rate stays the same, unless the task runs its own schedule.
         Raises ValueError if the state comes from another kind of optimizer. The current state is then unchanged.
         """
         if self.is_plain_sgd:
             return
+        with self._view.entered():  # torch casts the state to the dtype of the parameters
+            self._load(state)
+
+    def _load(self, state: dict[str, Any]) -> None:
         optimizer = self._optimizer
         before = None if self.is_builtin else copy.deepcopy(optimizer.state_dict())
         try:
             state = copy.deepcopy(state)
             if self.is_builtin:
                 optimizer = self._build(is_whole=len(state["param_groups"][0]["params"]) == 1)
+            schedule = state.pop(SCHEDULE, {})
+            kept = ("lr",) if self._schedulers is None else self._schedulers.kept_settings(schedule)
             # torch would also restore the implementation that wrote the state.
             for saved, group in zip(state.get("param_groups", ()), optimizer.param_groups, strict=False):
-                saved.update({key: group[key] for key in ("fused", "foreach") if key in group})
+                saved.update({key: group[key] for key in ("fused", "foreach", *kept) if key in group})
             optimizer.load_state_dict(state)
             _check_fused_state(optimizer)
+            if self._schedulers is not None:
+                self._schedulers.load_state_dict(schedule)
         except Exception as error:  # the optimizer of a task may raise any error
             if before is not None:
                 optimizer.load_state_dict(before)

@@ -14,7 +14,7 @@ import random
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import cache
 from itertools import islice
@@ -31,9 +31,10 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.options.problem import Problem, Sketch
-from grapevine.system.generators import seed_cpu_generators
 from grapevine.training.data import ShardedStream, generator
-from grapevine.training.task import num_samples, preserved_generator
+from grapevine.training.devices import CPU
+from grapevine.training.seeding import preserved_generators, seeded
+from grapevine.training.task import num_samples
 
 #: How many samples are compared. With fewer than the minimum, random labels could look constant.
 SAMPLES: Final = 64
@@ -111,7 +112,7 @@ def _label_sketches(dataset: Dataset[Any]) -> tuple[Sketch, ...]:
     reads: list[list[dict[str, _Label]]] = []
     next_draws = []
     for seed in range(READS):
-        with _temporary_seed(seed):
+        with preserved_generators(), seeded(seed, CPU):
             try:
                 source = dataset if type(dataset) is TensorDataset else _copy(dataset, seed)
             except Exception:
@@ -217,18 +218,6 @@ def _sketch(name: str, values: list[float], tolerance: float) -> Sketch:
     """Round to float32 as the message does, so that both peers compare the same numbers."""
     tolerance, *values = np.array([tolerance + ABSOLUTE_TOLERANCE, *values], np.float32).tolist()
     return Sketch(_key(name), tuple(values), tolerance, name)
-
-
-@contextmanager
-def _temporary_seed(seed: int) -> Iterator[None]:
-    with preserved_generator():
-        of_python, of_numpy = random.getstate(), np.random.get_state()
-        seed_cpu_generators(seed)
-        try:
-            yield
-        finally:
-            random.setstate(of_python)
-            np.random.set_state(of_numpy)
 
 
 def _copy(dataset: Dataset[Any], seed: int) -> Dataset[Any]:

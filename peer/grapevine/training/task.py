@@ -1,4 +1,4 @@
-"""Defines `Task`, the class that a user implements to train a model, and loads a task by its name on the command line.
+"""Defines `Task`, the class that a user implements to train a model, and calls its methods.
 
 A task defines the model, the data and the loss. It does not depend on the peers: other modules decide which peer trains on which samples
 and how gradients are used. `examples/my_task.py` is a complete task.
@@ -6,29 +6,25 @@ and how gradients are used. `examples/my_task.py` is a complete task.
 
 from __future__ import annotations
 
-import importlib
 import inspect
-import math
-import os
-import threading
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from types import MappingProxyType, ModuleType
-from typing import Any, ClassVar, NamedTuple, TypeAlias
+from functools import cache, cached_property, partial
+from types import MappingProxyType
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
-from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
+from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
-from grapevine.system.generators import seed_cpu_generators
-from grapevine.system.user_modules import searched_first
-from grapevine.training.devices import has_pinned_memory, is_accelerator, seed_accelerator
+from grapevine.system.logs import event
+from grapevine.training.devices import CPU, has_pinned_memory
 from grapevine.training.fake_quantizers import observe_weights
-from grapevine.training.streams import peek
+from grapevine.training.seeding import preserved_generators, seeded
 from grapevine_topology.suggestion import closest_name
 
 Optimizer: TypeAlias = torch.optim.Optimizer
@@ -51,8 +47,11 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
         "cifar100": "grapevine.training.tasks.vision:CIFAR100",
     }
 )
-#: The random generators are global in a process, and several peers may share a process, as in tests.
-_GENERATORS = threading.Lock()
+#: The hooks that a task can have used as names for something else, before they existed, with their numbers of arguments. Do not add
+#: another method to `Task`: use a registration, or the return value of an existing method.
+_LATER_HOOKS: Final = {"loss_and_outputs": 2, "before_optimizer_step": 1, "saved_state": 1, "shard_stream": 3}
+
+log = logging.getLogger("grapevine.peer")
 
 
 class TaskError(ValueError):
@@ -113,13 +112,14 @@ class Task(ABC):
     """Base class for a training problem (model, data and loss) that Grapevine trains with its own loop.
 
     The commands `up`, `peer`, `simulate` and `compare` load a subclass with `--task module:Class`. Implement the four abstract methods,
-    and override others if necessary. Every peer calls the constructor without arguments, and must get the same problem.
+    and override others if necessary. Each peer calls the constructor once, without arguments, and uses this object and its one
+    model for training, evaluation and saving. The global random generators are seeded first, so all peers get the same problem.
 
     Attributes:
         name: The name of the task in logs and metrics. The default is the name of the class.
         defaults: Default values of options for this task, such as `lr`, `batch_size`, `chunks` (micro-batches per batch) and `optimizer`.
         repeatable: Whether the gradient depends only on the samples and the parameters. Set it only if the task has no dropout, no random
-            augmentation and no state. Grapevine then saves the time for seeding generators.
+            augmentation and no state. Grapevine then saves the time for seeding generators, and simulated peers share one model.
         loader: Keyword arguments for `DataLoader`: `collate_fn`, and for training also `num_workers`, `prefetch_factor` and others that do
             not select samples. With workers, the random numbers that a dataset draws depend on the number of workers. The workers load
             samples, and `collate_fn` runs in the process that computes the gradients.
@@ -162,13 +162,13 @@ class Task(ABC):
 
     @abstractmethod
     def model(self) -> nn.Module:
-        """Build the model. torch's generator is seeded before the call, so all peers start with the same weights.
+        """Build the model, or return one that the constructor has built. Each peer calls this once, with the same seed.
 
-        Peers average trainable parameters and persistent float buffers (BatchNorm statistics). Integer buffers and non-persistent buffers
-        stay local. The model must change its buffers in place.
+        Peers average trainable parameters and persistent float buffers (BatchNorm statistics). Each peer keeps its own integer buffers
+        and frozen parameters, such as an EMA teacher. Checkpoints and the final model contain all of them that have changed.
 
         Returns:
-            A newly initialised model. Its trainable parameters are float32 or bfloat16; the optimizer always gets float32 copies.
+            The model. Its trainable parameters are float32 or bfloat16; the optimizer always gets them in float32.
         """
 
     @abstractmethod
@@ -261,16 +261,18 @@ class Task(ABC):
         """
         return {}
 
-    def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float) -> Optimizer:
-        """Build the optimizer. Override this method for parameter groups or other settings.
+    def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float) -> Optimizer | Any:
+        """Build the optimizer. Override this method for parameter groups, a scheduler or other settings.
 
         Args:
-            params: The parameters by name.
+            params: The trainable parameters by name. A task that keeps its model can also use the model's `parameters()`.
             name: The value of `--optimizer`.
-            lr: The value of `--lr`.
+            lr: The value of `--lr`. If no rate is given and the method passes this one on, it is called again with the default of the
+                optimizer's class, except for SGD.
 
         Returns:
-            The optimizer. Grapevine multiplies the learning rate of each group by `learning_rate_factor`.
+            The optimizer, or a pair of it and a scheduler. Grapevine steps the scheduler once for each step of the run, and multiplies
+            the resulting rates by `learning_rate_factor`.
 
         Raises:
             TaskError: If `name` is unknown. This is a subclass of `ValueError`.
@@ -295,10 +297,10 @@ class Task(ABC):
     def saved_state(self, model: nn.Module) -> Mapping[str, Tensor]:
         """Select what `--save` and `grapevine export` write, for example only an adapter. Checkpoints do not depend on it.
 
-        It is also called before training, to reserve disk space.
+        If it fails, Grapevine saves the model's `state_dict()`, and then reports the error.
 
         Args:
-            model: A copy of the model on the CPU, which this method may change.
+            model: The model with the final weights, on the CPU. This method may change it.
 
         Returns:
             The tensors by name. The default is `model.state_dict()`.
@@ -368,32 +370,6 @@ def num_samples(dataset: Dataset[Any]) -> int:
     return len(dataset)
 
 
-@contextmanager
-def seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Seed the global generators of `random`, numpy, torch and this device for the code of a task, for instance for dropout.
-
-    The seed of a chunk depends on the run, the peer and the position in its data. So the simulator draws the same numbers as the daemon,
-    and so does a chunk that is computed again. Generators that the task creates itself are not seeded."""
-    with _GENERATORS:
-        seed_cpu_generators(seed)
-        if is_accelerator(device):
-            seed_accelerator(device, seed)
-        yield
-
-
-@contextmanager
-def preserved_generator() -> Iterator[None]:
-    """Restore the state of torch's global random generator at the end of a `with` block."""
-    with _GENERATORS, torch.random.fork_rng(devices=[]):
-        yield
-
-
-def release_generators() -> None:
-    """Make the generators usable again after a thread was abandoned inside `seeded`. Saving a model needs them."""
-    global _GENERATORS
-    _GENERATORS = threading.Lock()
-
-
 def _has_accelerators() -> bool:
     """Return whether this build of torch supports an accelerator. This does not check whether the host has one."""
     built = torch.backends.cuda.is_built() or torch.backends.mps.is_built()  # type: ignore[no-untyped-call]
@@ -401,12 +377,12 @@ def _has_accelerators() -> bool:
 
 
 def build_model(task: Task, seed: int) -> nn.Module:
-    """Return a new model whose parameters depend only on the seed. torch's global generator is not changed. Raises TaskError."""
-    with preserved_generator():
+    """Call `Task.model` with seeded generators, and restore them. Raises TaskError."""
+    with preserved_generators(), seeded(seed, CPU):
         # torch.manual_seed would queue a lazy call, with a stack trace, for each backend that this build does not support.
-        seed_all = torch.manual_seed if _has_accelerators() else torch.default_generator.manual_seed
-        seed_all(seed)
-        with _explained(f"model() of task {task.name!r} failed"):
+        if _has_accelerators():
+            torch.manual_seed(seed)
+        with explained(f"model() of task {task.name!r} failed"):
             module = task.model()
     if not isinstance(module, nn.Module):
         raise TaskError(f"model() of task {task.name!r} returns {type(module).__name__}, not a torch.nn.Module.")
@@ -416,7 +392,7 @@ def build_model(task: Task, seed: int) -> nn.Module:
 
 def stream_shard(task: Task, dataset: IterableDataset[Any], index: int, count: int) -> IterableDataset[Any]:
     """Return the checked result of `Task.shard_stream`. Raises TaskError."""
-    with _explained(f"shard_stream() of task {task.name!r} failed"):
+    with explained(f"shard_stream() of task {task.name!r} failed"):
         shard: object = task.shard_stream(dataset, index, count)
     if shard is dataset or not isinstance(shard, IterableDataset):
         found = "its argument" if shard is dataset else type(shard).__name__
@@ -424,131 +400,63 @@ def stream_shard(task: Task, dataset: IterableDataset[Any], index: int, count: i
     return shard
 
 
-def load_task(spec: str, *, check: bool = True) -> Task:
-    """Import and instantiate a task.
-
-    Args:
-        spec: A key of `BUILT_IN`, or "module:Class". The module is searched in the current folder first, as by `python -m`.
-        check: Compute a loss with two samples, to find mistakes in the task before training starts.
-
-    Raises:
-        TaskError: If the task can't be loaded or fails the check.
-    """
-    if spec == "timing":
-        raise TaskError("task 'timing' has no model, so it works with `grapevine simulate` only: choose another task.")
-    if ":" not in spec and spec not in BUILT_IN:
-        raise TaskError(f"task {spec!r} is unknown; {suggest(spec, BUILT_IN)}, or give your own as module:Class.")
-    module_name, _, class_name = BUILT_IN.get(spec, spec).partition(":")
-    if not module_name or not class_name:
-        raise TaskError(f"task {spec!r} is incomplete; write module:Class, for instance examples.my_task:Spirals.")
-    task_class = _find_class(_import(module_name), class_name)
-    with _explained(f"task {spec!r} could not be built without arguments"):
-        task = task_class()
-    task.name = task.name or class_name
-    if check:
-        check_task(task)
-    return task
-
-
-def check_task(task: Task) -> Dataset[Any]:
-    """Validate a task by computing the loss of two training samples with a temporary model.
-
-    Returns:
-        The training set, which may be slow to load again.
-
-    Raises:
-        TaskError: If the check fails.
-    """
-    size: object = task.eval_batch_size
-    if size is not None and not (isinstance(size, int) and size > 0):
-        raise TaskError(f"eval_batch_size of task {task.name!r} is {size!r}, but must be a positive integer or None.")
-    module = build_model(task, seed=0)
-    dataset, samples = _two_samples(task, "train_data")
-    _two_samples(task, "test_data")
-    with _explained(f"two samples of task {task.name!r} do not form a batch"):
-        batch = Batch.of(task.loader.get("collate_fn", default_collate)(samples))
-    saved = module.state_dict().keys()
-    shapes = [(name, b, b.shape) for name, b in module.named_buffers() if name in saved and not is_lazy(b)]
-    method = "loss_and_outputs" if overrides(task, "loss_and_outputs") else "loss"
-    subject = f"{method}() of task {task.name!r}"
-    with _explained(f"{subject} fails on two training samples"), preserved_generator():
-        loss = _first_loss(task, module, batch)
-    for name, buffer, shape in shapes:
-        if buffer.is_floating_point() and buffer.shape != shape:
-            raise TaskError(
-                f"the forward pass resizes the buffer {name!r}: send one sample through the model in model()."
-            )
-    if not isinstance(loss, Tensor) or loss.ndim != 0:
-        found = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else type(loss).__name__
-        raise TaskError(f"{subject} must return the mean over samples, a scalar tensor, not {found}.")
-    if not loss.requires_grad:
-        raise TaskError(f"{subject} does not depend on trainable parameters: there is no gradient.")
-    if not math.isfinite(loss.item()):
-        raise TaskError(f"{subject} is {loss.item()} at the start; check inputs and targets.")
-    if overrides(task, "before_optimizer_step"):
-        with _explained(f"the backward pass of task {task.name!r} fails"), preserved_generator():
-            loss.backward()  # type: ignore[no-untyped-call]
-        params = {name: param for name, param in module.named_parameters() if param.requires_grad}
-        for name, param in params.items():
-            params[name] = nn.Parameter(param.detach().float())
-            params[name].grad = None if param.grad is None else param.grad.to_dense().float()
-        with _explained(f"before_optimizer_step() of task {task.name!r} fails"), preserved_generator(), torch.no_grad():
-            task.before_optimizer_step(params)
-    return dataset
-
-
 def overrides(task: Task, method: str) -> bool:
-    """Return whether a task has its own version of a method of `Task`."""
-    return getattr(getattr(task, method), "__func__", None) is not getattr(Task, method)
+    """Return whether a task has its own version of a method of `Task`. Another attribute with that name does not count."""
+    own = inspect.getattr_static(task, method)
+    if own is vars(Task)[method] or method not in _LATER_HOOKS:
+        return own is not vars(Task)[method]
+    if isinstance(own, property | cached_property | nn.Module) or not callable(own := getattr(task, method)):
+        return False
+    try:
+        inspect.signature(own).bind(*range(_LATER_HOOKS[method]))
+    except TypeError:
+        if not mentions(type(task), method):
+            _warn_about_signature(task.name, method)
+        return False
+    return not (method == "loss_and_outputs" and uses(task, "loss", method))  # a helper of `loss`
 
 
-def _first_loss(task: Task, module: nn.Module, batch: Batch) -> object:
-    if not overrides(task, "loss_and_outputs"):
-        with _explained(f"the model of task {task.name!r} fails on two training samples"):
-            outputs = batch.outputs(module)
-        return task.loss(outputs, batch.targets)
-    result: object = task.loss_and_outputs(module, batch)
-    if not isinstance(result, tuple | list) or len(result) != 2:
-        raise TaskError(f"loss_and_outputs() of task {task.name!r} must return a pair: the loss and the outputs.")
-    return result[0]
+@cache
+def _warn_about_signature(task: str, method: str) -> None:
+    arguments = ", ".join(inspect.signature(getattr(Task, method)).parameters)
+    message = "%s() of task %r is never called, because it does not take the arguments (%s)"
+    log.warning(message, method, task, arguments, extra=event("hook-ignored", method=method))
 
 
-def _two_samples(task: Task, method: str) -> tuple[Dataset[Any], list[Any]]:
-    """Load a data set and return it with its first two samples."""
-    with _explained(f"{method}() of task {task.name!r} failed"):
-        dataset: Dataset[Any] = getattr(task, method)()
-        if isinstance(dataset, IterableDataset):
-            samples = peek(dataset, 2)
-        else:
-            samples = [dataset[i] for i in range(min(2, num_samples(dataset)))]
-    if not samples:
-        raise TaskError(f"{method}() of task {task.name!r} has no sample.")
-    return dataset, samples
+def hook(task: Task, method: str) -> Callable[..., Any]:
+    """Return the task's version of a method of `Task`, or else the default."""
+    return getattr(task, method) if overrides(task, method) else partial(getattr(Task, method), task)
 
 
-def _import(name: str) -> ModuleType:
-    here = os.getcwd()
-    with _explained(f"module {name!r} could not be imported"), searched_first(here):
-        try:
-            return importlib.import_module(name)
-        except ModuleNotFoundError as error:
-            if error.name and (name == error.name or name.startswith(error.name + ".")):
-                raise TaskError(f"there is no module {name!r} in {here} or on the python path.") from error
-            raise
+def has_step_code(task: Task) -> bool:
+    """Return whether an optimizer step involves objects of the task."""
+    return overrides(task, "optimizer") or overrides(task, "before_optimizer_step")
 
 
-def _find_class(module: ModuleType, name: str) -> type[Task]:
-    found = getattr(module, name, None)
-    if found is None:
-        tasks = [n for n, v in vars(module).items() if inspect.isclass(v) and issubclass(v, Task) and v is not Task]
-        raise TaskError(f"module {module.__name__!r} has no class {name!r}; {suggest(name, tasks)}.")
-    if not inspect.isclass(found) or not issubclass(found, Task):
-        raise TaskError(f"{module.__name__}:{name} is not a subclass of grapevine.Task.")
-    return found
+def mentions(task_class: type[Task], name: str) -> bool:
+    """Return whether the methods that a subclass adds to `Task` use an attribute or a global variable with this name."""
+    bases = (base for base in task_class.__mro__ if base not in Task.__mro__)
+    return any(name in _names(member) for base in bases for member in vars(base).values())
+
+
+def uses(task: Task, method: str, name: str) -> bool:
+    """Return whether a method of the task, or another one that it calls, uses an attribute with this name."""
+    found, pending = set[str](), [method]
+    while pending:
+        member = getattr(type(task), pending.pop(), None)
+        pending += (new := _names(member.fget if isinstance(member, property) else member) - found)
+        found |= new
+    return name in found
+
+
+def _names(code: object) -> set[str]:
+    if inspect.isfunction(code):
+        code = getattr(inspect.unwrap(code), "__code__", None)
+    return {*code.co_names}.union(*map(_names, code.co_consts)) if inspect.iscode(code) else set()
 
 
 @contextmanager
-def _explained(what: str) -> Iterator[None]:
+def explained(what: str) -> Iterator[None]:
     """Convert any exception in a `with` block to a TaskError with a one-line message that starts with `what`."""
     try:
         yield

@@ -1377,6 +1377,7 @@ class Outcome(_message.Message):
     SECONDS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
     BATCH_LOSS_FIELD_NUMBER: _builtins.int
+    HAS_STATE_FIELD_NUMBER: _builtins.int
     rounds: _builtins.int
     """The rounds of the run."""
     samples: _builtins.int
@@ -1389,6 +1390,8 @@ class Outcome(_message.Message):
     """The training time until that target."""
     batch_loss: _builtins.float
     """The largest magnitude of a recent training loss at any peer; infinite if one is unknown."""
+    has_state: _builtins.bool
+    """Whether the model has state outside its vector, which each peer copies from a neighbour."""
     @_builtins.property
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Absence]:
         """The sites whose private data the run lacks, at most 16."""
@@ -1403,10 +1406,11 @@ class Outcome(_message.Message):
         seconds: _builtins.float = ...,
         missing: _abc.Iterable[Global___Absence] | None = ...,
         batch_loss: _builtins.float = ...,
+        has_state: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_loss", b"batch_loss", "missing", b"missing", "num_peers", b"num_peers", "rounds", b"rounds", "samples", b"samples", "seconds", b"seconds", "target_loss", b"target_loss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_loss", b"batch_loss", "has_state", b"has_state", "missing", b"missing", "num_peers", b"num_peers", "rounds", b"rounds", "samples", b"samples", "seconds", b"seconds", "target_loss", b"target_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,6 +18,7 @@ from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.divergence import divergence
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.training.replica import Replica
 from tests.daemon.rig import TASK, config
 from tests.daemon.tasks import Linear
 
@@ -43,7 +44,9 @@ def test_a_simulation_that_diverges_fails() -> None:
 
 @pytest.mark.parametrize(("weight", "fails"), [(1e4, True), (1.0, False)])
 def test_a_peer_evaluates_the_final_model_after_a_large_batch_loss(weight: float, fails: bool, tmp_path: Path) -> None:
-    host = Mock(task=Linear(), outcome=Outcome(batch_loss=1e8), final_model=lambda: (torch.full((7,), weight), {}))
+    host = Mock(
+        replica=Replica(Linear()), outcome=Outcome(batch_loss=1e8), final_model=lambda: (torch.full((7,), weight), {})
+    )
     with Results(config(save=tmp_path / "model"), Mock()) as results:
         asyncio.run(_check_final_loss(host, results, Mock()))
     assert (results.fatal is not None and results.fatal.code is ExitCode.NONFINITE) == fails

@@ -7,7 +7,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -15,7 +15,7 @@ from grapevine.launch.tasks import up
 from grapevine.launch.tasks.results import Results
 from grapevine.monitoring.report.trackers import Adapter, Tracker, open_tracker
 from grapevine.options.config import validated
-from grapevine.system.exit_codes import ConfigError, Fatal
+from grapevine.system.exit_codes import ConfigError
 
 
 class Broken:
@@ -75,12 +75,12 @@ def test_a_part_of_mlflow_is_not_enough_for_its_database(monkeypatch: pytest.Mon
 
 async def test_up_connects_to_the_tracker_before_it_loads_the_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=Mock(side_effect=OSError("not logged in"))))
-    monkeypatch.setattr(up, "check_task", lambda _: pytest.fail("the data are loaded"))
+    monkeypatch.setattr(f"{up.__name__}.Launcher.spawn", lambda *_: pytest.fail("the data are loaded"))
     with (
         Results(validated({"track": "wandb", "save": "none"}), Mock()) as results,
-        pytest.raises(Fatal, match="--track wandb: not logged in"),
+        pytest.raises(ConfigError, match="--track wandb: not logged in"),
     ):
-        up.LocalRun(results, Mock())._load(lambda: False)
+        await up.LocalRun(results, MagicMock()).run()
 
 
 def test_a_simulation_needs_no_tracker(monkeypatch: pytest.MonkeyPatch) -> None:

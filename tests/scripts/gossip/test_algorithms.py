@@ -24,7 +24,8 @@ import torch
 
 from grapevine.assembly.parts import make_shares, make_stream
 from grapevine.options.config import validated
-from grapevine.training.task import build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import build_model
 
 peer, config = int(sys.argv[1].removeprefix("site=")), validated(json.loads(sys.argv[2]))
 task = load_task(config.task)

@@ -20,7 +20,7 @@ TASK = f"{GRAPH} --peers 3 --task dying:Dying --chunk-seconds 0.05 --max-seconds
 DYING = """
 import os
 from grapevine.monitoring.report.totals import Totals
-from grapevine.training.task import load_task
+from grapevine.training.loading import load_task
 
 add = Totals.add
 Totals.add = lambda totals, report: os._exit(1) if report.peer == 1 and report.round else add(totals, report)

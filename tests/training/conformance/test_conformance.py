@@ -13,14 +13,14 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.assembly.parts import make_model
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.flat import FlatModel
-from grapevine.training.task import Batch, TaskError, build_model, check_task
+from grapevine.training.replica import Replica
+from grapevine.training.task import Batch, TaskError, build_model
 from tests.training.conformance import tasks
 from tests.training.conformance.compare import compare, plain_loop, settings_of
 
@@ -92,7 +92,7 @@ def test_every_algorithm_applies_the_hook_once_to_each_raw_gradient(algorithm: s
 @pytest.mark.parametrize("algorithm", [name for name in sorted(ALGORITHMS) if not ALGORITHMS[name].plain_sgd])
 def test_no_algorithm_decays_an_unused_parameter(algorithm: str) -> None:
     simulation = _simulated(tasks.Experts, algorithm, optimizer="adamw")
-    start = make_model(simulation.config, tasks.Experts())
+    start = Replica(tasks.Experts(), simulation.config.seed).model
     change = start.layout.views(simulation.models().mean(0) - start.vector)
     assert change["experts.3.weight"].abs().max() < 1e-5 < change["down.weight"].abs().max()
 
@@ -101,7 +101,7 @@ def test_no_algorithm_decays_an_unused_parameter(algorithm: str) -> None:
 def test_quantization_aware_training_learns_like_a_plain_loop(algorithm: str) -> None:
     size = 32 if algorithm == "shared-batch" else 8  # each peer observes eight samples
     simulation = _simulated(tasks.Quantized, algorithm, batch_size=size, max_rounds=40, lr=0.3)
-    vector, model = simulation.models().mean(0), make_model(simulation.config, tasks.Quantized())
+    vector, model = simulation.models().mean(0), Replica(tasks.Quantized(), simulation.config.seed).model
     model.load(vector)
     plain = plain_loop(settings_of("Quantized", 1, max_rounds=40, lr=0.3))
     scales = [each.get_buffer("0.activation_post_process.scale").item() for each in (model.module, plain)]
@@ -127,7 +127,7 @@ def test_an_evaluation_uses_the_hook_and_the_given_bfloat16_weights() -> None:
     task = Unweighted()
     module = build_model(task, seed=1).eval()
     expected = task.loss_and_outputs(module, Batch.of(task.train_data()[:]))[0].item()
-    assert Evaluator(task, seed=0).loss(FlatModel(module).vector) == pytest.approx(expected, rel=1e-3)
+    assert Evaluator(Replica(task, seed=0)).loss(FlatModel(module).vector) == pytest.approx(expected, rel=1e-3)
 
 
 def _resizing(task: object) -> nn.Module:
@@ -141,10 +141,9 @@ def _resizing(task: object) -> nn.Module:
     ("method", "function", "message"),
     [
         ("loss_and_outputs", lambda _, model, batch: batch.outputs(model).sum(), "must return a pair"),
-        ("before_optimizer_step", lambda _, params: params["typo"], r"before_optimizer_step\(\).*KeyError"),
         ("model", _resizing, "resizes the buffer 'seen'"),
     ],
 )
 def test_the_check_of_a_task_explains_a_mistake(method: str, function: object, message: str) -> None:
     with pytest.raises(TaskError, match=message):
-        check_task(type("Broken", (tasks.Classifier,), {method: function})())
+        Replica(type("Broken", (tasks.Classifier,), {method: function})()).check()

@@ -13,7 +13,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from grapevine.assembly.parts import make_shares, make_stream
 from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
-from grapevine.training.task import build_model, load_task
+from grapevine.training.loading import load_task
+from grapevine.training.task import build_model
 from grapevine.transport.link import Link
 from tests.virtual.gossip.cluster import Fault, Plan, simulate
 from tests.virtual.gossip.oracles import CLOCK, FITTED, PROBLEM, TALLY, clock_after, common_model, replicas

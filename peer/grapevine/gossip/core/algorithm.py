@@ -136,6 +136,11 @@ class PeerState:
     def begin_round(self, round: int) -> None:
         self._began = round, self.samples_clock
 
+    @property
+    def round_start(self) -> tuple[int, int]:
+        """The current round, and the sample clock at its beginning."""
+        return self._began
+
     def expect_clock(self, round: int, samples_clock: int) -> None:
         """Set the result of `clock_after` for the current round. The clock always advances, because it identifies checkpoints."""
         self._origin = round + 1, max(samples_clock, self._began[1] + 1)

@@ -1,20 +1,18 @@
 """Run one peer of a local cluster in a process that the launcher has forked.
 
-They exchange JSON messages, one per line, over a pair of sockets. The peer sends the fields of `launcher.Child`, and the launcher sends:
-addresses, stop. If the connection breaks, the launcher has ended, and the peer stops too.
+The peer sends the fields of `launcher.Child` (channel.py), and the launcher sends: load, addresses, request, cancel, stop, exit. After its
+training, the peer answers requests until `exit`. If the connection breaks, the launcher has ended, and the peer stops too.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import signal
 import socket
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final
 
 import torch
@@ -23,8 +21,11 @@ from torch import Tensor
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
+from grapevine.launch.tasks.channel import Channel
+from grapevine.launch.tasks.replica_service import ReplicaService
+from grapevine.monitoring.report.model_file import expected_bytes
 from grapevine.system.event_loop import STOPPING, add_signal_handler, run_loop
-from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
@@ -32,53 +33,23 @@ from grapevine_topology import Solutions, reuse_solutions
 
 log = logging.getLogger("grapevine.cluster")
 
-#: Maximum size, in elements, of an integer buffer that a peer sends to the launcher on exit. Small buffers are counters. Larger ones are
-#: constant tables such as masks, which the launcher already has.
-MAX_INTEGERS: Final = 4096
 #: The request with which the launcher fetches the model on which the peers have agreed.
 FINAL_MODEL: Final = b"final model"
-#: The length of the longest message, in bytes. A summary with the losses of 100,000 rounds has 3 MB.
-MAX_MESSAGE_BYTES: Final = 1 << 30
-
-
-class Channel:
-    """One end of the connection between the launcher and a peer."""
-
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
-
-    @classmethod
-    async def open(cls, end: socket.socket) -> Channel:
-        connect = asyncio.open_connection if os.name == "nt" else asyncio.open_unix_connection
-        return cls(*await connect(sock=end, limit=MAX_MESSAGE_BYTES))
-
-    def send(self, kind: str, content: object) -> None:
-        """Send a message. If the other process has ended, do nothing."""
-        if not self._writer.is_closing():
-            self._writer.write(json.dumps({"kind": kind, "content": content}).encode() + b"\n")
-
-    async def messages(self) -> AsyncIterator[tuple[str, Any]]:
-        """Yield the kind and the content of each message, until the other process closes the connection."""
-        with suppress(EOFError, OSError):
-            while True:
-                message = json.loads(await self._reader.readuntil())
-                yield message["kind"], message["content"]
-
-    async def close(self) -> None:
-        """Close the connection when all messages were sent."""
-        self._writer.close()
-        with suppress(OSError):
-            await self._writer.wait_closed()
 
 
 async def _run(slot: Slot, end: socket.socket) -> ExitCode:
     """Run the peer until it stops, and send its summary to the launcher. Return the exit code."""
     channel, code = await Channel.open(end), ExitCode.OK
+    messages, reading = channel.messages(), None
+    # Peer 0 loads the task first, because that may download or prepare files.
+    if slot.number and (await anext(messages, ("stop", None)))[0] != "load":
+        return code
     try:
         async with open_peer(slot, Peer, warns=slot.number == 0) as peer:
+            channel.send("model", _describe_model(peer))
             addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
-            reading = asyncio.create_task(_obey(peer, channel, addresses), name="launcher")
+            reading = asyncio.create_task(_obey(peer, channel, messages, addresses), name="launcher")
+            answer_peer = peer.answer
 
             async def address_book(bound: BoundPorts) -> Mapping[int, str]:
                 channel.send("metrics_port", bound.metrics_port)
@@ -94,28 +65,45 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
                 channel.send("has_final_model", peer.outcome is not None)
 
             async def final_model(question: bytes) -> Tensor | None:
-                return peer.final_model()[0].view(torch.uint8) if question == FINAL_MODEL else None
+                return (
+                    peer.final_model()[0].view(torch.uint8) if question == FINAL_MODEL else await answer_peer(question)
+                )
 
             peer.on_start.append(training)
             peer.answer = final_model
             peer.on_finished = finished
             peer.fault_watch.is_repeating = lambda: any(j < peer.peer for j in peer.control.coordination.connected())
             summary = await peer.run(address_book, linger=True)
-            reading.cancel()
-        _, integers = peer.final_model()
-        counters = {name: value.tolist() for name, value in integers.items() if value.numel() <= MAX_INTEGERS}
-        channel.send("integers", counters)
         channel.send("missing_sites", peer.missing_sites)
         channel.send("split", peer.split)
         channel.send("summary", summary.as_dict())
     except Fatal as fatal:
         channel.send("fatal", (int(fatal.code), fatal.message))
         code = fatal.code
+    if reading is not None:
+        channel.send("progress", peer.replica.model.progress)
+        await reading
     await channel.close()
     return code
 
 
-async def _obey(peer: Peer, channel: Channel, addresses: asyncio.Future[Sequence[str]]) -> None:
+def _describe_model(peer: Peer) -> dict[str, object]:
+    """Return what the launcher needs to know about the model. Raise Fatal if it can't be saved."""
+    try:
+        num_bytes = 0 if peer.config.save is None else expected_bytes(peer.replica)
+    except ConfigError as error:
+        raise Fatal(ExitCode.CONFIG, str(error)) from None
+    return {
+        "elements": peer.replica.model.layout.dim,
+        "file_bytes": num_bytes,
+        "fingerprint": peer.parts.fingerprint,
+        "lr": peer.replica.lr,
+    }
+
+
+async def _obey(
+    peer: Peer, channel: Channel, messages: AsyncIterator[tuple[str, Any]], addresses: asyncio.Future[Sequence[str]]
+) -> None:
     """Handle the messages of the launcher.
 
     Args:
@@ -129,10 +117,18 @@ async def _obey(peer: Peer, channel: Channel, addresses: asyncio.Future[Sequence
 
     add_signal_handler(signal.SIGTERM, stop, "SIGTERM")
     exit_after_sigterm(peer.stop_seconds)
-    async for kind, content in channel.messages():
+    service = ReplicaService(peer.config, peer.replica)
+    peer.health.watch("evaluation", service.current_work)
+    async for kind, content in messages:
+        if kind == "exit":
+            return
         if kind == "stop":
             stop(**content)
-        elif not addresses.done():
+        elif kind == "request":
+            service.start(content, channel)
+        elif kind == "cancel":
+            service.cancel(content)
+        elif kind == "addresses" and not addresses.done():
             addresses.set_result(content)
     stop("the launcher has ended")
 

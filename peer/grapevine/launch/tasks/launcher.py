@@ -19,7 +19,8 @@ from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
 from grapevine.gossip.core.algorithm import remedy
 from grapevine.gossip.partitions import Split
 from grapevine.launch.slots.start import local_slot
-from grapevine.launch.tasks.child import Channel, child_main
+from grapevine.launch.tasks.channel import Channel
+from grapevine.launch.tasks.child import child_main
 from grapevine.launch.tasks.forkserver import context
 from grapevine.options.config import Config
 from grapevine.security.keyring import Keyring, new_keyring
@@ -53,11 +54,14 @@ class Child:
     Attributes:
         ready_at: The (monotonic) time at which the peer began to train.
         resumed: A text about the earlier run that the peer continues.
-        integers: The integer buffers of its model by name.
+        model: The sizes, the fingerprint and the learning rate of its model, once it has loaded the task.
+        reply: Its answer to the last request (replica_service.py).
+        progress: `FlatModel.progress`, its last message about the training.
         split: The fields of its `Split`, if it has no common model with the other peers.
         has_final_model: Whether it has the model on which the peers have agreed. None until its part in the run is over.
         missing_sites: The error message if the run lacks the private data of a site.
-        ended: The process has ended, and all its messages were read.
+        ended: The peer has ended, and all its messages were read. Its process may still answer requests.
+        is_released: The process has ended, or was told to.
         overdue: The launcher killed the process, because it did not stop in time.
     """
 
@@ -71,13 +75,26 @@ class Child:
     ready_at: float | None = None
     resumed: str = ""
     summary: Mapping[str, Any] | None = None
-    integers: Mapping[str, Any] = field(default_factory=dict)
+    model: Mapping[str, Any] = field(default_factory=dict)
+    reply: dict[str, Any] = field(default_factory=dict)
+    progress: Sequence[int] = ()
     split: tuple[Sequence[int], str] | None = None
     has_final_model: bool | None = None
     missing_sites: str = ""
     fatal: Fatal | None = None
     ended: bool = False
+    is_released: bool = False
     overdue: bool = False
+
+    @property
+    def can_answer(self) -> bool:
+        return bool(self.model) and not self.is_released
+
+    def release(self) -> None:
+        """Let the process of a peer that has ended exit."""
+        self.is_released = True
+        if self.channel is not None:
+            self.channel.send("exit", None)
 
     @property
     def died(self) -> bool:
@@ -131,9 +148,21 @@ class Launcher:
         self.children.append(child)
         child.watching = asyncio.create_task(self._watch(child), name=f"process of peer {child.peer}")
 
+    async def load_first(self) -> Mapping[str, Any]:
+        """Wait until peer 0 has loaded the task, and return its `model`. Raise Fatal if a peer fails."""
+
+        def is_loaded() -> bool:
+            self.check()
+            return bool(self.children[0].model)
+
+        await self.until(is_loaded)
+        return self.children[0].model
+
     async def send_addresses(self) -> None:
         """Wait until every peer accepts connections, then send all addresses to each peer. Raise Fatal if a peer fails. There is no time
         limit, because a peer first loads its data."""
+        await self.load_first()
+        self._send("load", None)
         await self.until(lambda: self._have("address"))
         self._send("addresses", [child.address for child in self.children])
 
@@ -180,8 +209,8 @@ class Launcher:
                     message += f"; {remedy(self.config.algorithm, 'its parameter server')}"
                 raise Fatal(ExitCode.LOST, message)
 
-    async def stop(self, reason: str, seconds: float = STOP_SECONDS, *, is_complete: bool = False) -> None:
-        """Stop all peers, and kill those that do not exit in time. Idempotent.
+    async def end_training(self, reason: str, seconds: float = STOP_SECONDS, *, is_complete: bool = False) -> None:
+        """Stop all peers, and kill those that do not end in time. The others still answer requests. Idempotent.
 
         Args:
             is_complete: Whether the training has reached its goal.
@@ -191,9 +220,17 @@ class Launcher:
             seconds = min(seconds, STOP_SECONDS_BEFORE_TRAINING)
         self._send("stop", {"reason": reason, "is_complete": is_complete})
         if not await self.until(self._all_ended, seconds):
-            self.kill()
+            self.kill([child for child in self.children if not child.ended])
             await self.until(self._all_ended, KILL_SECONDS)
+
+    async def stop(self, reason: str, seconds: float = STOP_SECONDS) -> None:
+        """Stop all peers, and end their processes. Idempotent."""
+        await self.end_training(reason, seconds)
+        for child in self.children:
+            child.release()
         watching = [child.watching for child in self.children if child.watching is not None]
+        if watching and (await asyncio.wait(watching, timeout=KILL_SECONDS))[1]:
+            self.kill()
         for task in watching:
             task.cancel()
         await asyncio.gather(*watching, return_exceptions=True)
@@ -206,8 +243,8 @@ class Launcher:
     def _all_ended(self) -> bool:
         return all(child.ended for child in self.children)
 
-    def kill(self) -> None:
-        for child in self.children:
+    def kill(self, children: Sequence[Child] | None = None) -> None:
+        for child in self.children if children is None else children:
             if child.process.pid is not None and child.process.is_alive():
                 child.overdue = True
                 child.process.kill()
@@ -237,12 +274,21 @@ class Launcher:
         try:
             async for kind, content in child.channel.messages():
                 setattr(child, kind, Fatal(ExitCode(content[0]), content[1]) if kind == "fatal" else content)
+                if kind == "progress":
+                    self._note_end(child)
                 self.changed.set()
+            child.is_released = True
             while child.process.is_alive():  # noqa: ASYNC110  # not every event loop can wait for a process
                 await asyncio.sleep(EXIT_SECONDS)
         finally:
-            await child.channel.close()
+            await child.channel.close(flushes=False)
+        if not child.ended:
+            self._note_end(child)
+
+    def _note_end(self, child: Child) -> None:
         child.ended = True
+        if not self._stopping and not self._all_ended():  # the state of the others will be newer
+            child.release()
         was_cancelled = self._stopping and child.ready_at is None
         if child.died and not was_cancelled and (child.fatal is None or child.fatal.code is ExitCode.LOST):
             died = event("peer-died", about=child.peer, reason=child.cause_of_death)

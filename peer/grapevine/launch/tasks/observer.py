@@ -18,7 +18,7 @@ from grapevine.launch.tasks.results import loss_of
 from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of
 from grapevine.monitoring.terminal.table import findings_in
 from grapevine.system.event_loop import Background, IsCancelled
-from grapevine.training.evaluate import Evaluator
+from grapevine.training.evaluate import Evaluates
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -101,7 +101,7 @@ class Observer:
                 self.final = torch.frombuffer(data, dtype=torch.float32)
                 return
 
-    async def observe(self, evaluator: Evaluator, background: Background) -> Observation:
+    async def observe(self, evaluator: Evaluates, background: Background) -> Observation:
         """Fetch all models, evaluate their mean on the background thread, and add the result to the curve.
 
         Raise PeerUnreachable if no peer answers, and Fatal if the code of the task fails."""

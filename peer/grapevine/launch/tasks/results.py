@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from grapevine.monitoring.report.divergence import diverged, divergence
-from grapevine.monitoring.report.model_file import OPTION, ModelFile, NotSaved, open_model_file, saves_state_dict
+from grapevine.monitoring.report.model_file import OPTION, ModelFile, NotSaved, Pack, open_model_file
 from grapevine.monitoring.report.report import open_report, write_report
 from grapevine.monitoring.report.trackers import CLOSE_SECONDS, Tracker, open_tracker
 from grapevine.monitoring.terminal.console import Reporter
@@ -21,9 +21,8 @@ from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
-from grapevine.training.devices import device_of_peer
-from grapevine.training.evaluate import Cancelled, Evaluator
-from grapevine.training.task import Task
+from grapevine.training.evaluate import Cancelled, Evaluates, Evaluator
+from grapevine.training.replica import Replica
 
 
 class Results:
@@ -79,10 +78,10 @@ class Results:
                 with suppress(KeyboardInterrupt):  # the user does not want to wait for it
                     self._tracker.close(seconds)
 
-    def prepare(self, task: Task) -> None:
+    def reserve(self, num_bytes: int) -> None:
         """Reserve the space for the model on the disk. Raise ConfigError."""
         if self._model_file is not None:
-            self._model_file.prepare(task)
+            self._model_file.reserve(num_bytes)
 
     def connect(self, peer: int | None = None) -> None:
         """Connect to the tracker.
@@ -108,35 +107,42 @@ class Results:
         self.seconds_to_target = seconds
         return f"target loss {target:g} reached"
 
-    def check_loss(self, loss: float, evaluator: Evaluator, cancelled: IsCancelled) -> None:
+    def check_loss(self, loss: float, evaluator: Evaluates, cancelled: IsCancelled) -> None:
         """Fail the run if the loss of its final model shows that it has diverged. Raise Fatal if the code of the task fails."""
         with suppress(Cancelled), code_of_task():
             self.fatal = self.fatal or divergence(loss, lambda: evaluator.untrained_loss(cancelled))
 
-    def save_model(self, task: Task, vector: Tensor, integers: Mapping[str, Any], facts: Mapping[str, object]) -> None:
-        """Write the final model, unless the user does not want it, or an earlier call has written it. The arguments are those of
-        `ModelFile.save`. Any thread may call this method."""
+    def save_model(self, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> None:
+        """Write the final model, unless the user does not want it, or an earlier call has written it. `pack` returns the file's
+        content for the model [d] and its metadata. Any thread may call this method."""
         if not vector.isfinite().all():
             self.fatal = self.fatal or diverged("the model has NaN or infinite values")
-        with self._lock:
-            if self._model_file is None or self.model_path is not None:
-                return
-            try:
-                self._model_file.save(task, vector, integers, facts)
-                self.model_path, self._is_state_dict = self._model_file.path, saves_state_dict(task)
-            except NotSaved as reason:
-                self._why_no_model = str(reason)
-            except Fatal as error:
-                self.fatal, self.has_write_failed = self.fatal or error, True
+        if self._model_file is None or self.model_path is not None:
+            return
+        try:
+            self._model_file.check(vector, facts)
+            packed = pack(vector, facts)  # without the lock, because it may wait for the event loop
+            with self._lock:
+                if self.model_path is not None:
+                    return
+                self._model_file.write(packed)
+                self.model_path, self._is_state_dict = self._model_file.path, packed.is_state_dict
+            if packed.error:
+                raise Fatal(ExitCode.TASK, packed.error)
+        except NotSaved as reason:
+            self._why_no_model = str(reason)
+        except Fatal as error:
+            self.fatal, self.has_write_failed = self.fatal or error, True
 
-    def save_part(self, peer: int, task: Task, vector: Tensor, integers: Mapping[str, Any]) -> None:
+    def save_part(self, peer: int, vector: Tensor, pack: Pack) -> None:
         """Write the model of one part of a partitioned run beside the final model. `peer` is the lowest id in that part."""
         if self._model_file is None:
             return
         path = self._model_file.path.with_stem(f"{self._model_file.path.stem}-part-{peer}")
         try:
-            with closing(ModelFile(OutputFile(OPTION, path), self.config)) as file:
-                file.save(task, vector, integers, {})
+            with closing(ModelFile(OutputFile(OPTION, path))) as file:
+                file.check(vector, {})
+                file.write(pack(vector, {}))
         except (ConfigError, NotSaved, Fatal) as error:
             self._reporter.emit(str(error), "no-model", reason=str(error))
         else:
@@ -174,22 +180,17 @@ def code_of_task(when: str = "a model was evaluated") -> Iterator[None]:
     """A context that converts each error to a Fatal which says that the task failed, and when."""
     try:
         yield
-    except Cancelled:
+    except (Cancelled, Fatal):
         raise
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise Fatal(ExitCode.TASK, f"the task failed when {when}: {type(error).__name__}: {error}") from error
 
 
-def make_evaluator(config: Config, task: Task) -> Evaluator:
-    """Return the object that evaluates the models of a run. Raise Fatal if the code of the task fails."""
-    device = device_of_peer(config.device, config.peer or 0)
-    with code_of_task():
-        evaluator = Evaluator(task, config.seed, config.eval_samples, device, config.batch_size)
-        evaluator.warm_up()
-    return evaluator
+def make_evaluator(config: Config, replica: Replica) -> Evaluator:
+    return Evaluator(replica, config.eval_samples, config.batch_size)
 
 
-def loss_of(evaluator: Evaluator, model: Tensor, cancelled: IsCancelled) -> float:
+def loss_of(evaluator: Evaluates, model: Tensor, cancelled: IsCancelled) -> float:
     """Return the loss of a model [d]. Raise Fatal if the code of the task fails."""
     with code_of_task():
         return evaluator.loss(model, cancelled)

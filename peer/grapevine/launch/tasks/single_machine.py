@@ -13,16 +13,17 @@ from typing import Final
 
 import torch
 
-from grapevine.assembly.parts import make_model, make_optimizer
-from grapevine.launch.tasks.results import code_of_task, loss_of
+from grapevine.assembly.parts import make_optimizer
+from grapevine.assembly.training import initialize
+from grapevine.launch.tasks.results import code_of_task, loss_of, make_evaluator
 from grapevine.monitoring.report.observation import Observation
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream, partition_dataset
-from grapevine.training.evaluate import CPU, Cancelled, Evaluator
-from grapevine.training.flat import FlatModel
-from grapevine.training.task import Task, build_model
+from grapevine.training.devices import CPU
+from grapevine.training.evaluate import Cancelled
+from grapevine.training.replica import Replica
 from grapevine.wire.gossip_pb2 import StatusReply
 
 #: While the peers train, this training may use this many seconds of processor time between two evaluations of the cluster. So it hardly
@@ -43,18 +44,20 @@ class SingleMachine:
         nonfinite_in_a_row: The number of latest batches whose gradient was NaN or infinite.
     """
 
-    def __init__(self, config: Config, task: Task, device: torch.device = CPU) -> None:
-        data = task.train_data()
+    def __init__(self, config: Config, device: torch.device = CPU) -> None:
+        replica = Replica.load(config.task, config.seed).check()
+        task, data, model = replica.task, replica.train_data, replica.flatten(device)
         self._losses: list[tuple[int, float]] = []  # (number of batches, loss after them)
         self.speed = 0.0
         self._batch_size = config.batch_size
-        self._stream = SampleStream(
-            partition_dataset(task, data, 1, seed=config.seed)[0], config.seed, 0, config.batch_size
-        )
-        self._gradient_worker = LocalGradientWorker(task, FlatModel(build_model(task, config.seed).to(device)), data)
-        model = make_model(config, task)
-        self.params = model.vector
-        self._optimizer = make_optimizer(config, task, model, self.params)
+        share = partition_dataset(task, data, 1, seed=config.seed)[0]
+        self._stream = SampleStream(share, config.seed, 0, config.batch_size)
+        initialize(config, replica, [share])
+        self._gradient_worker = LocalGradientWorker(task, model, data)
+        self.params = model.vector.to(CPU, copy=True)
+        with replica.setting_up():
+            self._optimizer = make_optimizer(config, task, model, self.params)
+        self.evaluator = make_evaluator(config, replica)
         self._batches = 0
         self.nonfinite_in_a_row = 0
 
@@ -75,15 +78,15 @@ class SingleMachine:
         ]
         self.speed = max(speeds, default=self.speed)
 
-    def train_until(self, evaluator: Evaluator, seconds: float, cancelled: IsCancelled) -> None:
+    def train_until(self, seconds: float, cancelled: IsCancelled) -> None:
         """Compute the batches that the emulated machine completes within `seconds` since the start, and add the new loss to the curve."""
         if not self._losses:
-            self._observe(evaluator, cancelled)
+            self._observe(cancelled)
         enough_at = time.thread_time() + STEP_SECONDS
         self._train(seconds * self.speed, lambda: cancelled() or time.thread_time() > enough_at)
-        self._observe(evaluator, cancelled)
+        self._observe(cancelled)
 
-    def catch_up(self, evaluator: Evaluator, loss: float, cancelled: IsCancelled) -> None:
+    def catch_up(self, loss: float, cancelled: IsCancelled) -> None:
         """Continue until the loss of the single machine is at most `loss`, which the cluster has reached, or for CATCH_UP_SECONDS."""
         enough_at = time.monotonic() + CATCH_UP_SECONDS
 
@@ -92,7 +95,7 @@ class SingleMachine:
 
         while self._losses and self._losses[-1][1] > loss and not enough():
             self._train(max(self._batches + 1, CATCH_UP_FACTOR * self._batches), enough)
-            self._observe(evaluator, enough)
+            self._observe(enough)
 
     def _train(self, batches: float, enough: Callable[[], bool]) -> None:
         """Train until `batches` batches were computed since the start, or `enough` returns True. Raise Fatal if the code of the task
@@ -105,11 +108,11 @@ class SingleMachine:
         with code_of_task("the single-machine baseline was trained"):
             self._gradient_worker.load(self.params)
             batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
-        if batch.finite:
-            self._optimizer.step(batch.gradient.cpu(), self._batches * self._batch_size, 1 / batch.num_samples)
+            if batch.finite:
+                self._optimizer.step(batch.gradient.cpu(), self._batches * self._batch_size, 1 / batch.num_samples)
         self.nonfinite_in_a_row = 0 if batch.finite else self.nonfinite_in_a_row + 1
         self._batches += 1
 
-    def _observe(self, evaluator: Evaluator, cancelled: IsCancelled) -> None:
+    def _observe(self, cancelled: IsCancelled) -> None:
         with suppress(Cancelled):
-            self._losses.append((self._batches, loss_of(evaluator, self.params, cancelled)))
+            self._losses.append((self._batches, loss_of(self.evaluator, self.params, cancelled)))

@@ -1,4 +1,7 @@
-"""Run a cluster on this host for `grapevine up`: load the data, start the peers, train, and write the report and the model."""
+"""Run a cluster on this host for `grapevine up`: start the peers, train, and write the report and the model.
+
+The launcher has no task object. It asks a peer to evaluate and save (remote_replica.py).
+"""
 
 from __future__ import annotations
 
@@ -8,20 +11,18 @@ import math
 import threading
 import time
 import webbrowser
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
 import torch
 
 from grapevine.assembly.parts import (
     BAD_INPUT,
-    make_optimizer,
     make_real_scenario,
     make_schedule,
-    make_shares,
     make_stragglers,
     make_wire,
     parameter_server_of,
@@ -33,9 +34,11 @@ from grapevine.launch.addresses import address_here, check_page_ports, page_addr
 from grapevine.launch.slots.process import check_open_files
 from grapevine.launch.tasks.launcher import Launcher
 from grapevine.launch.tasks.observer import Observer
-from grapevine.launch.tasks.results import Results, make_evaluator
+from grapevine.launch.tasks.remote_replica import RemoteReplica
+from grapevine.launch.tasks.results import Results
 from grapevine.launch.tasks.single_machine import SingleMachine
 from grapevine.monitoring.evaluation import pause_after
+from grapevine.monitoring.report.model_file import Pack
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.report.report import Run, make_report, totals, with_data_shares
 from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
@@ -46,9 +49,7 @@ from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Si
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
 from grapevine.training.devices import device_of_peer
-from grapevine.training.evaluate import Evaluator
-from grapevine.training.flat import FlatModel
-from grapevine.training.task import Task, build_model, check_task, load_task
+from grapevine.training.loading import load_task_class
 from grapevine.transport.client import PeerClient, PeerUnreachable
 
 log = logging.getLogger("grapevine.run")
@@ -72,15 +73,8 @@ FINAL_EVALUATION_SECONDS: Final = 5.0
 FINAL_FETCH_SECONDS: Final = 5.0
 
 
-def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> tuple[Task, int]:
-    """Validate the options and load the data sets. Return the task, which caches them, and the size of the flattened model.
-
-    Args:
-        before_loading: Called after the checks that need no data.
-
-    Raises:
-        Fatal: If an option is invalid.
-    """
+def check(config: Config) -> None:
+    """Validate the options, as far as that needs no task object. Raise Fatal if one is invalid."""
     try:
         check_page_ports(config.metrics_port, config.peers)
         check_tracing(config)
@@ -88,16 +82,8 @@ def check(config: Config, before_loading: Callable[[], None] = lambda: None) -> 
         check_open_files(max(len(schedule.links(0, peer)) for peer in range(config.peers)), config.peers)
         make_wire(config)
         make_stragglers(config, make_real_scenario(config))
-        task = load_task(config.task, check=False)
-        before_loading()
-        # Loading a data set may take minutes, so the launcher does this only once.
-        for name in ("train_data", "test_data"):
-            setattr(task, name, cache(getattr(task, name)))
-        make_shares(config, task, check_task(task))
-        model = FlatModel(build_model(task, config.seed))
-        make_optimizer(config, task, model, model.vector)
-        check_checkpoints(config, model.layout.fingerprint())
-        return task, model.vector.numel()
+        load_task_class(config.task)
+        device_of_peer(config.device, 0)  # after the task, whose module may import the backend of the device
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
 
@@ -129,7 +115,7 @@ class LocalRun:
         self._compares = alone
         self._alone: SingleMachine | None = None
         self._background = Background()
-        self._save: Callable[[], None] = lambda: None  # writes the newest model
+        self._save: Callable[[], None] = lambda: None  # writes the newest model without the peers
 
     # signals
 
@@ -156,26 +142,21 @@ class LocalRun:
         config, launcher = self.config, self.launcher
         torch.set_num_threads(1)
         with Signals(self.request_stop, self.end_at_once), shared_with_user(launcher.keyring), self.view:
-            loading = self._show_wait(
-                self._background.run(self._load), lambda: f"loading the data of task {config.task}"
-            )
-            task, num_elements = await unless_stopped(self.stop, loading)
-            self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
-            self.results.explain_missing_model()
-            self.view.show_status(f"starting {peers_text(config.peers)} ...")
+            await unless_stopped(self.stop, self._background.run(self._prepare))
             started_at = time.monotonic()
             for child in await unless_stopped(self.stop, self._background.run(launcher.spawn)):
                 launcher.add(child)
-            evaluator = asyncio.ensure_future(self._background.run(lambda _: make_evaluator(config, task)))
             try:
-                return await self._run_started(task, num_elements, evaluator, started_at)
+                loading = self._show_wait(self._load(), lambda: f"loading the data of task {config.task}")
+                num_elements = await unless_stopped(self.stop, loading)
+                self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
+                self.results.explain_missing_model()
+                self.view.show_status(f"starting {peers_text(config.peers)} ...")
+                return await self._run_started(num_elements, started_at)
             finally:
-                evaluator.cancel()
                 await launcher.stop("the cluster is stopping")
 
-    async def _run_started(
-        self, task: Task, num_elements: int, evaluator: asyncio.Future[Evaluator], started_at: float
-    ) -> dict[str, Any]:
+    async def _run_started(self, num_elements: int, started_at: float) -> dict[str, Any]:
         """Train, stop the peers, and write the results, after the processes of the peers have been started."""
         config, launcher, results = self.config, self.launcher, self.results
         ready_at = await unless_stopped(self.stop, self._wait_until_training())
@@ -187,16 +168,17 @@ class LocalRun:
             parameter_server_of(config),
             shares_batches=config.method.shares_batches,
         )
-        self._save = partial(self._save_model, task, observer)
-        reason = await self.train(observer, evaluator)
+        replica = RemoteReplica(launcher, partial(self._rank, observer), lambda peer: observer.unanswered[peer] > 0)
+        self._save = partial(self._save_model, observer, partial(replica.pack, peers=()))
+        reason = await self.train(observer, replica)
         wall_seconds = time.monotonic() - ready_at
         if why_slow := reason_of(observer.statuses):
             self.view.note(why_slow)
         self.view.show_status("stopping the peers ...")
-        await launcher.stop(reason, is_complete=results.seconds_to_target is not None)
+        await launcher.end_training(reason, is_complete=results.seconds_to_target is not None)
         results.fatal = fatal = results.fatal or _final_error(launcher)
         run = Run(
-            config=config,
+            config=config.model_copy(update={"lr": launcher.children[0].model["lr"]}),
             error=fatal.message if fatal is not None else None,
             seconds_to_target=results.seconds_to_target,
             wall_seconds=wall_seconds,
@@ -209,22 +191,40 @@ class LocalRun:
             alone=self._curve_alone(),
             final=observer.final,
         )
-        await asyncio.to_thread(self._save)
-        report = await self._evaluated(run, evaluator)
+        await asyncio.to_thread(self._save_model, observer, replica.pack)
+        await asyncio.to_thread(self._save_parts, observer, replica)
+        report = await self._evaluated(run, replica)
         if results.fatal is not None and results.fatal.code is ExitCode.NONFINITE:
             report["error"] = results.fatal.message
         results.track({"test accuracy": report["test_accuracy"], **report["metrics"]}, report["rounds"] or 0)
         results.write_report(report)
         return report
 
-    def _load(self, _: IsCancelled) -> tuple[Task, int]:
-        """Check all options, load the data, and prepare the results. Return what `check` returns."""
-        task, num_elements = check(self.config, self.results.connect)
-        device_of_peer(self.config.device, 0)
-        self.results.prepare(task)
-        if self._compares:
-            self._alone = SingleMachine(self.config, task)
-        return task, num_elements
+    def _prepare(self, _: IsCancelled) -> None:
+        check(self.config)
+        self.results.connect()
+
+    async def _load(self) -> int:
+        """Wait until peer 0 has loaded the task, and check what depends on its model. Return the size of the flattened model."""
+        model = await self.launcher.load_first()
+
+        def prepare(_: IsCancelled) -> None:
+            check_checkpoints(self.config, model["fingerprint"])
+            self.results.reserve(model["file_bytes"])
+            if self._compares:
+                self._alone = SingleMachine(self.config)
+
+        try:
+            await self._background.run(prepare)
+        except BAD_INPUT as error:
+            raise Fatal(ExitCode.CONFIG, str(error)) from None
+        return int(model["elements"])
+
+    def _rank(self, observer: Observer, peer: int) -> tuple[int, ...]:
+        """Return a key that is greatest for the healthy peer whose local state has had the most updates."""
+        child, status = self.launcher.children[peer], observer.statuses[peer] if observer.statuses else None
+        is_healthy = peer in observer.answered or (observer.shares_batches and bool(child.progress))
+        return is_healthy, *(child.progress or (0, 0)), status.samples if status else 0
 
     async def _wait_until_training(self) -> float:
         """Wait until all peers train. Return the (monotonic) time at which the last peer began to train."""
@@ -270,12 +270,12 @@ class LocalRun:
 
     # train
 
-    async def train(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> str:
+    async def train(self, observer: Observer, replica: RemoteReplica) -> str:
         """Evaluate the mean model and refresh the statuses of the peers until the training ends. Return the reason for the report. An error
         is stored in the results and not raised, so that the run still writes its report."""
         try:
             return await unless_stopped(
-                self.stop, first_of(self._observe(observer, evaluator), self._keep_statuses(observer))
+                self.stop, first_of(self._observe(observer, replica), self._keep_statuses(observer))
             )
         except Interrupted:
             with suppress(PeerUnreachable):  # fetch the final models, because those of the last evaluation may be old
@@ -287,18 +287,19 @@ class LocalRun:
         finally:
             await asyncio.gather(*(client.close() for client in observer.clients))
 
-    async def _observe(self, observer: Observer, evaluator: Awaitable[Evaluator]) -> str:
-        # Do not cancel the evaluator together with this coroutine, because `_evaluated` still needs it.
-        config, ready = self.config, await asyncio.shield(evaluator)
+    async def _observe(self, observer: Observer, replica: RemoteReplica) -> str:
+        config = self.config
         while True:
             self.launcher.check()
             finished = self._all_finished(observer)
             if finished:
                 await observer.refresh_statuses()
                 await observer.fetch_final(self.launcher.holders())
-            began, busy = time.monotonic(), time.process_time()
+            began, busy = time.monotonic(), time.process_time() + replica.cpu_seconds
+            if not finished:
+                await self._background.run(replica.back_up)
             try:
-                seen = await observer.observe(ready, self._background)
+                seen = await observer.observe(replica, self._background)
             except PeerUnreachable as error:
                 await self.launcher.wait_for_error()
                 raise Fatal(ExitCode.LOST, str(error)) from None
@@ -312,8 +313,10 @@ class LocalRun:
             if finished:
                 return LIMIT
             if self._alone is not None:
-                await self._compare(partial(self._alone.train_until, ready, seen.seconds))
-            pause = pause_after(time.monotonic() - began, time.process_time() - busy, config.eval_every)
+                await self._compare(partial(self._alone.train_until, seen.seconds))
+            pause = pause_after(
+                time.monotonic() - began, time.process_time() + replica.cpu_seconds - busy, config.eval_every
+            )
             await self.launcher.until(lambda: self._all_finished(observer), pause)
 
     async def _compare(self, train: Callable[[IsCancelled], None]) -> None:
@@ -346,7 +349,7 @@ class LocalRun:
 
     # finish
 
-    def _save_model(self, task: Task, observer: Observer) -> None:
+    def _save_model(self, observer: Observer, pack: Pack) -> None:
         """Write the newest model of the cluster. Do nothing if the peers have not sent one yet."""
         vector = observer.mean()
         if vector is None:
@@ -354,20 +357,17 @@ class LocalRun:
         found = totals(with_data_shares(self.launcher.summaries, self.config), self.config)
         # If the peers were killed, these values are None.
         facts = {name: found[name] for name in ("rounds", "samples") if found[name] is not None}
-        # The integer buffers are those of one peer, because a mean of integers is no integer.
-        integers = {child.peer: child.integers for child in self.launcher.children if child.integers}
-        owners = (*self.launcher.holders(), observer.parameter_server, *observer.answered, *integers)
-        chosen = next((j for j in owners if j is not None and j in integers), 0)
-        self.results.save_model(task, vector, integers.get(chosen, {}), facts)
+        self.results.save_model(vector, facts, pack)
+
+    def _save_parts(self, observer: Observer, replica: RemoteReplica) -> None:
+        """Write the model of each part of a partitioned run."""
         for part in sorted({each.part for each in self.launcher.splits}):
             if peers := [j for j in part if j in observer.answered]:
-                self.results.save_part(peers[0], task, observer.models[peers].mean(0), integers.get(peers[0], {}))
+                self.results.save_part(peers[0], observer.models[peers].mean(0), partial(replica.pack, peers=peers))
 
-    async def _evaluated(self, run: Run, evaluator: asyncio.Future[Evaluator]) -> dict[str, Any]:
+    async def _evaluated(self, run: Run, replica: RemoteReplica) -> dict[str, Any]:
         """Evaluate the final models and return the report. If the user stops the run, the evaluation ends within FINAL_EVALUATION_SECONDS,
         and the report has null for the missing values."""
-        await asyncio.wait({evaluator}, timeout=FINAL_EVALUATION_SECONDS)
-        ready = evaluator.result() if evaluator.done() and evaluator.exception() is None else None
         until = math.inf
 
         def enough() -> bool:
@@ -376,24 +376,23 @@ class LocalRun:
                 until = time.monotonic() + FINAL_EVALUATION_SECONDS
             return time.monotonic() > until
 
-        if ready is not None:
-            if self._alone is not None and run.error is None and run.curve and not self.stop.is_set():
-                self.view.show_status("training the single-machine baseline ...")
-                loss = max(min(seen.loss for seen in run.curve), self.config.target_loss or 0.0)
-                with suppress(Interrupted):
-                    await self._compare(partial(self._alone.catch_up, ready, loss))
-                run = replace(run, alone=self._curve_alone())
-            making = self._background.run(lambda _: self._checked_report(run, ready, enough))
-            evaluating = asyncio.ensure_future(self._show_wait(making, lambda: "evaluating the final models"))
+        if self._alone is not None and run.error is None and run.curve and not self.stop.is_set():
+            self.view.show_status("training the single-machine baseline ...")
+            loss = max(min(seen.loss for seen in run.curve), self.config.target_loss or 0.0)
             with suppress(Interrupted):
-                await unless_stopped(self.stop, asyncio.shield(evaluating))
-            await asyncio.wait({evaluating}, timeout=FINAL_EVALUATION_SECONDS + 1.0)  # the code of the task may hang
-            if evaluating.done():
-                return evaluating.result()
-            evaluating.cancel()
+                await self._compare(partial(self._alone.catch_up, loss))
+            run = replace(run, alone=self._curve_alone())
+        making = self._background.run(lambda _: self._checked_report(run, replica, enough))
+        evaluating = asyncio.ensure_future(self._show_wait(making, lambda: "evaluating the final models"))
+        with suppress(Interrupted):
+            await unless_stopped(self.stop, asyncio.shield(evaluating))
+        await asyncio.wait({evaluating}, timeout=FINAL_EVALUATION_SECONDS + 1.0)  # the code of the task may hang
+        if evaluating.done():
+            return evaluating.result()
+        evaluating.cancel()
         return make_report(run, None)
 
-    def _checked_report(self, run: Run, evaluator: Evaluator, cancelled: IsCancelled) -> dict[str, Any]:
+    def _checked_report(self, run: Run, evaluator: RemoteReplica, cancelled: IsCancelled) -> dict[str, Any]:
         report = make_report(run, evaluator, cancelled)
         if report["train_loss"] is not None:
             self.results.check_loss(report["train_loss"], evaluator, cancelled)

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from grapevine.checkpoints.packing import DTYPES, pack
 from grapevine.options.config import Config
@@ -20,8 +21,9 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 from grapevine.system.output import FileInUse, NoSpace, OutputFile
 from grapevine.system.version import __version__
-from grapevine.training.flat import FlatModel
-from grapevine.training.task import Task, build_model, overrides
+from grapevine.training.optimizer import MasterOptimizer
+from grapevine.training.replica import Replica
+from grapevine.training.task import TaskError, overrides, uses
 
 log = logging.getLogger("grapevine.run")
 
@@ -34,73 +36,133 @@ class NotSaved(Exception):
     """The model cannot be saved. The message gives the reason."""
 
 
+class PackedModel(NamedTuple):
+    """The content of a model file.
+
+    Attributes:
+        data: Its bytes [n].
+        is_state_dict: Whether it has the model's whole `state_dict()`.
+        error: Why it does not have what the task wanted to save, or "".
+    """
+
+    data: Tensor
+    is_state_dict: bool
+    error: str
+
+
+Pack: TypeAlias = Callable[[Tensor, Mapping[str, object]], PackedModel]
+
+
 class ModelFile:
     """The file for the final model. It is opened at the start of the run, so that the user learns at once if the path is invalid."""
 
-    def __init__(self, file: OutputFile, config: Config, *, is_chosen: bool = True) -> None:
+    def __init__(self, file: OutputFile, *, is_chosen: bool = True) -> None:
         self.path = file.path
         self._file = file
-        self._config = config
         self._is_chosen = is_chosen
 
-    def prepare(self, task: Task) -> None:
-        """Reserve the space on the disk. Raise ConfigError if the file format does not support a value of the model, or if the disk is
-        full. If the user did not choose the path, a full disk is only a warning, and `save` tries again."""
-        tensors = _state(task, build_model(task, self._config.seed))
+    def reserve(self, num_bytes: int) -> None:
+        """Reserve space on the disk. Raise ConfigError if it is full, but only warn if the user did not choose the path."""
         try:
-            self._file.reserve(sum(tensor.nbytes + HEADER_BYTES for tensor in tensors.values()) + HEADER_BYTES)
+            self._file.reserve(num_bytes)
         except NoSpace as full:
             if self._is_chosen:
                 raise ConfigError(f"{full}; free some space, choose another file, or use {OPTION} none") from None
             log.warning("the final model may be lost: %s", full, extra=event("no-space", path=str(self.path)))
 
-    def save(self, task: Task, vector: Tensor, integers: Mapping[str, Any], facts: Mapping[str, object]) -> None:
-        """Write the model to the file.
-
-        Args:
-            vector: The flattened parameters and float buffers [d].
-            integers: Integer buffers by name. Missing ones keep their initial values.
-            facts: Metadata for the file.
-
-        Raises:
-            NotSaved: The model contains NaN or infinite values, or was never trained.
-            Fatal: The file cannot be written.
-        """
+    def check(self, vector: Tensor, facts: Mapping[str, object]) -> None:
+        """Raise NotSaved if a model [d] with this metadata contains NaN or infinite values, or was never trained."""
         if facts.get("rounds") == 0:
             raise NotSaved(f"the model is not saved, because no round was finished; {self.path} is unchanged")
         if not torch.isfinite(vector).all():
             raise NotSaved(
                 f"the model is not saved, because it contains NaN or infinite values; {self.path} is unchanged"
             )
-        model = FlatModel(build_model(task, self._config.seed))
-        model.load(vector)
-        state = model.module.state_dict()
-        for name, value in integers.items():
-            state[name].copy_(torch.as_tensor(value))
-        tensors = _state(task, model.module)
-        config = self._config
-        metadata = {"format": "pt", "grapevine": __version__, "task": config.task, "algorithm": config.algorithm}
-        metadata |= {"run": config.run, "peers": str(config.peers), "seed": str(config.seed)}
-        metadata |= {name: str(value) for name, value in facts.items()}
-        self._file.write(pack(tensors, metadata).numpy().data)
+
+    def write(self, packed: PackedModel) -> None:
+        """Raise Fatal if the file cannot be written."""
+        self._file.write(packed.data.numpy().data)
 
     def close(self) -> None:
         """Close the file, so that other runs can write to it. Idempotent."""
         self._file.close()
 
 
-def saves_state_dict(task: Task) -> bool:
-    """Return whether the task saves the model's whole `state_dict()`."""
-    return not overrides(task, "saved_state")
+def expected_bytes(replica: Replica) -> int:
+    """Estimate the size of the file. Raise ConfigError if the file format does not support a value of the model.
+
+    `saved_state` may need the training's results, and may change the model. So its result is assumed to be the trained tensors.
+    """
+    if overrides(replica.task, "saved_state"):
+        tensors = replica.model.entries.tensors
+    else:
+        tensors = _checked(replica.module.state_dict(), "state_dict() of the model")
+    return sum(tensor.nbytes + HEADER_BYTES for tensor in tensors.values()) + HEADER_BYTES
 
 
-def _state(task: Task, module: nn.Module) -> Mapping[str, Tensor]:
-    """Return the tensors to save. Raise ConfigError if the task fails, or if the file format does not support a value."""
-    source = "state_dict() of the model" if saves_state_dict(task) else "saved_state() of the task"
+def pack_model(config: Config, replica: Replica, vector: Tensor, facts: Mapping[str, object]) -> PackedModel:
+    """Return the file for a model [d] with the replica's local state. Call this after the training."""
+    metadata = {"format": "pt", "grapevine": __version__, "task": config.task, "algorithm": config.algorithm}
+    metadata |= {"run": config.run, "peers": str(config.peers), "seed": str(config.seed)}
+    metadata |= {name: str(value) for name, value in facts.items()}
+    replica.end_training()
+    error = ""
+    if overrides(replica.task, "saved_state"):
+        try:
+            with replica.lend(vector, on_cpu=True, watches=True):
+                return PackedModel(pack(_saved_state(replica), metadata), False, "")
+        except ConfigError as failed:
+            error = f"{failed}; the file has the model's state_dict() instead"
+    with replica.lend(vector):
+        state = {name: value for name, value in replica.module.state_dict().items() if _is_supported(value)}
+        return PackedModel(pack(state, metadata), True, error)
+
+
+def restore_replica(
+    config: Config, integers: Mapping[str, Tensor], state: Mapping[str, Any], fingerprint: str = ""
+) -> Replica:
+    """Return a new replica with the state of a snapshot, for `pack_model`. It loads no data. Raises TaskError."""
+    replica = Replica.load(config.task, config.seed)
+    replica.written = tuple(
+        name for name in state.get("written", ()) if name in dict(replica.module.named_parameters())
+    )
+    model, task = replica.model, replica.task
+    if fingerprint and model.layout.fingerprint() != fingerprint:
+        raise TaskError(f"the model of task {config.task} has changed since this run")
+    if not overrides(task, "saved_state"):
+        state = {"module": state.get("module", {}), "tensors": state.get("tensors", [])}
+    lacks = state.get("registered", {}).keys() - model.registry.objects.keys() or state.get("attributes")
+    if lacks and overrides(task, "optimizer"):  # which may create these objects
+        with suppress(TaskError), replica.setting_up():
+            MasterOptimizer(task, model.layout, model.vector.clone(), config.optimizer, config.lr, model=model)
+    replica.load_state_dict(state, integers)
+    replica.missing = (
+        *model.registry.waiting,
+        *(name for name in state.get("unsaved", ()) if uses(task, "saved_state", name)),
+    )
+    return replica
+
+
+def _saved_state(replica: Replica) -> Mapping[str, Tensor]:
+    source = "saved_state() of the task"
+    if replica.missing:
+        raise ConfigError(
+            f"{OPTION}: {source} lacks the trained values of {replica.missing[0]!r}; create that object in model(), and pass it to "
+            "grapevine.register_state"
+        )
     try:
-        state: dict[str, object] = dict(task.saved_state(module))
+        state = dict(replica.task.saved_state(replica.module))
     except Exception as error:
         raise ConfigError(f"{OPTION}: {source} failed: {type(error).__name__}: {error}") from error
+    return _checked(state, source)
+
+
+def _is_supported(value: object) -> bool:
+    return isinstance(value, Tensor) and value.dtype in DTYPES
+
+
+def _checked(state: Mapping[str, object], source: str) -> Mapping[str, Tensor]:
+    """Return the tensors to save. Raise ConfigError if the file format does not support a value."""
     if not state:
         raise ConfigError(f"{OPTION}: {source} is empty; return the tensors to save, or use {OPTION} none")
     tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
@@ -123,12 +185,12 @@ def open_model_file(config: Config) -> ModelFile | None:
     """
     folder = config.save if config.save is not None and config.save.is_dir() else Path()
     if config.save is not None and folder != config.save:
-        return None if str(config.save) == "none" else ModelFile(OutputFile(OPTION, config.save), config)
+        return None if str(config.save) == "none" else ModelFile(OutputFile(OPTION, config.save))
     name = "grapevine-model" if config.peer is None else f"grapevine-model-peer-{config.peer}"
     for number in itertools.count(1):
         path = folder / (f"{name}.safetensors" if number == 1 else f"{name}-{number}.safetensors")
         try:
-            return ModelFile(OutputFile(OPTION, path), config, is_chosen=False)
+            return ModelFile(OutputFile(OPTION, path), is_chosen=False)
         except FileInUse:
             continue
         except ConfigError as error:

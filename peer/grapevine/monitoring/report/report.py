@@ -20,7 +20,7 @@ from grapevine.options.config import Config
 from grapevine.system.logs import plain
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
-from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.evaluate import Cancelled, Evaluates
 
 SCHEMA = 2
 #: How many bytes are reserved on the disk for a report when the run starts. Most reports are smaller.
@@ -58,7 +58,7 @@ class Run:
     final: Tensor | None = None
 
 
-def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
+def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
     """Return the report of a run as values for JSON. Unknown values are None.
 
     The mean model is evaluated first, then the model of each peer, until `cancelled` returns True. If the run has failed, errors of the
@@ -113,7 +113,8 @@ def make_report(run: Run, evaluator: Evaluator | None, cancelled: Callable[[], b
         "metrics": evaluated("metrics", result) or {},
         "worst_peer_test_accuracy": min(accuracies, default=None),
         "consensus_distance": consensus_distance(models, mean) if models is not None and mean is not None else None,
-        **(evaluator.sizes if evaluator is not None else dict.fromkeys(SIZES)),
+        **dict.fromkeys(SIZES),
+        **(evaluator.sizes if evaluator is not None else {}),
         "compared_loss": compared[0],
         "compared_seconds": compared[1],
         "compared_seconds_alone": compared[2],

@@ -291,6 +291,13 @@ class Accumulator:
         return self._local.optimizer if self._local else None
 
     @property
+    def local_step(self) -> int:
+        """During a local step, its index in the round. Otherwise 0."""
+        if self._local is None:
+            return 0
+        return min((self.pending_chunks - 1) // self._local.batch_chunks, self._local.steps - 1)
+
+    @property
     def between_batches(self) -> bool:
         """Whether the next chunk begins a new batch, because the last local step contains all finished chunks."""
         return self._pending.batch_chunks == 0
@@ -380,6 +387,9 @@ class Accumulator:
                 self._front.add_(chunk.gradient)
             elif self._front is self._back and not self.is_open:
                 self._carried = chunk.gradient
+            elif chunk.trade is not None and not self._copies:
+                chunk.trade(self._front)
+                self._front, self._back = chunk.gradient, chunk.gradient if self._back is self._front else self._back
             else:
                 self._front.copy_(chunk.gradient)
             self._stream.record_input()

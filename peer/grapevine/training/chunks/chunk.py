@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import logging
 import math
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -22,8 +23,10 @@ from grapevine.training.chunks.split_check import SplitCheck, quick_check
 from grapevine.training.data import Indices, SampleStream
 from grapevine.training.devices import current_stream, is_out_of_memory, selected
 from grapevine.training.flat import FlatModel
-from grapevine.training.reading import batch_reader, some_samples
-from grapevine.training.task import Batch, Task, seeded
+from grapevine.training.reading import batch_reader, first_samples, some_samples
+from grapevine.training.rollback import Rollback
+from grapevine.training.seeding import preserved_generators, seeded
+from grapevine.training.task import Batch, Task, TaskError, hook, num_samples
 from grapevine.training.usage import Marks
 
 #: A gradient with at least this many elements is moved to the vector during the backward pass, which frees its memory early.
@@ -39,16 +42,18 @@ class Chunk(NamedTuple):
         gradient: [d] The SUM of the samples' gradients, on the model's device. For the float buffers, it contains minus b times their
             change. Only unused parameters are all zero (training/usage.py). The next call of `compute` may overwrite it.
         finite: Whether all gradients and losses are finite.
+        trade: Lets the receiver keep `gradient` without a copy, in exchange for another vector [d]. None if that is not possible.
     """
 
     gradient: Tensor
     num_samples: int
     loss_sum: float
     finite: bool
+    trade: Callable[[Tensor], None] | None = None
 
 
 class LocalGradientWorker:
-    """Computes the gradients of chunks in this process. It has its own copy of the model, in training mode.
+    """Computes the gradients of chunks in this process, with the working vector of a model.
 
     l is the mean loss over the b samples of the chunk. u and u' are the model's float buffers before and after the forward pass. Then
 
@@ -64,23 +69,39 @@ class LocalGradientWorker:
     Args:
         order: The order in which the peer uses its samples. If it is given, the worker processes of a DataLoader may read samples in
             advance.
+        trades: Whether to offer `Chunk.trade`.
     """
 
-    def __init__(self, task: Task, model: FlatModel, dataset: Dataset[Any], order: SampleStream | None = None) -> None:
+    def __init__(
+        self,
+        task: Task,
+        model: FlatModel,
+        dataset: Dataset[Any],
+        order: SampleStream | None = None,
+        *,
+        trades: bool = False,
+    ) -> None:
         self._task, self._dataset = task, dataset
         self._max_samples = math.inf  # of a part that is not known to run out of memory
         self._read = batch_reader(dataset, task.loader, order)
+        self.after_pass: Callable[[], None] = lambda: None
+        self._order, self._trades, self._is_closed = order, trades, False
+        self._loss_and_outputs = hook(task, "loss_and_outputs")
         self.use(model)
 
     def use(self, model: FlatModel) -> None:
         """Compute the following gradients with this model, on its device."""
         self._model = model
-        self._module = model.module.train()
+        self._module = model.module
+        self._module.train()
+        self._module.zero_grad()
         self.integers = model.integers
         self._buffers = model.buffers.clone()
         self._device = model.vector.device
-        self._backward = _Backward(model)
+        self._backwards = {id(model.gradient): _Backward(model)}  # for this vector, and those of the accumulator
         self._stream = current_stream(self._device)
+        self._watched, self._checksums = model.watch_parameters()
+        self._is_loaded = False  # since the last pass
 
     @property
     def dim(self) -> int:
@@ -90,11 +111,53 @@ class LocalGradientWorker:
         """Copy these parameters and buffers [d] into the model. The following gradients are computed with them."""
         if self._stream is not None:  # the caller may have selected another stream
             current_stream(self._device).wait_stream(self._stream)
-        self._model.load(params)
+        self._model.load_vector(params)
+        self._is_loaded = True
         self._buffers.copy_(self._model.buffers)
 
     def close(self) -> None:
-        """Do nothing. `GradientProcess` has a method with the same name that ends its process."""
+        """Make a pass that waits for the module raise an exception."""
+        self._is_closed = True
+
+    def start_loader(self, position: int) -> None:
+        """Start the DataLoader's workers by reading at a position of the order. Only a process without threads can fork them."""
+        assert self._order is not None
+        self._order.seek(position)
+        with self.trial():
+            self._read(self._order.next(), position)
+
+    def warm_up(self, data: Dataset[Any], size: int) -> None:
+        """Compute the gradient of a dataset's first samples without a trace, because the first call of each torch function is slow."""
+        with self.trial(), selected(self._device), seeded(0, self._device):
+            data = first_samples(data, size)
+            indices = np.arange(min(size, num_samples(data)))
+            batch = batch_reader(data, self._task.loader)(indices, 0)
+            self._backpropagate(batch.to(self._device), len(indices))
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Wait until no evaluation or step uses the module, and keep it inside a `with` block."""
+        model = self._model
+        if not model.lock.acquire(cancelled=lambda: self._is_closed):
+            raise InterruptedError("the training has ended")
+        try:
+            with model.registry.active():
+                model.run_deferred()
+                if self._is_loaded:
+                    self._is_loaded = False
+                    model.derive_scales()
+                    self._checksums.reset()
+                yield
+        finally:
+            model.lock.release()
+
+    @contextmanager
+    def trial(self) -> Iterator[Rollback]:
+        """Undo all changes of the passes in a `with` block."""
+        integers = Rollback([self.integers], mutable={*map(id, self.integers.values())})
+        with self._turn(), self._model.trial(self._task) as rollback, preserved_generators(), integers:
+            yield rollback
+        rollback.has_changed |= integers.has_changed
 
     def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
         """Compute the gradient of the samples with these indices [b]. Exceptions from the task propagate.
@@ -107,7 +170,12 @@ class LocalGradientWorker:
             num_parts = max(math.ceil(len(indices) / self._max_samples), 1)
             size = math.ceil(len(indices) / num_parts)
             try:
-                with selected(self._device), nullcontext() if self._task.repeatable else seeded(seed, self._device):
+                with (
+                    self._turn(),
+                    selected(self._device),
+                    nullcontext() if self._task.repeatable else seeded(seed, self._device),
+                ):
+                    self._model.progress[1] += 1
                     if num_parts == 1:
                         return self._compute(indices, position)
                     return self._compute_parts(np.array_split(indices, num_parts), position)
@@ -119,7 +187,11 @@ class LocalGradientWorker:
     def check_split(self, request: CheckSplit) -> SplitChecked:
         """Test whether the gradients of a batch's parts add up to the batch's. This overwrites the gradient of the last `compute`."""
         samples = partial(some_samples, self._dataset, self._read)
-        return SplitCheck(self._task, self._model, samples, self._backpropagate).run(request)
+        try:
+            with self._turn(), self._model.step_lock, preserved_generators():
+                return SplitCheck(self._task, self._model, samples, self._backpropagate, self.trial).run(request)
+        except InterruptedError:
+            return SplitChecked(is_equal=False)
 
     def _halve(self, size: int) -> None:
         """Compute fewer samples at a time from now on, because `size` samples did not fit into memory."""
@@ -147,18 +219,31 @@ class LocalGradientWorker:
         gradient, num_samples = self._model.gradient, len(indices)
         loss = self._backpropagate(self._read(indices, position).to(self._device), num_samples)
         # If any element is infinite or NaN, the sum is too. So one pass over the gradient is enough, without an array of d booleans.
-        mean, total = _read_both(loss, gradient.sum())
+        mean, total, changed = _read_scalars(loss, gradient.sum(), self._checksums.first_changed())
+        if changed >= 0:
+            raise TaskError(
+                f"the forward or backward pass wrote to the trainable parameter {self._watched[int(changed)]!r}, which it did not at the "
+                "start; write to it in every forward pass, or in before_optimizer_step()."
+            )
+        self.after_pass()
         loss_sum = mean * num_samples
-        return Chunk(gradient, num_samples, loss_sum, math.isfinite(loss_sum) and math.isfinite(total))
+        is_finite = math.isfinite(loss_sum) and math.isfinite(total)
+        return Chunk(gradient, num_samples, loss_sum, is_finite, self._trade if self._trades else None)
+
+    def _trade(self, vector: Tensor) -> None:
+        self._model.gradient = vector
+        if id(vector) not in self._backwards:
+            self._backwards[id(vector)] = _Backward(self._model)
 
     def _backpropagate(self, batch: Batch, num_samples: int) -> Tensor:
         """Write the gradient of a batch to that of the model, and return the mean loss."""
         model, gradient = self._model, self._model.gradient
         try:
-            loss = self._task.loss_and_outputs(self._module, batch)[0]
-            self._backward.run(loss, num_samples)
+            loss: Tensor = self._loss_and_outputs(self._module, batch)[0]
+            self._backwards[id(gradient)].run(loss, num_samples)
+            model.store_buffers()
             if model.layout.num_buffers:
-                change = torch.sub(self._buffers, model.store_buffers(), out=gradient[model.layout.num_params :])
+                change = torch.sub(self._buffers, model.buffers, out=gradient[model.layout.num_params :])
                 change.mul_(num_samples)
         finally:
             if model.layout.num_buffers:
@@ -166,9 +251,11 @@ class LocalGradientWorker:
         return loss
 
 
-def _read_both(first: Tensor, second: Tensor) -> list[float]:
-    """Return the values of two scalars. It synchronizes with an accelerator only once."""
-    return [first.item(), second.item()] if first.is_cpu else torch.stack([first.detach(), second]).tolist()
+def _read_scalars(*values: Tensor | int) -> list[float]:
+    """Return the values of some scalars. It synchronizes with an accelerator only once."""
+    on_device = [each.detach().float() for each in values if isinstance(each, Tensor) and not each.is_cpu]
+    read = iter(torch.stack(on_device).tolist() if on_device else ())
+    return [each if isinstance(each, int) else each.item() if each.is_cpu else next(read) for each in values]
 
 
 class _Backward:
@@ -180,8 +267,6 @@ class _Backward:
         self._parts = [(param, view) for param, view in views if view.numel()]
         self._large = [(i, param) for i, (param, view) in enumerate(self._parts) if view.numel() >= LARGE]
         self._marks = Marks(model.layout, model.vector.device)
-        for param, _ in self._parts:
-            param.grad = None
 
     def run(self, loss: Tensor, num_samples: int) -> None:
         """Write the gradient of `num_samples * loss`."""

@@ -19,8 +19,7 @@ import sys
 import time
 import traceback
 from collections.abc import Mapping
-from contextlib import suppress
-from functools import partial
+from contextlib import nullcontext, suppress
 from multiprocessing import Pipe, resource_tracker
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -28,7 +27,7 @@ from typing import Final, NoReturn
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from grapevine.channel.gradient_worker import CheckSplit, ComputeGradient, GradientComputed, SplitChecked, receive, send
 from grapevine.channel.shared_memory import map_vector
@@ -71,7 +70,7 @@ class GradientProcess:
 
     Args:
         gradient_worker: Computes the gradients in the new process.
-        model: The model of this worker, made by `shared_model`.
+        model: The model of this worker, in the memory of `shared_vector`.
         first: The indices of some samples. The new process computes their gradient at once as a test, and because the first call of each
             torch function is slow.
         num_threads: How many processor cores the new process uses.
@@ -93,6 +92,7 @@ class GradientProcess:
     ) -> None:
         self._module, self._vector, self._gradient = model.module, model.vector, model.gradient
         self.integers = gradient_worker.integers
+        self._is_testing = True  # whether the next result belongs to the first request
         self._connection, theirs = Pipe()
         for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):  # the stream may be closed, or an object of the task
@@ -107,7 +107,6 @@ class GradientProcess:
         self._check_seconds = check_seconds
         self._is_checking = False  # whether the answer to a split check is overdue
         self.request(first)
-        self._is_testing = True  # whether the next result belongs to this first request
 
     @property
     def dim(self) -> int:
@@ -270,21 +269,20 @@ class GradientProcess:
             if request.is_loaded:
                 worker.load(self._vector)
                 _copy(self.integers, worker.integers)
-            chunk = worker.compute(np.array(request.indices, np.int64), request.seed, request.position)
+            is_test, self._is_testing = self._is_testing, False
+            with worker.trial() if is_test else nullcontext():
+                chunk = worker.compute(np.array(request.indices, np.int64), request.seed, request.position)
             self._gradient.copy_(chunk.gradient)
-            _copy(worker.integers, self.integers)
+            if not is_test:
+                _copy(worker.integers, self.integers)
         except BaseException as error:  # the task may also call sys.exit
             return GradientComputed(0.0, False, f"{type(error).__name__}: {error}")
         return GradientComputed(chunk.loss_sum, chunk.finite)
 
 
-def shared_model(module: nn.Module) -> FlatModel:
-    """Flatten a model into memory that is shared with processes forked later. All its buffers are shared too."""
-    model = FlatModel(module, memory=partial(map_vector, None))
-    for buffer in model.integers.values():
-        if buffer.numel():
-            buffer.data = map_vector(None, buffer.numel(), buffer.dtype).view(buffer.shape).copy_(buffer)
-    return model
+def shared_vector(length: int) -> Tensor:
+    """Return a zeroed vector in memory that is shared with processes forked later."""
+    return map_vector(None, length)
 
 
 def _copy(values: Mapping[str, Tensor], to: Mapping[str, Tensor]) -> None:

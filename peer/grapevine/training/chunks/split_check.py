@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any, Final
 
 import numpy as np
@@ -19,13 +19,15 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
-from grapevine.system.torch_internals import BatchNorm, loaded_compiler, own_buffers
+from grapevine.system.torch_internals import BatchNorm, loaded_compiler
 from grapevine.training.chunks.split_watch import SplitWatch
 from grapevine.training.data import generator
 from grapevine.training.devices import selected
 from grapevine.training.flat import FlatModel
 from grapevine.training.reading import copied
-from grapevine.training.task import Batch, Task, num_samples, seeded
+from grapevine.training.rollback import Rollback
+from grapevine.training.seeding import seeded
+from grapevine.training.task import Batch, Task, num_samples
 
 #: The check compares batches until it has seen this many samples.
 CHECKED_SAMPLES: Final = 32
@@ -50,6 +52,7 @@ class SplitCheck:
     Args:
         samples: `some_samples` for the training set.
         backpropagate: Writes the sum of the gradients in a batch with this many samples to `model.gradient`.
+        trial: Returns a context that undoes the changes of a pass.
     """
 
     def __init__(
@@ -58,9 +61,10 @@ class SplitCheck:
         model: FlatModel,
         samples: Callable[[int, int], Dataset[Any]],
         backpropagate: Callable[[Batch, int], object],
+        trial: Callable[[], AbstractContextManager[Rollback]],
     ) -> None:
         self._task, self._model, self._samples, self._backpropagate = task, model, samples, backpropagate
-        self._device = model.vector.device
+        self._device, self._trial = model.vector.device, trial
         self._watch = SplitWatch()
 
     def run(self, request: CheckSplit) -> SplitChecked:
@@ -69,9 +73,10 @@ class SplitCheck:
             return SplitChecked(False, "BatchNorm computes the statistics of each part separately")
         deadline = time.monotonic() + (request.seconds or math.inf)
         size = request.batch_samples
+        # A layer whose weights are still zero can hide how the loss combines the samples.
+        self._watch.has_doubt |= any(param.ndim > 1 and not param.any() for param in self._model.parameters())
         with ExitStack() as stack:
             stack.enter_context(selected(self._device))
-            stack.enter_context(_without_zero_weights(self._model))
             if loaded_compiler() is not None:
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             try:
@@ -109,7 +114,7 @@ class SplitCheck:
 
     def _gradient_of(self, samples: Sequence[Any], seed: int) -> Tensor:
         collate = self._task.loader.get("collate_fn", default_collate)
-        with seeded(seed, self._device), self._state_restored(), self._watch:
+        with self._trial() as rollback, seeded(seed, self._device), self._watch:
             generators = _generator_states()
             batch = Batch.of(collate(copied(samples))).to(self._device)
             self._watch.begin_pass(batch, len(samples))
@@ -117,45 +122,14 @@ class SplitCheck:
             self._watch.has_doubt |= generators != _generator_states()  # they may choose another branch later
         layout = self._model.layout
         gradient, buffer_change = torch.split(self._model.gradient, [layout.num_params, layout.num_buffers])
-        self._watch.has_doubt |= bool(buffer_change.any())
+        # With state, the result may depend on the number of passes.
+        self._watch.has_doubt |= rollback.has_changed or bool(buffer_change.any()) or bool(self._model.mutable)
         return gradient
-
-    @contextmanager
-    def _state_restored(self) -> Iterator[None]:
-        """Undo a pass's changes to buffers and attributes. With such state, the result may depend on the number of passes."""
-        layers = [*self._model.module.modules()]
-        tables = [(table, {**table}) for table in (vars(self._task), *map(vars, layers), *map(own_buffers, layers))]
-        buffers = [(buffer, buffer.clone()) for buffer in self._model.module.buffers()]
-        try:
-            yield
-        finally:
-            for table, before in tables:
-                if any(table.get(name) is not value for name, value in before.items()):
-                    self._watch.has_doubt = True
-                    table.update(before)
-            for buffer, saved in buffers:
-                if not torch.equal(buffer, saved):
-                    self._watch.has_doubt = True
-                    buffer.detach().copy_(saved)
 
 
 def _generator_states() -> object:
     state: Any = np.random.get_state()
     return random.getstate(), state[1].tobytes(), state[2]
-
-
-@contextmanager
-def _without_zero_weights(model: FlatModel) -> Iterator[None]:
-    """Temporarily give random values to parameters that are zero. Such a layer would hide how the loss combines the samples."""
-    zeros = [param.detach() for param in model.parameters() if not param.any()]
-    rng = torch.Generator().manual_seed(0)
-    for param in zeros:
-        param.copy_(0.05 * torch.randn(param.shape, generator=rng))
-    try:
-        yield
-    finally:
-        for param in zeros:
-            param.zero_()
 
 
 def _uses_batch_statistics(layer: nn.Module) -> bool:

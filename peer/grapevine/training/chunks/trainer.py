@@ -38,8 +38,9 @@ from grapevine.training.chunks.chunk import Chunk
 from grapevine.training.chunks.gradient_process import GradientProcess
 from grapevine.training.chunks.passes import PassPlanner
 from grapevine.training.data import Indices, SampleStream
+from grapevine.training.devices import use_cores
+from grapevine.training.seeding import release_generators
 from grapevine.training.stragglers import Slowness
-from grapevine.training.task import release_generators
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +147,7 @@ class Trainer:
     Args:
         chunk_seconds: The emulated time of a chunk; 0: its real time.
         planner: By default, each chunk is one pass.
+        num_threads: How many cores the thread's operators use.
     """
 
     def __init__(
@@ -158,6 +160,7 @@ class Trainer:
         notify: Callable[[ChunkEvent], None],
         clock: Clock | None = None,
         planner: PassPlanner | None = None,
+        num_threads: int = 1,
     ) -> None:
         self._planner = planner or PassPlanner()
         self._pass_chunks = self._planner.chunks
@@ -181,7 +184,7 @@ class Trainer:
         self._part: tuple[int, int] | None = None
         self._chunk_samples = stream.chunk_samples  # the size of a chunk that takes `chunk_seconds`
         self._stopping = self._stopped_in_pass = False
-        self._thread = threading.Thread(target=self._run, name="trainer", daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(num_threads,), name="trainer", daemon=True)
 
     def start(self) -> None:
         """Start the thread. It computes nothing before the first call of `open`."""
@@ -205,7 +208,7 @@ class Trainer:
         if self._thread.ident is not None:
             self._thread.join(timeout)
         if is_stuck := self._thread.is_alive():
-            abandon(self._thread)  # first, so that it draws no random numbers while a model is built
+            abandon(self._thread)
             release_generators()
         return not is_stuck
 
@@ -322,7 +325,9 @@ class Trainer:
         """The compute time and the idle time from `begin` until now or `stop`. Both are 0 before the first `open`."""
         return self._seconds.until(self._clock.now())
 
-    def _run(self) -> None:
+    def _run(self, num_threads: int) -> None:
+        if num_threads > 1:
+            use_cores(num_threads)
         with suppress(SystemExit):  # see `abandon`
             while (work := self._next()) is not None:
                 event = self._train(work)

@@ -149,7 +149,7 @@ class GossipPeer(Peer):
         if model.freeze_batch_norm is not None:
             mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
         return Parts(
-            task=None,
+            replica=None,
             schedule=schedule,
             scenario=make_real_scenario(config),
             algorithm=algorithm,
@@ -158,8 +158,6 @@ class GossipPeer(Peer):
             trainer_kind="process",
             fingerprint=model.fingerprint,
             identity=identity(config, peer, schedule, model.fingerprint, **mixing),
-            integers={},
-            data=None,
         )
 
     async def run(self, address_book: AddressBook, *, linger: bool = False) -> PeerSummary:

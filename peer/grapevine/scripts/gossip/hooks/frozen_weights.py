@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
+from grapevine.checkpoints.tensor_values import is_plain
 from grapevine.scripts.channel.gossip import FrozenWeight, FrozenWeightsFile
 from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
 from grapevine.scripts.runtime.devices.transfers import overwrite
@@ -29,7 +30,6 @@ from grapevine.scripts.runtime.global_hooks import (
 from grapevine.scripts.runtime.state.constants import checksum, has_checksum
 from grapevine.scripts.runtime.state.model_buffers import models_of
 from grapevine.scripts.runtime.state.scope import join_scope, select
-from grapevine.scripts.runtime.state.weights import is_plain
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import (

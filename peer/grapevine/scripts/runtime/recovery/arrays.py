@@ -21,8 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from grapevine.checkpoints.encoding import TensorTable, decode, encode, stored
 from grapevine.scripts.runtime.recovery.changes import memory_of
-from grapevine.scripts.runtime.recovery.encoding import TensorTable, decode, encode, stored
 from grapevine.scripts.runtime.recovery.references import BUFFERS, UNNAMED, Reference
 from grapevine.scripts.runtime.recovery.serialized import saved_buffers, tensor_ranges, update_checksums
 

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 
+from grapevine.checkpoints.tensor_values import Deferred, address_of, compact, dense, spaced
 from grapevine.scripts.runtime.recovery.references import CONTAINERS, Reference, elements_of
-from grapevine.scripts.runtime.recovery.tensor_values import Deferred, address_of, compact, dense, spaced
 from grapevine.scripts.runtime.state.constants import checksum
 from grapevine.system.torch_internals import as_plain_tensors, version_of
 

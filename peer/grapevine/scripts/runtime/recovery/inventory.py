@@ -2,7 +2,7 @@
 
 An engine stores its optimizers and their parameters itself. The inventory has everything else that a replay computes from stale weights or
 placeholder batches: other models (models.py), the tensors, arrays and bytes in variables (variables.py, arrays.py), and registered objects
-(registered.py). What outlives a replay is restored, or verified by a checksum. Otherwise the script ends with an error that names it.
+(`register_state`). What outlives a replay is restored, or verified by a checksum. Otherwise the script ends with an error that names it.
 
 An entry is replicated, unless it is local to its peer: the current shard (shard_variables.py), and whatever is outside the scope of
 `grapevine.join` (scripts/runtime/state/scope.py). At a federated site all entries are local, so its daemon puts them only into its own
@@ -24,11 +24,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from grapevine.checkpoints.encoding import TensorTable, decode, encode, stored
+from grapevine.checkpoints.registered import REGISTERED
+from grapevine.checkpoints.tensor_values import dense, resolved
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.loader.position import ShardPosition
 from grapevine.scripts.runtime.recovery.arrays import ArrayBaseline, array_entry, arrays_in, load_arrays, size_of
 from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of, signature_of
-from grapevine.scripts.runtime.recovery.encoding import TensorTable, decode, encode, stored
 from grapevine.scripts.runtime.recovery.models import Model, find_models, paired, read_models, restore_model
 from grapevine.scripts.runtime.recovery.references import (
     CONTAINERS,
@@ -39,9 +41,7 @@ from grapevine.scripts.runtime.recovery.references import (
     walk,
     without_comprehensions,
 )
-from grapevine.scripts.runtime.recovery.registered import REGISTERED
 from grapevine.scripts.runtime.recovery.shard_variables import ShardVariables
-from grapevine.scripts.runtime.recovery.tensor_values import dense, resolved
 from grapevine.scripts.runtime.recovery.variables import (
     Variable,
     VariableWriter,

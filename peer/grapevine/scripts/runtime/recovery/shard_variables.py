@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from numpy import ndarray
 from torch import Tensor
 
+from grapevine.checkpoints.tensor_values import address_of
 from grapevine.scripts.runtime.loader.position import ShardPosition
 from grapevine.scripts.runtime.recovery.references import Reference, elements_of
-from grapevine.scripts.runtime.recovery.tensor_values import address_of
 
 
 class _Step(NamedTuple):

@@ -23,11 +23,8 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from grapevine.scripts.runtime.devices.transfers import overwrite
-from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of
-from grapevine.scripts.runtime.recovery.encoding import TensorTable, Unsupported, decode, encode
-from grapevine.scripts.runtime.recovery.references import UNNAMED, Reference, elements_of
-from grapevine.scripts.runtime.recovery.tensor_values import (
+from grapevine.checkpoints.encoding import TensorTable, Unsupported, decode, encode
+from grapevine.checkpoints.tensor_values import (
     CHUNK,
     compact,
     dense,
@@ -37,6 +34,9 @@ from grapevine.scripts.runtime.recovery.tensor_values import (
     resolved,
     spaced,
 )
+from grapevine.scripts.runtime.devices.transfers import overwrite
+from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of
+from grapevine.scripts.runtime.recovery.references import UNNAMED, Reference, elements_of
 
 #: The size limits for one "constant" entry, and for all of them together.
 SMALL_BYTES, TOTAL_BYTES = 1 << 17, 1 << 20

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
-from grapevine.checkpoints.packing import DTYPES
+from grapevine.checkpoints.tensor_values import is_plain
 from grapevine.scripts.runtime.state.scope import select
 from grapevine.system.torch_internals import (
     ORIGINAL_MODULE,
@@ -67,15 +66,6 @@ def weights_in(state: Any, names: Mapping[str, int | None]) -> dict[str, Tensor]
 
 def _tensors(state: Any) -> list[Tensor]:
     return [each for each in tree_leaves(state) if isinstance(each, Tensor)]
-
-
-def is_plain(tensor: Tensor) -> bool:
-    return (
-        type(tensor) in (Tensor, nn.Parameter)
-        and tensor.layout is torch.strided
-        and tensor.dtype in DTYPES
-        and not tensor.is_meta
-    )
 
 
 def can_travel(tensor: Tensor) -> bool:

@@ -15,10 +15,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from grapevine.checkpoints.tensor_values import Deferred
 from grapevine.scripts.forward.hooks.calls.sharded_call import ShardedCall, ShardedOutput
 from grapevine.scripts.forward.hooks.calls.shards import Shard
 from grapevine.scripts.forward.hooks.tensors.call_context import Precision
-from grapevine.scripts.runtime.recovery.tensor_values import Deferred
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import (
     as_plain_tensors,

@@ -14,9 +14,9 @@ from typing import Any, Final, NoReturn, Protocol
 import torch
 from torch import Tensor
 
+from grapevine.checkpoints.tensor_values import Deferred
 from grapevine.scripts.forward.hooks.tensors.packing import EVALUATION_BYTES
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.scripts.runtime.recovery.tensor_values import Deferred
 from grapevine.scripts.runtime.recovery.variables import SMALL_BYTES
 from grapevine.scripts.runtime.state.read_hooks import FUNCTIONS, METHODS
 

@@ -1,4 +1,4 @@
-"""Reads, compares and replaces the values of any tensor in a script's variables."""
+"""Reads, compares and replaces the values of any tensor in the user's objects."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from grapevine.scripts.runtime.state.weights import is_plain
+from grapevine.checkpoints.packing import DTYPES
 from grapevine.system.torch_internals import as_plain_tensors, is_traceable_wrapper_subclass
 
 #: A digest reads this many elements at a time.
@@ -25,6 +25,15 @@ class Deferred(Tensor):
     def present_values(self) -> Tensor | None:
         """Return the ordinary tensor that holds the values, if there is one."""
         return None
+
+
+def is_plain(tensor: Tensor) -> bool:
+    return (
+        type(tensor) in (Tensor, nn.Parameter)
+        and tensor.layout is torch.strided
+        and tensor.dtype in DTYPES
+        and not tensor.is_meta
+    )
 
 
 def resolved(tensor: Tensor) -> Tensor | None:

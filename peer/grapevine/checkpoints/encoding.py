@@ -10,7 +10,7 @@ import numpy
 import torch
 from torch import Tensor
 
-from grapevine.scripts.runtime.recovery.tensor_values import compact, dense, resolved
+from grapevine.checkpoints.tensor_values import compact, dense, resolved
 
 _PLAIN: Final = (bool, int, float, str, type(None))
 _SEQUENCES: Final[dict[str, Any]] = {each.__name__: each for each in (list, tuple, set, frozenset, torch.Size)}

@@ -1,0 +1,68 @@
+"""The connection between the launcher of `grapevine up` and a peer: JSON messages, one per line, which bytes may follow."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+#: The length of the longest message, in bytes. A summary with the losses of 100,000 rounds has 3 MB.
+MAX_MESSAGE_BYTES: Final = 1 << 30
+#: The bytes after a message are read in pieces of this size, so that the event loop stays responsive.
+PIECE_BYTES: Final = 1 << 20
+
+
+class Channel:
+    """One end of the connection."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    @classmethod
+    async def open(cls, end: socket.socket) -> Channel:
+        connect = asyncio.open_connection if os.name == "nt" else asyncio.open_unix_connection
+        return cls(*await connect(sock=end, limit=MAX_MESSAGE_BYTES))
+
+    def send(self, kind: str, content: object, data: Tensor | None = None) -> None:
+        """Send a message. If the other process has ended, do nothing.
+
+        Args:
+            data: A vector that does not change any more. `content` must then be a dict, in which the receiver finds its bytes as "data".
+        """
+        if not self._writer.is_closing():
+            size = {} if data is None else {"bytes": data.nbytes}
+            self._writer.write(json.dumps({"kind": kind, "content": content, **size}).encode() + b"\n")
+            if data is not None:
+                self._writer.write(data.view(torch.uint8).numpy().data)
+
+    async def messages(self) -> AsyncIterator[tuple[str, Any]]:
+        """Yield the kind and the content of each message, until the other process closes the connection."""
+        with suppress(EOFError, OSError):
+            while True:
+                message = json.loads(await self._reader.readuntil())
+                if "bytes" in message:
+                    message["content"]["data"] = await self._read(message["bytes"])
+                yield message["kind"], message["content"]
+
+    async def _read(self, size: int) -> Tensor:
+        data = torch.empty(size, dtype=torch.uint8)
+        memory = data.numpy().data
+        for start in range(0, size, PIECE_BYTES):
+            memory[start : start + PIECE_BYTES] = await self._reader.readexactly(min(PIECE_BYTES, size - start))
+        return data
+
+    async def close(self, *, flushes: bool = True) -> None:
+        """Close the connection, by default when all messages were sent."""
+        if not flushes:
+            self._writer.transport.abort()
+        self._writer.close()
+        with suppress(OSError):
+            await self._writer.wait_closed()
