@@ -9,7 +9,7 @@ from rich.console import Console
 from grapevine.checkpoints.checkpoints import KEPT, CheckpointFolder, files_of
 from grapevine.checkpoints.snapshot import read
 from grapevine.cli.status import tables
-from grapevine.members.anomaly import Anomaly
+from grapevine.members.anomaly import Anomaly, Screened
 from grapevine.monitoring.metrics import _fault
 from tests.daemon.rig import Rig, config
 
@@ -40,6 +40,19 @@ async def test_the_summary_repeats_a_dispute_that_has_ended() -> None:
         peer.fault_watch.check()
         (sentence,) = peer.fault_watch.summary()
         assert text in sentence
+    await peer.close()
+
+
+async def test_large_updates_are_reported_once_and_are_no_fault() -> None:
+    peer = Rig(config(peers=2)).build().peers[0]
+    for count, events in ((1, []), (3, [("large", 1)]), (4, [("large", 1)])):
+        peer.control.coordination.publish_screened(Screened(0.0, 0, count, 17.0), 0.0)
+        peer.fault_watch.check()
+        assert [(each.kind, each.times) for each in peer.monitor.events] == events
+    assert "withheld none of the updates of peer 0: 4 were unusually large" in peer.fault_watch.summary()[0]
+    peer.control.coordination.publish_screened(Screened(0.25, 1, 4, 170.0), 0.0)
+    assert "withheld 25.0% of the updates of peer 0: 1 was capped" in peer.fault_watch.summary()[0]
+    assert (peer.summary().fault, peer.summary().withheld_fraction) == ("", 0.25)
     await peer.close()
 
 

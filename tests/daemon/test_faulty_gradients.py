@@ -55,7 +55,7 @@ def reasons(sites: list[Site]) -> list[str | None]:
     ("start", "values", "offer", "reason"),
     [
         (0, scaled(255), {}, "gradient"),
-        (3, scaled(16), {}, "gradient"),
+        (3, scaled(128), {}, "gradient"),
         (3, scaled(255), None, "gradient"),
         (0, scaled(255**2, slice(-3, None)), {}, "statistics"),
         (3, scaled(1e30), {}, "nonfinite"),
@@ -80,11 +80,21 @@ def test_a_faulty_gradient_is_limited_and_the_site_returns(start: int, values: T
 
 
 @pytest.mark.parametrize("offer", [{}, None], ids=["in time", "straggler"])
-def test_the_steps_after_a_hard_batch_add_up_to_the_plain_sum(offer: Any) -> None:
-    sites, batches = [*map(Site, range(3))], torch.stack([VALUES, scaled(25), VALUES, VALUES, VALUES])
+def test_a_large_gradient_counts_in_full(offer: Any) -> None:
+    step(sites := [*map(Site, range(3))])
+    for _ in range(6):
+        torch.testing.assert_close(step(sites, scaled(90), [offer, {}, {}]).mean.values, scaled(90).mean(0))
+    assert sites[0].ring.screened == pytest.approx((0, 0, 6, 90), rel=1e-4)
+    assert not any((*reasons(sites), *sites[1].ring.screened))
+
+
+@pytest.mark.parametrize("offer", [{}, None], ids=["in time", "straggler"])
+def test_the_steps_after_an_outlier_get_its_bounded_remainder(offer: Any) -> None:
+    sites, batches = [*map(Site, range(3))], torch.stack([VALUES, scaled(151), *[VALUES] * 6])
     means = torch.stack([step(sites, each, [offer, {}, {}]).mean.values.clone() for each in batches])
     torch.testing.assert_close(means[1], LIMITED)
-    torch.testing.assert_close(means.sum(0)[:-3], batches.mean(1).sum(0)[:-3])
+    torch.testing.assert_close(means.sum(0)[:-3], (7 * VALUES + scaled(51)).mean(0)[:-3])
+    assert sites[0].ring.screened == pytest.approx((100 / 158, 1, 0, 151), rel=1e-4)
     assert not any(reasons(sites))
 
 
@@ -152,10 +162,11 @@ def test_a_late_site_with_new_classes_inherits_the_early_sizes() -> None:
     CommonOptimizer("", late.pending, late.log).load_state_dict(unpack_tree(saved.numpy().tobytes()))
     values = scaled(200).flip(0) / 100
     torch.testing.assert_close(step(sites, values).mean.values, values.mean(0))
+    assert not any(late.ring.screened)
 
 
 @pytest.mark.parametrize(
-    ("noise", "limited"), [((50, 0, 0), set()), ((50, 50, 0), set()), ((50, 0), set()), ((1000, 0, 0), {0})]
+    ("noise", "limited"), [((500, 0, 0), set()), ((500, 500, 0), set()), ((500, 0), set()), ((2000, 0, 0), {0})]
 )
 def test_only_some_sites_may_add_noise(noise: tuple[float, ...], limited: set[int]) -> None:
     screen = GradientScreen()
@@ -165,14 +176,14 @@ def test_only_some_sites_may_add_noise(noise: tuple[float, ...], limited: set[in
 
 
 def test_a_small_batch_may_have_a_larger_gradient() -> None:
-    assert not GradientScreen().observe(0, dict(enumerate(map(measure, scaled(20), (4, 256, 256)))))
+    assert not GradientScreen().observe(0, dict(enumerate(map(measure, scaled(200), (4, 256, 256)))))
 
 
 @pytest.mark.parametrize("neighbors", [[(1, 2), (0, 2), (0, 1)], [(1, 2), (0,), (0,)]], ids=["ring", "star"])
 @pytest.mark.parametrize(
     ("sent", "used"),
-    [([255] * STREAK + [1], [1] * (STREAK + 1)), ([16, 1, 1, 1], [1, 11, 6, 1])],
-    ids=["fault", "hard batch"],
+    [([255] * STREAK + [1], [1] * (STREAK + 1)), ([160, 1, 1], [1, 11, 11]), ([90, 90, 1], [90, 90, 1])],
+    ids=["fault", "hard batch", "rare class"],
 )
 def test_each_optimizer_gets_the_deferred_gradients_of_a_neighbor(
     neighbors: list[tuple[int, ...]], sent: list[int], used: list[int]
@@ -189,6 +200,7 @@ def test_each_optimizer_gets_the_deferred_gradients_of_a_neighbor(
             each.mix_([values[i]], [PRESENT], 1.0)
         assert values.view(-1).tolist() == pytest.approx([(expected + 2) / 3] * 3)
     assert [each.screens.is_quarantined(i) for i, each in enumerate(peers)] == [len(sent) > STREAK, False, False]
+    assert [each.screened.withheld for each in peers] == pytest.approx([1 - sum(used) / sum(sent), 0, 0])
 
 
 def test_a_hard_batch_counts_in_a_run_that_starts_from_a_converged_model() -> None:

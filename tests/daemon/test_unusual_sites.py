@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from unittest.mock import patch
 
 import pytest
 import torch
@@ -12,7 +11,6 @@ from torch import Tensor
 from torch.nn.functional import binary_cross_entropy_with_logits, pad
 from torch.optim import SGD, Adam
 
-from grapevine.gossip.robustness.deferral import Deferral
 from tests.daemon.test_faulty_gradients import VALUES, step
 from tests.daemon.test_gradient_ring import Site
 
@@ -60,16 +58,11 @@ def test_the_model_learns_a_rare_class(num_owners: int) -> None:
     assert min(recalls(partial(rare_class_loss, num_owners=num_owners), -3.0)) > 0.7
 
 
-@pytest.mark.parametrize(("noise", "is_deferred"), [(0.005, True), (0.3, False)], ids=["weak noise", "strong noise"])
-def test_noisy_sites_learn_a_rare_class_as_well_as_without_the_quarantine(noise: float, is_deferred: bool) -> None:
-    """Strong noise dominates the norms of all sites, so the rare class is no outlier."""
-    with patch.object(Deferral, "scale_down_", autospec=True, side_effect=Deferral.scale_down_) as scale_down:
-        expected = recalls(rare_class_loss, -3.0, noise=noise, quarantines=False)
-        scale_down.assert_not_called()
-        found = recalls(rare_class_loss, -3.0, noise=noise)
-    assert scale_down.called == is_deferred
+@pytest.mark.parametrize("noise", [0.005, 0.3], ids=["weak noise", "strong noise"])
+def test_noisy_sites_learn_a_rare_class_as_well_as_without_the_quarantine(noise: float) -> None:
+    expected = recalls(rare_class_loss, -3.0, noise=noise, quarantines=False)
     assert min(expected) > 0.7
-    assert found == pytest.approx(expected, abs=0.05)
+    assert recalls(rare_class_loss, -3.0, noise=noise) == expected
 
 
 def test_the_model_learns_the_new_class_of_a_site() -> None:

@@ -35,7 +35,7 @@ def test_only_outliers_in_a_row_lead_to_a_quarantine() -> None:
 
 def test_a_single_spike_is_limited_only_in_its_round() -> None:
     judge = Quarantine("update")
-    assert observe(judge, 1, 1, 15) == observe(judge, 1, 1, math.nan) == {2}
+    assert observe(judge, 1, 1, 150) == observe(judge, 1, 1, math.nan) == {2}
     assert (observe(judge, 1, 1, 1), judge.verdicts) == (set(), {})
 
 
@@ -62,7 +62,7 @@ def test_a_faulty_peer_does_not_set_the_limit_while_the_others_are_late() -> Non
 def test_a_decaying_learning_rate_does_not_end_a_quarantine() -> None:
     judge = Quarantine("update")
     for rate in (0.99**step for step in range(600)):
-        assert observe(judge, 100 * rate, rate, rate) == {0}
+        assert observe(judge, 200 * rate, rate, rate) == {0}
 
 
 @pytest.mark.parametrize(("later", "named"), [(100, []), (1, [0])], ids=["common schedule", "fault"])
@@ -81,3 +81,24 @@ def test_a_dispute_outlasts_the_damage_to_the_other_side() -> None:
     assert [*judge.verdicts] == [1]
     observe(judge, 1, 1, rounds=MAX_RECOVERY)
     assert not judge.verdicts
+
+
+@pytest.mark.parametrize("others", [(1,), (1, 1)], ids=["two peers", "three peers"])
+def test_a_size_below_the_limit_is_only_reported(others: tuple[int, ...]) -> None:
+    judge = Quarantine("update")
+    assert (observe(judge, 99, *others, rounds=2 * WINDOW), judge.verdicts) == (set(), {})
+    assert [*map(judge.excess, (9, 99, math.inf))] == [0, 99, 0]
+
+
+@pytest.mark.parametrize("reason", ["update", "gradient"])
+def test_large_sizes_neither_begin_nor_end_a_quarantine(reason: str) -> None:
+    judge = Quarantine(reason)
+    observe(judge, 200, 1, 1, rounds=STREAK - 1)
+    assert not observe(judge, 50, 1, 1)
+    observe(judge, 200, 1, 1, rounds=STREAK)
+    assert observe(judge, 50, 1, 1, rounds=WINDOW) == {0}
+
+
+@pytest.mark.parametrize("reason", ["buffers", "statistics"])
+def test_the_limit_applies_to_the_change_of_the_buffers_and_not_to_its_root(reason: str) -> None:
+    assert observe(Quarantine(reason), math.sqrt(99), math.sqrt(101), 1, 1, 1) == {1}

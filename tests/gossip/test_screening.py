@@ -58,6 +58,9 @@ def screened(updates: list[tuple[float, float]], *, is_local: bool = False, rate
         screening.measure(done)
         done = screening.apply(done, screening.judge(round))
         results.append([*(vector / unit).tolist(), done.num_samples / 8])
+    sent, computed = sum(row[0] for row in results), sum(gradient for _, gradient in updates)
+    if math.isfinite(computed):
+        assert screening.screened.withheld == pytest.approx(1 - sent / computed, abs=1e-5)
     return torch.tensor(results)
 
 
@@ -65,17 +68,31 @@ def screened(updates: list[tuple[float, float]], *, is_local: bool = False, rate
 @pytest.mark.parametrize(
     ("updates", "expected"),
     [
-        ([(1, 16), (1, 1), (1, 1), (1, 1)], [[1, 0, 1], [11, 1, 1], [6, 1, 1], [1, 1, 1]]),
-        ([(1, 99)] * 5 + [(1, 4)] * 3, [[1, 0, 1]] * 7 + [[4, 1, 1]]),
+        ([(1, 99)] * 6, [[99, 1, 1]] * 6),
+        ([(1, 160)] + [(1, 1)] * 6, [[1, 0, 1], *[[11, 1, 1]] * 5, [1, 1, 1]]),
+        ([(1, 255)] * 5 + [(1, 4)] * 3, [[1, 0, 1]] * 7 + [[4, 1, 1]]),
         ([(1, 1), (1, math.nan), (1, 1)], [[1, 1, 1], [0, 0, 0], [1, 1, 1]]),
-        ([(2, 14)] * 6, [[14, 1, 2]] * 6),
+        ([(2, 140)] * 6, [[140, 1, 2]] * 6),
     ],
-    ids=["hard batch", "fault", "not finite", "straggler with two batches"],
+    ids=["rare class", "hard batch", "fault", "not finite", "straggler with two batches"],
 )
 def test_an_outlier_is_deferred(updates: list[tuple[float, float]], expected: list[list[int]], is_local: bool) -> None:
     torch.testing.assert_close(screened(updates, is_local=is_local), torch.tensor(expected).float())
 
 
 def test_a_wrong_learning_rate_never_makes_a_large_step() -> None:
-    assert not screened([(1, 1)] * 6, rate=10).any()
-    assert screened([(1, 1)] * 6, rate=10, is_local=True)[:, 0].tolist() == pytest.approx([0.01] * 6)
+    assert not screened([(1, 1)] * 6, rate=2).any()
+    assert screened([(1, 1)] * 6, rate=20, is_local=True)[:, 0].tolist() == pytest.approx([0.005] * 6)
+
+
+@pytest.mark.parametrize(("rate", "steps"), [(0.1, [3, 0.1]), (3.0, [0.1, 1.1])], ids=["data", "learning rate"])
+def test_a_large_step_of_a_script_is_limited_only_if_its_rate_is_wrong(rate: float, steps: list[float]) -> None:
+    state = LockstepHost(DPSGD, schedule_of(DPSGD), torch.ones_like(params(d=1))).peers[0].state
+    witnesses = Mock(Witnesses, own_steps=0)
+    witnesses.sizes.return_value = dict.fromkeys((1, 2), (0.1, 0.0, 0.0, 0.1))
+    screening, found = Screening(DPSGD(replace(state, has_script=True)), witnesses), torch.tensor([3, 0.1])
+    for round, own_rate in enumerate((rate, 0.1)):
+        done = Accumulated(torch.zeros(0), 8, 1, 0.0, (0,), "", found[round, None], learning_rate=own_rate)
+        screening.measure(done)
+        screening.apply(done, screening.judge(round))
+    assert found.tolist() == pytest.approx(steps)

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from grapevine.members.anomaly import Screened
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_SHARES, RECORDS_A_SECOND, publish_every
 from grapevine.members.records import (
     MAX_BROKEN_LINKS,
@@ -238,6 +239,7 @@ VALID = record(
         ("age_seconds", {"age_seconds": math.nan}),
         ("age_seconds", {"age_seconds": 2 * MAX_AGE_SECONDS}),
         ("round", {"round": 1 << 60}),
+        ("screened", {"screened": Screened(math.nan)}),
         ("broken_links", {"broken_links": (4,)}),
         ("broken_links", {"broken_links": (0,) * (MAX_BROKEN_LINKS + 1)}),
         ("seconds", {"seconds": math.inf}),

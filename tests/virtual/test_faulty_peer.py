@@ -70,16 +70,19 @@ async def test_a_faulty_peer_is_named_does_no_harm_and_returns(options: dict[str
     async with running(**options) as peers:
         faulty, loss = peers[1], peers[1].replica.task.loss
         await train(faulty, healthy_rounds)
-        with patch.object(faulty.replica.task, "loss", lambda *batch: 200 * loss(*batch)):
+        with patch.object(faulty.replica.task, "loss", lambda *batch: 2000 * loss(*batch)):
             await train(faulty, STREAK + 3 * len(peers))
             assert [named_by(peer) for peer in peers] == [[1]] * len(peers)
             solution = torch.arange(1.0, NUM_INPUTS + 1)
             assert all((peer.runner.master.params[:-1] - solution).norm() < 1.1 * solution.norm() for peer in peers)
+            assert peers[0].summary().updates_limited < STREAK <= faulty.summary().updates_limited
+            assert (faulty.summary().withheld_fraction > 0.9) != ("optimizer" in options), "Adam's steps stay small"
             assert 1 not in peers[0].control.coordination.sources()
             assert unpack((await faulty.snapshots.take()).numpy().tobytes()).is_quarantined
         async with asyncio.timeout(10):
             while any(map(named_by, peers)):
                 await train(faulty, 1)
+        assert any("of the updates of peer 1" in each for each in peers[0].fault_watch.summary())
 
 
 class Restarting(Linear):
@@ -109,7 +112,7 @@ async def test_the_whole_stale_batches_of_a_straggler_are_no_outliers() -> None:
 async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> None:
     async with running(optimizer="adam", lr=0.01, local_steps=2, peers=3) as peers:
         faulty, loss = peers[1], peers[1].replica.task.loss
-        with patch.object(faulty.replica.task, "loss", lambda *batch: 200 * loss(*batch)):
+        with patch.object(faulty.replica.task, "loss", lambda *batch: 2000 * loss(*batch)):
             await train(faulty, 18)
         await train(faulty, 18 // 2 + 5)
         healthy, returned = [unpack((await peer.snapshots.take()).numpy().tobytes()) for peer in peers[:2]]
@@ -122,7 +125,7 @@ async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> N
 async def test_a_fast_faulty_peer_does_no_harm_before_the_first_batch_of_the_others() -> None:
     async with running(algorithm="ring-all-reduce", peers=3, straggler=("0=60x", "2=60x")) as peers:
         faulty, loss = peers[1], peers[1].replica.task.loss
-        with patch.object(faulty.replica.task, "loss", lambda *batch: 200 * loss(*batch)):
+        with patch.object(faulty.replica.task, "loss", lambda *batch: 2000 * loss(*batch)):
             await train(faulty, 3)
             assert faulty.parts.trainer.samples.dropped > 0
             assert peers[0].runner.master.params.norm() < torch.arange(1.0, NUM_INPUTS + 1).norm()

@@ -452,6 +452,7 @@ class BasePeer(ABC):
             bytes_received=sum(link.bytes_received for link in links),
             samples_of_workers={},
             finding=finding_of(self.control.coordination.members.own),
+            screened=self.control.coordination.members.own.screened,
             gain=self.control.progress().gain if self.config.peers > 1 or self.config.task == SCRIPT else 0.0,
         )
 

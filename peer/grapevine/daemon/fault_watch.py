@@ -1,21 +1,23 @@
-"""Reports when a peer of the cluster becomes faulty, recovers or is evicted."""
+"""Reports when a peer of the cluster has large updates, becomes faulty, recovers or is evicted."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import ClassVar, Final
 
-from grapevine.members.anomaly import Anomaly
-from grapevine.members.findings import Finding, findings
-from grapevine.members.records import Members
+from grapevine.members.anomaly import Anomaly, format_ratio
+from grapevine.members.findings import Finding, findings, name_of
+from grapevine.members.records import Member, Members
 from grapevine.system.logs import event
 from grapevine.system.own_process import print_warning
 
 log = logging.getLogger("grapevine.peer")
 
 CHECK_SECONDS: Final = 0.5
+#: With shared data, a rare class gives all peers large updates. Only this many are named, unless something was withheld.
+MAX_WARNED: Final = 3
 
 
 class FaultWatch:
@@ -39,6 +41,7 @@ class FaultWatch:
         self._members, self._note, self._prints = members, note, prints
         self._current: dict[int, Finding] = {}
         self._disputes: dict[int, Anomaly] = {}  # the first one of each peer
+        self._warned: set[int] = set()  # the peers whose large updates were reported
 
     async def run(self) -> None:
         """Report changes until the task is cancelled, and then the remaining findings."""
@@ -58,11 +61,12 @@ class FaultWatch:
     def summary(self) -> list[str]:
         """Return the warnings for the end of a run. The updates of a dispute stay in the model after that dispute has ended."""
         ongoing = {each.peer for each in self._current.values() if each.verdict == "disputed"}
-        return [f"at the end of the training, {each.text}" for each in self._current.values()] + [
+        verdicts = [f"at the end of the training, {each.text}" for each in self._current.values()] + [
             f"the model may be damaged, because peer {peer} was disputed from round {anomaly.since}: {anomaly.cause}"
             for peer, anomaly in self._disputes.items()
             if peer not in ongoing
         ]
+        return verdicts + [each.screened.describe(name_of(each)) for each in self._notable()]
 
     def check(self) -> None:
         before, self._current = self._current, {each.peer: each for each in findings(self._members)}
@@ -71,6 +75,26 @@ class FaultWatch:
         for peer, finding in self._current.items():
             if peer not in before or before[peer].verdict != finding.verdict:
                 self._report(finding)
+        for member in self._notable():
+            is_due = member.screened.ratio and (member.screened.num_limited or len(self._warned) < MAX_WARNED)
+            if is_due and member.slot not in self._warned:
+                self._warned.add(member.slot)
+                if member.slot not in self._current:  # a verdict says more
+                    self._report_large(member)
+
+    def _notable(self) -> list[Member]:
+        """Return the peers with withheld updates, and those with the most large ones."""
+        notable = [held.member for held in self._members.held.values() if held.member.screened.is_notable]
+        notable.sort(key=lambda each: each.screened, reverse=True)
+        return [each for rank, each in enumerate(notable) if rank < MAX_WARNED or each.screened.num_limited]
+
+    def _report_large(self, member: Member) -> None:
+        ratio = member.screened.ratio
+        effect = "some were capped or dropped" if member.screened.num_limited else "so far they are used in full"
+        text = f"{name_of(member)} has updates of up to {format_ratio(ratio)} times the usual size; {effect}"
+        self._note("large", member.slot, text)
+        advice = "A rare class can cause this; otherwise check its data and its options"
+        self._warn(f"{text}. {advice}", event("large-updates", member=member.slot, ratio=ratio))
 
     def _report(self, finding: Finding) -> None:
         peer, verdict, text = finding
@@ -83,7 +107,10 @@ class FaultWatch:
             advice = "Check the data and the options. If they are right and this persists, restart all peers with --no-quarantine; "
             advice += f"remove a faulty peer with `grapevine evict {target}`"
             text = ". ".join(filter(None, (text, advice, self.keep_checkpoints(anomaly))))
-        fields = event("fault", member=peer, verdict=verdict, reason=anomaly.reason if anomaly else "")
-        log.log(logging.DEBUG if self.is_repeating() else logging.WARNING, "peer %d: %s", own.slot, text, extra=fields)
+        self._warn(text, event("fault", member=peer, verdict=verdict, reason=anomaly.reason if anomaly else ""))
+
+    def _warn(self, text: str, fields: Mapping[str, object]) -> None:
+        level = logging.DEBUG if self.is_repeating() else logging.WARNING
+        log.log(level, "peer %d: %s", self._members.slot, text, extra=fields)
         if self._printing[:1] == [self]:
             print_warning(text)

@@ -448,6 +448,7 @@ class RoundInterpreter:
         algorithm, members = self._algorithm, self._coordination.members
         was_quarantined = members.own.is_quarantined
         self._coordination.publish_anomaly(self.screening.verdict or algorithm.dissent, self.waits.now)
+        self._coordination.publish_screened(self.screening.screened, self.waits.now)
         if was_quarantined and not members.own.is_quarantined and self.screening.is_enabled:
             yield Compute(self._driver.reset_optimizer)
         if (healthy := algorithm.outliers.take_healthy_model(self._plan.peer, members.is_quarantined)) is not None:

@@ -1,4 +1,4 @@
-"""The verdict on a peer whose contributions are outliers. The peer publishes it in its own membership record."""
+"""The verdict on a peer whose contributions are outliers, and their statistics. The peer publishes both in its own membership record."""
 
 from __future__ import annotations
 
@@ -15,6 +15,9 @@ REASONS: Final = {
     "nonfinite": "its updates are not finite",
 }
 MAX_OPPONENTS: Final = 8
+#: A warning needs this many large updates, or one of this multiple of the usual size, whose damage may hide the next ones.
+NOTABLE_COUNT: Final = 3
+NOTABLE_RATIO: Final = 30.0
 
 
 class Anomaly(NamedTuple):
@@ -45,9 +48,47 @@ class Anomaly(NamedTuple):
         others = " and ".join(f"peer {peer}" for peer in self.opponents) or "the other peers"
         if len(self.opponents) > 2:
             others = f"peers {', '.join(map(str, self.opponents[:-1]))} and {self.opponents[-1]}"
-        ratio = f"{self.ratio:,.0f}" if 10 <= self.ratio < 1e6 else f"{self.ratio:.2g}"
-        return REASONS[self.reason].format(ratio=ratio, others=others)
+        return REASONS[self.reason].format(ratio=format_ratio(self.ratio), others=others)
 
     def is_valid(self, num_slots: int) -> bool:
         has_peers = len(self.opponents) <= MAX_OPPONENTS and all(0 <= peer < num_slots for peer in self.opponents)
         return has_peers and self.reason in REASONS and 0 <= self.ratio < float("inf")
+
+
+class Screened(NamedTuple):
+    """What the quarantine has done with the updates of one process. proto/grapevine/v1/gossip.proto documents each field."""
+
+    withheld: float = 0.0
+    num_limited: int = 0
+    num_large: int = 0
+    ratio: float = 0.0
+
+    @property
+    def is_notable(self) -> bool:
+        """Whether the user gets a warning."""
+        return self.num_limited > 0 or self.num_large >= NOTABLE_COUNT or self.ratio >= NOTABLE_RATIO
+
+    @property
+    def is_valid(self) -> bool:
+        return 0 <= self.withheld <= 1 and 0 <= self.ratio < float("inf")
+
+    def describe(self, name: str) -> str:
+        """Return a sentence about the peer with this name."""
+        counts = {"capped or dropped": self.num_limited, "unusually large but used in full": self.num_large}
+        details = [f"{count:,} {'was' if count == 1 else 'were'} {what}" for what, count in counts.items() if count]
+        if self.ratio:
+            details.append(f"the largest was {format_ratio(self.ratio)} times the usual size")
+        share = format_share(self.withheld) if self.withheld else "none"
+        return f"the quarantine withheld {share} of the updates of {name}: {'; '.join(details)}"
+
+
+ALL_NORMAL: Final = Screened()
+
+
+def format_ratio(ratio: float) -> str:
+    return f"{ratio:,.0f}" if 10 <= ratio < 1e6 else f"{ratio:.2g}"
+
+
+def format_share(share: float) -> str:
+    """Return a percentage, which is 0% or 100% only if that is exact."""
+    return f"{min(max(share, 0.001), 0.999):.1%}" if 0 < share < 1 else f"{share:.0%}"

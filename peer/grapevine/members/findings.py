@@ -22,13 +22,17 @@ class Finding(NamedTuple):
     text: str
 
 
+def name_of(member: Member) -> str:
+    host = member.hostname.partition(".")[0]
+    return f"peer {member.slot}" + (f" on {host}" if host and host.isprintable() else "")
+
+
 def finding_of(member: Member) -> Finding | None:
     """Return the finding in a membership record, or None for a healthy peer."""
     anomaly = member.anomaly
     if anomaly is None and not member.is_evicted:
         return None
-    host = member.hostname.partition(".")[0]
-    name = f"peer {member.slot}" + (f" on {host}" if host and host.isprintable() else "")
+    name = name_of(member)
     if anomaly is None or member.is_evicted:
         return Finding(member.slot, "evicted", f"{name} was evicted by the operator")
     if anomaly.is_quarantined and anomaly.reason == "nonfinite":

@@ -19,7 +19,7 @@ from itertools import islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from grapevine.members.anomaly import Anomaly
+from grapevine.members.anomaly import ALL_NORMAL, Anomaly, Screened
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
 from grapevine.members.outcome import NO_LIMITS, NO_OUTCOME, Limits, Outcome
@@ -52,6 +52,7 @@ _urgent_fields = attrgetter(
         "is_copying",
         "stalled_edges",
         "anomaly",
+        "screened.is_notable",
         "loop.speed",
         "loop.is_skipping",
         "loop.num_ended",
@@ -154,6 +155,7 @@ class Member(NamedTuple):
     is_complete: bool = False
     stalled_edges: tuple[int, ...] = ()
     anomaly: Anomaly | None = None
+    screened: Screened = ALL_NORMAL
     update_sizes: tuple[float, ...] = ()
     limits: Limits = NO_LIMITS
     outcome: Outcome = NO_OUTCOME
@@ -241,6 +243,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         and all(0 <= number <= MAX_COUNT for checkpoint in member.checkpoints for number in checkpoint),
         "stalled_edges": len(member.stalled_edges) <= MAX_BROKEN_LINKS,
         "anomaly": member.anomaly is None or member.anomaly.is_valid(num_slots),
+        "screened": member.screened.is_valid,
         "update_sizes": len(member.update_sizes) in (0, 4) and all(size >= 0 for size in member.update_sizes),
         "start_clock": 0 <= member.start_clock <= MAX_COUNT,
         "loop": member.loop is NO_LOOP or member.loop.is_valid,

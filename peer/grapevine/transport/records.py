@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from grapevine.members.absence import Absence
-from grapevine.members.anomaly import Anomaly
+from grapevine.members.anomaly import ALL_NORMAL, Anomaly, Screened
 from grapevine.members.digest import MAX_AGE_SECONDS, NUMBERS, Digest
 from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
@@ -98,6 +98,7 @@ def _encode(member: Member) -> wire.Member:
         is_complete=member.is_complete,
         stalled_edges=member.stalled_edges,
         anomaly=None if member.anomaly is None else _encode_anomaly(member.anomaly),
+        screened=None if member.screened == ALL_NORMAL else wire.Screened(**member.screened._asdict()),
         update_sizes=member.update_sizes,
         proposal=wire.Proposal(**member.proposal._asdict()),
         loop=None if member.loop == NO_LOOP else wire.LoopProgress(**member.loop._asdict()),
@@ -135,6 +136,7 @@ def _decode(member: wire.Member) -> Member:
         is_complete=member.is_complete,
         stalled_edges=tuple(member.stalled_edges),
         anomaly=_decode_anomaly(member.slot, member.anomaly) if member.HasField("anomaly") else None,
+        screened=_decode_screened(member.screened) if member.HasField("screened") else ALL_NORMAL,
         update_sizes=tuple(member.update_sizes),
         proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
         loop=_decode_loop(member.loop) if member.HasField("loop") else NO_LOOP,
@@ -157,6 +159,10 @@ def _encode_anomaly(anomaly: Anomaly) -> wire.Anomaly:
 
 def _decode_anomaly(peer: int, message: wire.Anomaly) -> Anomaly:
     return Anomaly(peer, message.reason, message.ratio, message.since, tuple(message.opponents), message.is_outvoted)
+
+
+def _decode_screened(message: wire.Screened) -> Screened:
+    return Screened(message.withheld, message.num_limited, message.num_large, message.ratio)
 
 
 def _encode_outcome(outcome: Outcome) -> wire.Outcome:

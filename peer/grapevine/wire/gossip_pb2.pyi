@@ -1243,6 +1243,7 @@ class Member(_message.Message):
     LOOP_FIELD_NUMBER: _builtins.int
     ANOMALY_FIELD_NUMBER: _builtins.int
     UPDATE_SIZES_FIELD_NUMBER: _builtins.int
+    SCREENED_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
@@ -1316,6 +1317,10 @@ class Member(_message.Message):
         """None, or the member's largest recent update of its parameters and of its buffers, local gradient, and learning rate."""
 
     @_builtins.property
+    def screened(self) -> Global___Screened:
+        """Only if an update of the member was large, scaled down or dropped."""
+
+    @_builtins.property
     def limits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """For a task: its --max-rounds, --max-samples, --max-seconds and --target-loss; 0: not set."""
 
@@ -1353,12 +1358,13 @@ class Member(_message.Message):
         loop: Global___LoopProgress | None = ...,
         anomaly: Global___Anomaly | None = ...,
         update_sizes: _abc.Iterable[_builtins.float] | None = ...,
+        screened: Global___Screened | None = ...,
         limits: _abc.Iterable[_builtins.float] | None = ...,
         outcome: Global___Outcome | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1455,6 +1461,40 @@ class Anomaly(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Anomaly: _TypeAlias = Anomaly  # noqa: Y015
+
+@_typing.final
+class Screened(_message.Message):
+    """What the quarantine has done with the updates of one process."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WITHHELD_FIELD_NUMBER: _builtins.int
+    NUM_LIMITED_FIELD_NUMBER: _builtins.int
+    NUM_LARGE_FIELD_NUMBER: _builtins.int
+    RATIO_FIELD_NUMBER: _builtins.int
+    withheld: _builtins.float
+    """The share of its updates, weighted by their norms, that was dropped or is still held back."""
+    num_limited: _builtins.int
+    """How many updates were scaled down or dropped."""
+    num_large: _builtins.int
+    """How many updates exceeded the warning level, but were used in full."""
+    ratio: _builtins.float
+    """The size of its largest finite update, divided by the usual size; 0 if none exceeded the warning level."""
+    def __init__(
+        self,
+        *,
+        withheld: _builtins.float = ...,
+        num_limited: _builtins.int = ...,
+        num_large: _builtins.int = ...,
+        ratio: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_large", b"num_large", "num_limited", b"num_limited", "ratio", b"ratio", "withheld", b"withheld"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Screened: _TypeAlias = Screened  # noqa: Y015
 
 @_typing.final
 class LoopProgress(_message.Message):

@@ -86,3 +86,5 @@ def test_the_healthy_sites_learn(options: str, arguments: str, machine: Start, t
     assert {*lines("rate", output)} == {"0.01"}
     terminal = (tmp_path / "machine-0.log").read_text()
     assert {*re.findall(r"peer (\d)(?: on \S+)? is (?:quarantined|outvoted)", terminal)} == {"2"}, terminal
+    if not arguments.startswith("rate"):
+        assert re.search(r"withheld [\d.]+% of the updates of peer 2", terminal), terminal

@@ -19,7 +19,7 @@ from torch import Tensor
 from grapevine.gossip.core.broadcast import Broadcast
 from grapevine.gossip.core.effects import Accumulated, Effects
 from grapevine.gossip.core.outliers import Outliers
-from grapevine.members.anomaly import Anomaly
+from grapevine.members.anomaly import ALL_NORMAL, Anomaly
 from grapevine.options.methods import NO_OPTIONS, HasParameterServer, Options
 from grapevine.wire.compression import FP32, WireFormat, pieces
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, Topology, star
@@ -365,6 +365,8 @@ class Algorithm(ABC):
         self.outliers = Outliers()
         #: The algorithm's own verdict on this peer, which is published after each round.
         self.anomaly: Anomaly | None = None
+        #: What the algorithm itself has withheld of this peer's gradients, which is also published.
+        self.screened = ALL_NORMAL
         #: The verdict on its optimizer settings, which is published if there is no other one.
         self.dissent: Anomaly | None = None
         #: Sends the messages of `Publish` to all peers. The caller connects it to the links. None if the algorithm does not broadcast.

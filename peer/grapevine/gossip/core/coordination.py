@@ -18,7 +18,7 @@ from typing import Any, Final, Literal, Protocol
 from grapevine.gossip.core.healer import Healer
 from grapevine.gossip.round_closing.allowance import Allowance
 from grapevine.gossip.round_closing.policies import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
-from grapevine.members.anomaly import Anomaly
+from grapevine.members.anomaly import Anomaly, Screened
 from grapevine.members.deadlines import Suspects
 from grapevine.members.digest import Digest
 from grapevine.members.dissemination import Dissemination, RecordSender
@@ -324,6 +324,11 @@ class Coordination:
         """Publish the verdict on this peer, if it has changed."""
         if anomaly != self.members.own.anomaly:
             self._publish(self.members.own._replace(anomaly=anomaly), now)
+
+    def publish_screened(self, screened: Screened, now: float) -> None:
+        """Publish how much of this peer's updates was withheld, if that has changed."""
+        if screened != self.members.own.screened:
+            self._publish(self.members.own._replace(screened=screened), now)
 
     def publish_sizes(self, sizes: tuple[float, ...], now: float, *, is_urgent: bool) -> None:
         own = self.members.own

@@ -7,6 +7,7 @@ With fp32, a gradient is accumulated in its payload, and a received one is used 
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from grapevine.gossip.core.effects import Exchange
 from grapevine.gossip.robustness.deferral import Deferral, norm
 from grapevine.gossip.robustness.gradient_screen import NOT_FINITE, GradientScreen, Screens, Sizes, measure
 from grapevine.gossip.robustness.quarantine import WINDOW
+from grapevine.members.anomaly import Screened
 from grapevine.wire.compression import FP32, WireFormat, wire_format
 from grapevine.wire.wire_dtype import WireDtype
 
@@ -78,6 +80,11 @@ class NeighborGradients:
         self._sizes: dict[int, tuple[int, Sizes]] = {}
         self._seen_in: dict[int, int] = {}  # the last round in which each neighbour sent a payload
 
+    @property
+    def screened(self) -> Screened:
+        """What this peer has withheld of its own gradients. Its neighbours apply the same rule to their copies."""
+        return self._deferrals[self._peer].screened
+
     def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:
         """Add a local gradient to the next payload.
 
@@ -130,6 +137,8 @@ class NeighborGradients:
         seen_in = self._seen_in | dict.fromkeys(self._sizes, round)
         self._seen_in = {j: at for j, at in seen_in.items() if at + WINDOW > round}
         sent = {j: each for j, each in {**self._sizes, peer: self._own_sizes}.items() if each[1].norm}
+        if self.has_nonfinite:
+            self._deferrals[peer].count("drop", math.inf, 0.0)
         if self.has_nonfinite and sent:
             sent.setdefault(peer, (min(sent.values())[0], Sizes(NOT_FINITE)))
         self.has_nonfinite, self._peer, self._num_peers = False, peer, num_peers
@@ -156,10 +165,14 @@ class NeighborGradients:
         deferral, judge = self._deferrals[sender], screen.detectors[0]
         drops = self.screens.is_quarantined(sender) or sizes.norm >= NOT_FINITE
         # Two peers have no majority. With more, a tie may be only local, and one huge gradient stalls Adam for thousands of steps.
-        if drops or (self._num_peers > 2 and screen.exceeds_limit(sizes)):
-            deferral.scale_down_(parts, judge.factor(sizes.norm), judge.limit, sizes.weight, drops_remainder=drops)
+        is_limited = drops or (self._num_peers > 2 and screen.exceeds_limit(sizes))
+        deferral.count("scale" if is_limited else "keep", sizes.norm, screen.excess(sizes), sizes.weight)
+        if is_limited:
+            deferral.scale_down_(
+                parts, judge.factor(sizes.norm), judge.warning_level, sizes.weight, drops_remainder=drops
+            )
             return []
-        return deferral.release_(parts, judge.limit, sizes.weight)
+        return deferral.release_(parts, judge.warning_level, sizes.weight)
 
     def _limit_own_(self, slots: Sequence[Tensor], flags: list[float], weight: float) -> None:
         """Limit the script's gradient. It is measured here, because a straggler uses it before it is in a payload."""
@@ -168,7 +181,7 @@ class NeighborGradients:
         screen = self.screens.get(_key(torch.tensor(flags)), self._own_screen)
         parts = {slot: slots[slot] for slot, flag in enumerate(flags) if flag}
         sizes = Sizes(norm(parts.values()), weight)
-        if sizes.norm < NOT_FINITE and screen.exceeds_limit(sizes):  # noise may explain it
+        if screen.excess(sizes):  # noise may explain it
             sizes = measure(torch.cat([*parts.values()]), weight)
         for slot in self._limit_(self._peer, screen, parts, sizes) if sizes.norm else ():
             flags[slot] = PRESENT

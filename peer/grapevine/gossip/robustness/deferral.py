@@ -8,22 +8,50 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
+from typing import Literal
 
 from torch import Tensor
 
 from grapevine.gossip.robustness.quarantine import STREAK
+from grapevine.members.anomaly import ALL_NORMAL, Screened
+
+Treatment = Literal["keep", "scale", "drop"]
 
 
 class Deferral:
-    """Holds the remainder of one peer's large updates. It uses memory only while there is a remainder.
+    """Holds the remainder of one peer's large updates, and counts what it withholds. It uses memory only while there is a remainder.
 
     The methods change an update in place. They take it as flat `parts` by slot, because each optimizer of a script has its own parameters.
-    `limit` is the norm from which an update is an outlier, and `weight` is the factor with which the update enters a sum.
+    `portion` is the largest norm that is added to one update, and `weight` is the factor with which the update enters a sum.
     """
 
     def __init__(self) -> None:
         self._remainder: dict[int, Tensor] = {}
         self._streak = 0
+        self._num_updates = self._num_nonfinite = self._num_limited = self._num_large = 0
+        self._ratio = 0.0
+        self._total = self._dropped = self._held = 0.0  # weighted norms
+
+    @property
+    def screened(self) -> Screened:
+        """The statistics of the counted updates. One that is not finite has no norm, so it counts like an average one."""
+        if not (self._num_limited or self._num_large):
+            return ALL_NORMAL
+        share = (self._dropped + self._held) / self._total if self._total else 0.0
+        share += (1 - share) * self._num_nonfinite / self._num_updates
+        return Screened(share if share < 1 else 1.0, self._num_limited, self._num_large, self._ratio)
+
+    def count(self, treatment: Treatment, size: float, excess: float, weight: float = 1.0) -> None:
+        """Count an update with the norm `size`, before it is changed. `excess` is the result of `Quarantine.excess`."""
+        self._num_updates += 1
+        self._num_limited += treatment != "keep"
+        self._num_large += treatment == "keep" and excess > 0
+        self._ratio = max(self._ratio, excess)
+        if size < math.inf:
+            self._total += size * weight
+            self._dropped += size * weight if treatment == "drop" else 0.0
+        elif treatment != "keep":
+            self._num_nonfinite += 1
 
     @property
     def is_idle(self) -> bool:
@@ -31,35 +59,40 @@ class Deferral:
         return not (self._streak or self._remainder)
 
     def scale_down_(
-        self, parts: Mapping[int, Tensor], factor: float, limit: float, weight: float = 1.0, *, drops_remainder: bool
+        self, parts: Mapping[int, Tensor], factor: float, portion: float, weight: float = 1.0, *, drops_remainder: bool
     ) -> None:
         """Multiply an update by `factor`. Hold back the remainder, unless the updates have stayed large."""
         self._streak += 1
         if drops_remainder or self._streak >= STREAK:
             self._remainder.clear()
+            size = norm(parts.values())
+            self._dropped += self._held + ((1 - factor) * weight * size if size < math.inf else 0.0)
         elif factor < 1:
             held = {
                 slot: part.mul((1 - factor) * weight).add_(self._remainder.get(slot, 0)) for slot, part in parts.items()
             }
-            if (size := norm(held.values())) > (most := STREAK * limit * weight):
+            if (size := norm(held.values())) > (most := STREAK * portion * weight):
+                self._dropped += size - most
                 for each in held.values():
                     each.mul_(most / size)
             self._remainder |= held
+        self._held = norm(self._remainder.values())
         for part in parts.values():
             part.mul_(factor)
 
-    def release_(self, parts: Mapping[int, Tensor], limit: float, weight: float = 1.0) -> list[int]:
-        """Add the remainder to a normal update, up to the norm `limit`. Return the slots that have changed."""
+    def release_(self, parts: Mapping[int, Tensor], portion: float, weight: float = 1.0) -> list[int]:
+        """Add the remainder to a normal update, up to the norm `portion`. Return the slots that have changed."""
         self._streak = 0
         held = {slot: each for slot, each in self._remainder.items() if slot in parts}
         size = norm(held.values()) / weight
-        share = limit / size if size > limit else 1.0
+        share = portion / size if size > portion else 1.0
         for slot, each in held.items():
             parts[slot].add_(each, alpha=share / weight)
             if share < 1:
                 each.mul_(1 - share)
             else:
                 del self._remainder[slot]
+        self._held = norm(self._remainder.values())
         return [slot for slot in held if parts[slot].any()]
 
 

@@ -94,6 +94,10 @@ class GradientScreen:
         gradients, buffers = self.detectors
         return self._size(sizes) >= gradients.limit or sizes.change >= buffers.limit
 
+    def excess(self, sizes: Sizes) -> float:
+        """Return the size of a large gradient as a multiple of the usual one, and 0 for any other gradient."""
+        return self.detectors[0].excess(self._size(sizes))
+
     def is_outlier(self, sizes: Sizes) -> bool:
         """Return whether to limit a contribution that `observe` has not seen. In a dispute, all finite ones count in full."""
         is_tied = any(not each.is_quarantined for detector in self.detectors for each in detector.verdicts.values())

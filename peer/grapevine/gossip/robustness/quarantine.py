@@ -2,8 +2,9 @@
 
 The cause may be a fault or unusual data. So an outlier is scaled down to the usual size (deferral.py), and the model still learns from it.
 
-With non-IID data, a healthy contribution can be 30 times the median of its round. So the reference is the largest median of the last WINDOW
-rounds. Near convergence, one hard sample exceeds that too, so a size that was usual earlier in the run is never an outlier.
+The reference is the largest median of the last WINDOW rounds. With non-IID data, a healthy contribution can be 30 times as large. So a
+contribution between the warning level and the limit is only reported, as a "large" one. Near convergence, one hard sample exceeds the
+reference by far, so a size that was usual earlier in the run is always normal.
 
 A minority can't raise a median. So the limit does not grow, however long a fault lasts.
 
@@ -24,16 +25,16 @@ from grapevine.members.anomaly import MAX_OPPONENTS, Anomaly
 
 WINDOW: Final = 50
 #: An outlier exceeds both this multiple of the reference, and PEAK_MULTIPLE times the largest median of the run.
-MULTIPLE: Final = 10.0
+MULTIPLE: Final = 100.0
 PEAK_MULTIPLE: Final = 4.0
+#: Likewise for the warning level. Smaller contributions are normal.
+WARNING_MULTIPLE: Final = 10.0
 #: A peer is quarantined after this many outliers in a row.
 STREAK: Final = 5
 #: A quarantine ends with normal contributions in a row: half as many as its longest streak of outliers, within these bounds. A faulty peer
 #: has more and more harmless batches while the model improves. A dispute needs the maximum.
 RECOVERY: Final = 3
 MAX_RECOVERY: Final = 20
-#: Disputed outliers enter the model, and the damage hides them. So a dispute needs only this many, or one of this multiple of the limit.
-DISPUTE_STRIKES: Final = 3
 #: A smaller gradient norm counts as this one. If a run starts from a converged model, no earlier size explains its hard batches.
 SMALL_GRADIENT: Final = 0.5
 
@@ -41,7 +42,7 @@ SMALL_GRADIENT: Final = 0.5
 @dataclass(slots=True)
 class _Suspect:
     since: int
-    limit: float  # at that time
+    warning_level: float  # at that time
     strikes: int = 0
     num_normal: int = 0
     recovery: int = 1  # the `num_normal` that clears it
@@ -52,14 +53,16 @@ class Quarantine:
     """Judges the contributions of each round. Peers that observe the same sizes reach the same verdicts.
 
     Args:
-        reason: What the sizes measure: "gradient", "update" or "buffers".
+        reason: What the sizes measure: "gradient" or "update"; or "buffers" or "statistics", for the square root of the buffers' change.
 
     Attributes:
+        multiple: The multiple of the reference that an outlier exceeds.
         verdicts: The quarantined and the disputed peers.
     """
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
+        self.multiple = math.sqrt(MULTIPLE) if reason in ("buffers", "statistics") else MULTIPLE
         self.verdicts: dict[int, Anomaly] = {}
         self._medians: deque[float] = deque(maxlen=WINDOW)
         self._peak = 0.0
@@ -74,7 +77,19 @@ class Quarantine:
     @property
     def limit(self) -> float:
         """The size above which a contribution is an outlier."""
-        return max(MULTIPLE * self.reference, PEAK_MULTIPLE * self._peak) if self.reference else math.inf
+        return self._level(self.multiple)
+
+    @property
+    def warning_level(self) -> float:
+        """The size above which a contribution is large."""
+        return self._level(WARNING_MULTIPLE)
+
+    def _level(self, multiple: float) -> float:
+        return max(multiple * reference, PEAK_MULTIPLE * self._peak) if (reference := self.reference) else math.inf
+
+    def excess(self, size: float) -> float:
+        """Return a large, finite size as a multiple of the usual one, and 0 for any other size."""
+        return size / self.reference if self.warning_level <= size < math.inf else 0.0
 
     def factor(self, size: float) -> float:
         """Return the factor that scales a contribution down to the usual size."""
@@ -115,7 +130,7 @@ class Quarantine:
                 if not is_disputed:
                     limited.add(peer)
                 if has_majority or is_tied:
-                    self._suspects.setdefault(peer, _Suspect(round, limit, compared={*current}))
+                    self._suspects.setdefault(peer, _Suspect(round, self.warning_level, compared={*current}))
                     self._strike(peer, size, normal, is_disputed=is_disputed)
             elif size and peer in self._suspects:
                 suspect, is_normal = self._suspects[peer], size < self._limit_to_return(peer)
@@ -140,10 +155,13 @@ class Quarantine:
         self.verdicts.pop(peer, None)
 
     def _limit_to_return(self, peer: int) -> float:
+        """Return the size that clears a suspect. A verdict needs normal sizes to end, because a fault also has some below the limit."""
         if self.is_quarantined(peer):  # a decaying learning rate brings even faulty updates below the peak
-            return MULTIPLE * self.reference if self.reason == "update" and self.reference else self.limit
+            return (
+                WARNING_MULTIPLE * self.reference if self.reason == "update" and self.reference else self.warning_level
+            )
         # A disputed peer damages the model, which raises the sizes of the others.
-        return self._suspects[peer].limit if peer in self.verdicts else self.limit
+        return self._suspects[peer].warning_level if peer in self.verdicts else self.limit
 
     def _strike(self, peer: int, size: float, normal: list[int], *, is_disputed: bool) -> None:
         suspect, opponents = self._suspects[peer], tuple(normal[:MAX_OPPONENTS]) if is_disputed else ()
@@ -157,7 +175,7 @@ class Quarantine:
         if not is_compared:
             needed *= WINDOW  # the others may never get there
         elif is_disputed:
-            needed = 1 if size >= DISPUTE_STRIKES * self.limit else DISPUTE_STRIKES
+            needed = 1  # a disputed outlier enters the model, and the damage hides the next ones
         if suspect.strikes >= needed and (before is None or (before.opponents and not opponents)):
             reason, ratio = (self.reason, size / self.reference) if size < math.inf else ("nonfinite", 0.0)
             self.verdicts[peer] = Anomaly(peer, reason, ratio, suspect.since, opponents)

@@ -14,16 +14,16 @@ from __future__ import annotations
 import math
 from collections import deque
 from statistics import median_low
-from typing import Final, Literal
+from typing import Final
 
 from torch import Tensor
 
 from grapevine.gossip.core.algorithm import Algorithm
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import Accumulated
-from grapevine.gossip.robustness.deferral import Deferral, norm
-from grapevine.gossip.robustness.quarantine import MULTIPLE, SMALL_GRADIENT, WINDOW, Quarantine
-from grapevine.members.anomaly import Anomaly
+from grapevine.gossip.robustness.deferral import Deferral, Treatment, norm
+from grapevine.gossip.robustness.quarantine import MULTIPLE, SMALL_GRADIENT, WARNING_MULTIPLE, WINDOW, Quarantine
+from grapevine.members.anomaly import Anomaly, Screened
 from grapevine.members.records import State
 
 MAX_WITNESSES: Final = 8
@@ -35,17 +35,15 @@ NEGLIGIBLE: Final = 1e-4
 NEGLIGIBLE_FOR_BUFFERS: Final = 1e-2
 #: Until the sizes of the witnesses are known, only an update of up to this fraction of the model's norm is used.
 HARMLESS: Final = 0.25
-#: An outlier is dropped if this peer would apply it with more than this multiple of the witnesses' learning rate.
+#: A learning rate is wrong above this multiple of the witnesses'. No data explain such updates, so their limit is the warning level.
 WRONG_RATE: Final = 2.0
 #: The norm of a sum of n gradients or steps grows between sqrt(n), if they are noise, and n. Sizes are divided by this power of n.
 GROWTH: Final = 0.75
 
 #: The sizes of an update of the parameters, of the buffers, and of a local gradient, followed by the learning rate with which the peer
-#: has yet to apply the update. Empty if they are unknown.
+#: has yet to apply the update, or with which its script has done so. Empty if they are unknown.
 Sizes = tuple[float, ...]
 RATE: Final = 3
-
-Treatment = Literal["keep", "scale", "drop"]
 
 
 class Witnesses:
@@ -98,6 +96,7 @@ class Screening:
         self._peaks = self._published
         self._norms: Sizes = ()  # of the model's parameters and buffers at the first update
         self._early_and_large: list[int] = []
+        self._norm = 0.0  # of the last update of the parameters
         self._was_outlier = False
         self._outlier_steps = 0  # the script's steps when the outliers began; 0 if they began with its first update
 
@@ -109,6 +108,11 @@ class Screening:
         gradient = None if self._state.has_script else gradient
         verdicts = [each for each in (self._algorithm.anomaly, update, buffers, gradient) if each is not None]
         return max(verdicts, key=lambda each: each.is_quarantined, default=None)
+
+    @property
+    def screened(self) -> Screened:
+        """What was withheld. If the algorithm also screens the gradients from which the updates result, the graver statistics count."""
+        return max(self.deferral.screened, self._algorithm.screened)
 
     @property
     def history(self) -> list[float]:
@@ -123,7 +127,7 @@ class Screening:
 
     def measure(self, done: Accumulated) -> None:
         """Record the sizes of an update with samples."""
-        sizes, self._early_and_large = self._sizes_of(done)
+        sizes, self._early_and_large, self._norm = self._sizes_of(done)
         self._recent.append(sizes)
 
     def is_usual(self, done: Accumulated) -> bool:
@@ -135,35 +139,35 @@ class Screening:
         return all(size < judge.limit for size, judge in zip(self._sizes_of(done)[0], self._binding, strict=False))
 
     def is_usual_gradient(self, norm: float) -> bool:
-        """Return whether a local gradient is within a known limit, and this peer is under no suspicion."""
+        """Return whether a local gradient is below a known warning level, and this peer is under no suspicion."""
         judge, peer = self._judges[2], self._state.peer
         is_trusted = not (self.verdict or judge.is_suspect(peer) or judge.is_quarantined(peer))
-        return not self.is_enabled or (is_trusted and norm < judge.limit < math.inf)
+        return not self.is_enabled or (is_trusted and norm < judge.warning_level < math.inf)
 
-    def _sizes_of(self, done: Accumulated) -> tuple[Sizes, list[int]]:
-        """Return the sizes of an update as if it had one full batch, and the kinds of sizes that are large and have no limit yet."""
+    def _sizes_of(self, done: Accumulated) -> tuple[Sizes, list[int], float]:
+        """Return the sizes of an update as if it had one full batch, the kinds that are large and have no limit yet, and its norm."""
         state = self._state
         norms = self._norms = self._norms or self._norms_of(state.params)
         batches, divisor = self._batches(done), self._divisor(done)
-        pending_rate = 0.0
+        own_rate = done.learning_rate if state.has_script else 0.0
+        length, buffers = self._norms_of(done.grad_sum if done.displacement is None else done.displacement)
+        params, buffers = length / divisor, buffers / divisor
         if done.displacement is None:
-            params, buffers = (each / divisor for each in self._norms_of(done.grad_sum))
-            pending_rate = self._learning_rate()
+            own_rate = self._learning_rate()
             # Adam takes a small step with a huge gradient, but its state does not recover.
             harm, params = (
                 params * max(state.base_learning_rate, 0.1),
-                max(params, SMALL_GRADIENT) * pending_rate,
+                max(params, SMALL_GRADIENT) * own_rate,
             )
         else:
-            harm, buffers = self._norms_of(done.displacement)
             rate = done.learning_rate if state.has_script else state.base_learning_rate
-            params, buffers = max(harm / divisor, NEGLIGIBLE * norms[0], SMALL_GRADIENT * rate), buffers / divisor
+            harm, params = length, max(params, NEGLIGIBLE * norms[0], SMALL_GRADIENT * rate)
         gradient = done.gradient_norm and max(done.gradient_norm / min(batches, 1.0) ** GROWTH, SMALL_GRADIENT)
         are_large = (harm > HARMLESS * norms[0], buffers > norms[1]) if len(self._recent) < WINDOW else ()
         early = [kind for kind, is_large in enumerate(are_large) if is_large and not self._judges[kind].reference]
         if buffers or self._recent:  # the first forward pass of a script precedes its first round
             buffers = max(buffers, NEGLIGIBLE_FOR_BUFFERS * norms[1])
-        return (params, math.sqrt(buffers), gradient, pending_rate), early  # variances grow with squared inputs
+        return (params, math.sqrt(buffers), gradient, own_rate), early, length  # variances grow with squared inputs
 
     def _batches(self, done: Accumulated) -> float:
         return done.num_chunks if self._state.has_script else done.num_samples / self._state.batch_size
@@ -187,23 +191,31 @@ class Screening:
     def is_in_doubt(self) -> bool:
         """Return whether to wait for newer sizes of the witnesses: at the start, or if a schedule may have raised all of them."""
         own = self._recent[-1]
+        if own[0] >= self._judges[0].warning_level:
+            self._compare_rates(self.witnesses.sizes())
         kinds = [kind for kind, judge in enumerate(self._binding) if not judge.reference or own[kind] >= judge.limit]
         for kind in (kind for kind in kinds if own[kind] and not self._was_outlier):
             others = self.witnesses.sizes().values()
             known = [each[kind] for each in (own, *others) if each and each[kind]]
             is_unknown = len(others) > 1 and 2 * len(known) <= len(others) + 1
-            may_be_ahead = len(self._recent) > 1 and own[kind] >= MULTIPLE * median_low(known)
+            may_be_ahead = len(self._recent) > 1 and own[kind] >= self._judges[kind].multiple * median_low(known)
             if may_be_ahead or (is_unknown and kind in self._early_and_large):
                 return True
         return False
 
     def judge(self, round: int) -> Treatment:
-        """Update the verdict, and return what to do with the update."""
+        """Update the verdict and the statistics, and return what to do with the update."""
+        treatment, own = self._treatment(round), self._recent[-1]
+        excess = max(self._judges[kind].excess(own[kind]) for kind in (0, 2) if kind < len(self._binding))
+        self.deferral.count(treatment, self._norm, excess)
+        return treatment
+
+    def _treatment(self, round: int) -> Treatment:
         peer, own, others = self._state.peer, self._recent[-1], self.witnesses.sizes()
         if not self._was_outlier and len(self._recent) > 1:
             self._outlier_steps = self.witnesses.own_steps
         behind = self.witnesses.behind(self._outlier_steps + self._state.local_steps) if self._outlier_steps else ()
-        is_normal = True
+        is_normal, has_wrong_rate = True, self._compare_rates(others)
         for kind, judge in enumerate(self._judges):
             if judge.is_quarantined(peer) or (others and own[kind]):
                 sizes = {j: each[kind] if each else 0.0 for j, each in others.items()}
@@ -216,9 +228,15 @@ class Screening:
         if is_normal and not (has_no_limit or self._is_quarantined):
             return "keep"
         # Scaling the gradient does not undo a wrong learning rate: Adam normalizes it, and gradient tracking adds those of other peers.
+        cannot_scale = has_no_limit or (has_wrong_rate and not self._state.has_script) or own[0] == math.inf
+        return "drop" if cannot_scale else "scale"
+
+    def _compare_rates(self, others: dict[int, Sizes]) -> bool:
+        """Return whether the last update has a wrong learning rate, and set its limit accordingly."""
         rates = [each[RATE] for each in others.values() if len(each) > RATE]
-        has_wrong_rate = bool(rates) and own[RATE] > WRONG_RATE * median_low(rates)
-        return "drop" if has_no_limit or has_wrong_rate or own[0] == math.inf else "scale"
+        is_wrong = bool(rates) and self._recent[-1][RATE] > WRONG_RATE * median_low(rates)
+        self._judges[0].multiple = WARNING_MULTIPLE if is_wrong else MULTIPLE
+        return is_wrong
 
     def apply(self, done: Accumulated, treatment: Treatment) -> Accumulated:
         """Change the update in place, and return it. A dropped one has no samples, like that of a straggler."""
@@ -227,12 +245,13 @@ class Screening:
             vector.zero_()
             return done.without_samples()
         judge, own, p = self._judges[0], self._recent[-1], self._state.num_parameters
-        parts, limit = {0: vector[:p]}, judge.limit * self._divisor(done) / (own[RATE] or 1.0)
+        pending_rate = own[RATE] if done.displacement is None else 0.0
+        parts, portion = {0: vector[:p]}, judge.warning_level * self._divisor(done) / (pending_rate or 1.0)
         if treatment == "scale":
-            self.deferral.scale_down_(parts, judge.factor(own[0]), limit, drops_remainder=self._is_quarantined)
+            self.deferral.scale_down_(parts, judge.factor(own[0]), portion, drops_remainder=self._is_quarantined)
             vector[p:].zero_()
         else:
-            self.deferral.release_(parts, limit)
+            self.deferral.release_(parts, portion)
         return done
 
     @property

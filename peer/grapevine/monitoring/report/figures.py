@@ -14,6 +14,8 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from grapevine.members.anomaly import ALL_NORMAL, Screened
+
 if TYPE_CHECKING:
     from grapevine.members.findings import Finding
     from grapevine.monitoring.report.totals import Totals
@@ -58,6 +60,7 @@ class Measured:
     samples_of_workers: Mapping[int, int]
     gain: float = 0.0
     finding: Finding | None = None
+    screened: Screened = ALL_NORMAL
 
     @property
     def exchanging(self) -> float:
@@ -112,6 +115,20 @@ class PeerSummary:
     fault: str = figure(
         "Why it was quarantined or disputed at the end; empty for a healthy peer",
         lambda of: of.finding.text if of.finding else "",
+    )
+    withheld_fraction: float = figure(
+        "Share of its updates, weighted by their norms, that the quarantine dropped or still held back at the end",
+        lambda of: of.screened.withheld,
+    )
+    updates_limited: int = figure(
+        "Updates that the quarantine capped at the usual size, or dropped", lambda of: of.screened.num_limited
+    )
+    updates_large: int = figure(
+        "Updates that exceeded the quarantine's warning level, but were used in full", lambda of: of.screened.num_large
+    )
+    max_update_ratio: float = figure(
+        "Size of its largest update, divided by the usual size. 0 if none exceeded the warning level",
+        lambda of: of.screened.ratio,
     )
     seconds: float = figure(
         "Duration of the training so far, in seconds",

@@ -19,6 +19,7 @@ from rich.text import Text
 
 from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice
 from grapevine.gossip.algorithms import traits_of
+from grapevine.members.anomaly import Screened, format_share
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.table import (
@@ -258,7 +259,7 @@ def summary(report: Mapping[str, Any], target: float | None) -> Panel:
         "wall time", f"{report['wall_seconds']:.1f} s", f"after {report['start_seconds']:.1f} s to start{ended}"
     )
     faults = [*_faults(report)]
-    for row in (*_lost(report), *faults, *_work(report), *_models(report), *_costs(report)):
+    for row in (*_lost(report), *faults, *_work(report), *_withheld(report), *_models(report), *_costs(report)):
         table.add_row(*row)
     is_clean = not faults and (target is None or seconds is not None)
     style = "red" if error is not None else "green" if is_clean else "yellow"
@@ -285,6 +286,19 @@ def _faults(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if faults := [row["fault"] for row in report["peers"] if row.get("fault")]:
         number = Text(f"{len(faults)} of {report['config']['peers']}", style="red")
         yield "faulty peers", number, Text("\n".join(faults[:MAX_LOST]))
+
+
+def _withheld(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    """Yield the largest share of a peer's updates that the quarantine withheld, with details on the most affected peers."""
+    config, names = report["config"], ("withheld_fraction", "updates_limited", "updates_large", "max_update_ratio")
+    if not (report["peers"] and config["quarantine"]) or traits_of(config["algorithm"]).shares_batches:
+        return
+    peers = sorted(((Screened(*(row[name] for name in names)), row["peer"]) for row in report["peers"]), reverse=True)
+    lines = [each.describe(f"peer {peer}") for each, peer in peers if each.is_notable]
+    if len(lines) > MAX_LOST:
+        lines[MAX_LOST:] = [f"and {len(lines) - MAX_LOST} more; --report lists all peers"]
+    share = Text(format_share(peers[0][0].withheld), style="yellow" if lines else "")
+    yield "withheld updates", share, Text("\n".join(lines) or "the quarantine changed no update")
 
 
 def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:

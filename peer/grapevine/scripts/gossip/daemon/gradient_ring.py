@@ -318,21 +318,25 @@ class GradientRing(RingAllReduce):
         self.anomaly = screens.verdict(peer)
         sizes, is_quarantined = waiting[peer].sizes if peer in waiting else late, screens.is_quarantined(peer)
         # The sizes of a straggler reach `observe` in the next round, so its result is about the previous gradient.
-        is_large = peer in limited if peer in waiting else screen.is_outlier(late)
+        is_outlier = peer in limited if peer in waiting else screen.is_outlier(late)
+        is_limited, weight = is_outlier or is_quarantined, sizes.weight if self.state.weighting == "samples" else 1.0
+        if 0 < sizes.norm < NOT_FINITE:
+            self._deferral.count("scale" if is_limited else "keep", sizes.norm, screen.excess(sizes), weight)
         if sizes.norm >= NOT_FINITE:
+            self._deferral.count("drop", math.inf, 0.0)
             for each in (own.values, own.weights, own.present):
                 each.zero_()
-        elif sizes.norm and (is_large or is_quarantined or not self._deferral.is_idle):
+        elif sizes.norm and (is_limited or not self._deferral.is_idle):
             *gradients, buffers = self._pending.parts(own.slots, own.values)
             parts, judge = dict(zip(own.slots, gradients, strict=False)), screen.detectors[0]
-            weight = sizes.weight if self.state.weighting == "samples" else 1.0
-            if is_large or is_quarantined:
+            if is_limited:
                 factor = judge.factor(norm(gradients))
-                self._deferral.scale_down_(parts, factor, judge.limit, weight, drops_remainder=is_quarantined)
+                self._deferral.scale_down_(parts, factor, judge.warning_level, weight, drops_remainder=is_quarantined)
                 for each in (buffers, own.weights[-1], own.present[-1]):
                     each.zero_()
             else:
-                own.present[[*map(own.slots.index, self._deferral.release_(parts, judge.limit, weight))]] = 1.0
+                own.present[[*map(own.slots.index, self._deferral.release_(parts, judge.warning_level, weight))]] = 1.0
+        self.screened = self._deferral.screened
         return limited, self._rows(torch.tensor(late))
 
     def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header], suspects: Collection[int]) -> None:

@@ -130,4 +130,5 @@ class ScriptGradientMixing(GradientMixing):
             self._algorithm.anomaly = self._gradients.screens.verdict(plan.peer)
         self._trainer.end_exchange()
         stepped: Accumulated = yield self._step
+        self._algorithm.screened = self._gradients.screened
         return stepped

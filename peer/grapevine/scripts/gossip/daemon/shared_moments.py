@@ -13,7 +13,7 @@ import torch
 
 from grapevine.channel.shared_memory import map_vector
 from grapevine.gossip.core.algorithm import SecondMoment, is_finite, zeros
-from grapevine.gossip.robustness.quarantine import MULTIPLE
+from grapevine.gossip.robustness.quarantine import WARNING_MULTIPLE
 from grapevine.scripts.channel.gossip import MOMENT_PARTS, PhaseModel, StepsReport
 from grapevine.wire.compression import pieces
 from grapevine.wire.slice_header import Span
@@ -53,7 +53,7 @@ class SharedMoments:
         span = self._whole.part(report.steps, MOMENT_PARTS)
         all_values, all_bases = (each[span.start : span.stop] for each in (self._values, self._base))
         # The second moments remember a fault for much longer than the first ones.
-        if self._shared.sum() > MULTIPLE**2 * all_values.sum() > 0:
+        if self._shared.sum() > WARNING_MULTIPLE**2 * all_values.sum() > 0:
             return
         self._index, self._taken = report.steps % MOMENT_PARTS, span
         for start, stop in pieces(span.size):
