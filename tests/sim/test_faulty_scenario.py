@@ -8,9 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from rich.console import Console
 from torch.utils.data import TensorDataset
 
 from grapevine.assembly.parts import make_real_scenario, make_scenario
+from grapevine.monitoring.terminal.live import summary
 from grapevine.options.config import validated
 from grapevine.options.scenario import Fault
 from grapevine.sim.faults import FaultyGradientWorker
@@ -37,6 +39,29 @@ def test_only_the_healthy_peers_are_scored() -> None:
     report = simulate(validated({"scenario": "faulty", "algorithm": "dpsgd", "peers": 3, "max_rounds": 1}))
     assert [row["peer"] for row in report["peers"] if row["train_loss"] is not None] == [0, 2]
     assert report["train_loss"] == report["curve"][-1]["loss"] < report["curve"][0]["loss"] + 0.01
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "text"),
+    [
+        ("gradient_scale = 2", "the quarantine changed no update"),
+        ("gradient_scale = 30", "withheld none of the updates of peer 1: 8 were unusually large"),
+        ("gradient_scale = 1000\nuntil = 2.5", "% of the updates of peer 1: 2 were capped"),
+    ],
+    ids=["normal", "large", "outliers"],
+)
+def test_the_summary_says_what_was_withheld_without_a_verdict(tmp_path: Path, fault: str, text: str) -> None:
+    (file := tmp_path / "faults.toml").write_text(f"[[fault]]\npeer = 1\n{fault}")
+    options = {"scenario": file, "algorithm": "dpsgd", "peers": 3, "max_rounds": 8, "lr": 0.01, "chunks": 1}
+    options |= {"chunk_seconds": 1, "eval_every": 100}
+    report, plain = (simulate(validated({**options, "quarantine": each})) for each in (True, False))
+    is_changed = report["train_loss"] != plain["train_loss"]
+    assert [row["withheld_fraction"] > 0 for row in report["peers"]] == [False, is_changed, False]
+    assert not any(row["fault"] for row in report["peers"])
+    with (console := Console(width=300)).capture() as shown:
+        console.print(summary(report, None))
+    assert text in shown.get()
 
 
 def test_a_faulty_peer_with_infinite_gradients_does_not_end_the_run(tmp_path: Path) -> None:

@@ -479,4 +479,5 @@ class Simulation:
             peer.bytes_received,
             peer.algorithm.samples_of_workers,
             finding=finding_of(peer.coordination.members.own),
+            screened=peer.coordination.members.own.screened,
         )
