@@ -24,6 +24,7 @@ ROWS: Final[dict[str, tuple[str, dict[str, object]]]] = {
     "none, non-IID (`--alpha 0.1`)": ("", {"partition": "dirichlet", "alpha": 0.1}),
     "none, MATCHA": ("", {"algorithm": "matcha"}),
     "inputs times 255": ("input_scale = 255", {}),
+    "gradients times 30": ("gradient_scale = 30", {}),
     "wrong labels": ("wrong_labels = true", {}),
     "negated gradients": ("gradient_scale = -1", {}),
 }

@@ -2,8 +2,9 @@
 
     python bench/honest_sites.py        # three seeds; about four minutes
 
-It prints the largest gradient of each run as a fraction of the limit, and fails if a site gets a verdict. It replays the workloads of
-bench/sites.py, examples/private_sites.py and workloads/unequal_sites.py. They need Opacus and the Debian package dataset-fashion-mnist.
+It prints the largest gradient of each run as a fraction of the warning level, and fails if a site gets a verdict. It replays the
+workloads of bench/sites.py, examples/private_sites.py and workloads/unequal_sites.py. They need Opacus and the
+Debian package dataset-fashion-mnist.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ def set_up(words: list[str]) -> SimpleNamespace:
 
 
 def replay(sites: list[SimpleNamespace]) -> float:
-    """Train, and return the largest ratio of a gradient's norm to the limit. The first site is the largest."""
+    """Train, and return the largest ratio of a gradient's norm to the warning level. The first site is the largest."""
     first, screen, largest = sites[0], GradientScreen(), 0.0
     for step in range(first.given.epochs * len(first.loader)):
         weights, sizes = (
@@ -73,7 +74,7 @@ def replay(sites: list[SimpleNamespace]) -> float:
                 total += len(x) * gradient
             divisor += site.samples / stride
         screen.observe(step, sizes)
-        largest = max(largest, max(each.norm for each in sizes.values()) / screen.detectors[0].limit)
+        largest = max(largest, max(each.norm for each in sizes.values()) / screen.detectors[0].warning_level)
         for verdict in screen.detectors[0].verdicts.values():
             raise SystemExit(f"site {verdict.peer} got a verdict in step {step}: {verdict.cause}")
         vector_to_parameters(total / divisor, [each.grad for each in first.model.parameters()])

@@ -17,7 +17,8 @@ from unittest.mock import patch
 
 import torch
 
-from grapevine.gossip.robustness.screening import Screening, Treatment
+from grapevine.gossip.robustness.deferral import Treatment
+from grapevine.gossip.robustness.screening import Screening
 from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
 
@@ -44,7 +45,8 @@ ROWS: Mapping[str, Mapping[str, Any]] = {
 #: When each fault begins, and what it is.
 FAULTS = {
     "gradient x 100": (0, "gradient_scale = 100"),
-    "gradient x 100, later": (SECONDS / 2, "gradient_scale = 100"),
+    "gradient x 1000": (0, "gradient_scale = 1000"),
+    "gradient x 1000, later": (SECONDS / 2, "gradient_scale = 1000"),
     "inputs x 255": (0, "input_scale = 255"),
     "inputs x 255, later": (SECONDS / 2, "input_scale = 255"),
 }

@@ -173,7 +173,7 @@ def with_grapevine(row: Row, script: Sequence[str], folder: Path, count: int = S
     if must_kill or not sent:
         raise RunFailed("no site was killed" if must_kill else "the metrics have no bytes")
     for site in range(count):
-        if found := re.search(r".*quarantine.*", (folder / f"{site}.err").read_text()):
+        if found := re.search(r".*(is quarantined|is disputed|is outvoted).*", (folder / f"{site}.err").read_text()):
             raise RunFailed(f"an honest site was quarantined: {found[0]}")
     missing = re.findall(r"were missing .*", (folder / "0.err").read_text())
     return {**printed(folder, count), "bytes": sent, "lines": lines, "missing": missing}
