@@ -61,8 +61,8 @@ class Signs(Task):
 class SlowToLoad(Linear):
     """A task whose training set takes an hour to load. With it, tests stop a run while it loads its data.
 
-    The launcher loads the data first, and then the peers. If the environment variable LOADED names a file, the first load is fast, so only
-    the peers are slow."""
+    Peer 0 loads the data first, and then the others. If the environment variable LOADED names a file, the first load is fast, so only
+    the others are slow."""
 
     def train_data(self) -> Dataset[Any]:
         marker = os.environ.get("LOADED")
@@ -70,6 +70,9 @@ class SlowToLoad(Linear):
             time.sleep(3600)
         else:
             Path(marker).touch()
+        return super().train_data()
+
+    def test_data(self) -> Dataset[Any]:
         return super().train_data()
 
 

@@ -74,7 +74,7 @@ async def test_a_child_that_survives_is_released_too(monkeypatch: pytest.MonkeyP
     await wait_until(launcher, lambda: child.ready_at is not None)
     end, sentinel = child.end.fileno(), child.process.sentinel
     with monkeypatch.context() as patched:
-        patched.setattr(Launcher, "kill", lambda self: None)
+        patched.setattr(Launcher, "kill", lambda *_: None)
         patched.setattr("grapevine.launch.tasks.launcher.KILL_SECONDS", 0.1)
         await launcher.stop("enough", seconds=0.1)
     assert not child.ended

@@ -25,11 +25,11 @@ from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, 
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("loading", ["launcher", "peers"])
+@pytest.mark.parametrize("loading", ["first", "others"])
 def test_ctrl_c_ends_a_run_that_loads_its_data(loading: str, tmp_path: Path) -> None:
-    environment = {"LOADED": str(tmp_path / "loaded")} if loading == "peers" else {}
+    environment = {"LOADED": str(tmp_path / "loaded")} if loading == "others" else {}
     with start_command("up", "--peers", "2", "--task", "tests.launch.tasks:SlowToLoad", **environment) as process:
-        wait_for(process, "loading the data" if loading == "launcher" else "0 of 2 peers have loaded")
+        wait_for(process, "loading the data" if loading == "first" else "1 of 2 peers have loaded")
         os.killpg(process.pid, signal.SIGINT)
         out, err = process.communicate(timeout=DONE_WITHIN)
         assert process.returncode == 0, out + err

@@ -261,14 +261,13 @@ def niceness(pid: int) -> set[int]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "task", "trainer"),
-    [("relay", "tests.daemon.tasks:Large", "process"), ("relay", "digits", "thread"), ("dpsgd", "digits", "thread")],
+    [("relay", "digits", "process"), ("dpsgd", "tests.daemon.tasks:Large", "thread")],
 )
-def test_the_size_of_the_model_determines_the_default_trainer(algorithm: str, task: str, trainer: str) -> None:
-    """By default, a peer with a large model computes its gradients in a separate process. That process must have a higher
-    priority than the rest of the peer."""
+def test_only_an_option_starts_a_gradient_process(algorithm: str, task: str, trainer: str) -> None:
+    """That process must have a higher priority than the rest of the peer."""
     port, own = free_block(2), os.getpriority(os.PRIO_PROCESS, 0)
     words = ("--peers", "2", "--task", task, "--lr", "0.0001", "--metrics-port", str(port), "--algorithm", algorithm)
-    with start_command("up", *words) as process:
+    with start_command("up", *words, *["--trainer", "process"] * (trainer == "process")) as process:
         wait_for(process, "loss")
         gradient_processes = children(process.pid)
         for i, daemon in enumerate(pids_of_peers(process.pid)):

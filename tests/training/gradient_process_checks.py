@@ -71,8 +71,8 @@ def gradients_have_the_same_bits(device: str = "cpu") -> None:
             found.finite,
         )
         params = params - 0.01 * expected.gradient
-    for name, number in process.integers.items():  # the process has also computed a first chunk as a test
-        assert number == local_worker.integers[name] + 1 == 5
+    for name, number in process.integers.items():  # the first chunk, a test, leaves no trace
+        assert number == local_worker.integers[name] == 4
     process.close()
     process.close()
 

@@ -83,7 +83,7 @@ class Mean:
         config = validated({name: first.settings[name] for name in ("run", "task", "algorithm", "peers", "seed")})
         config = config.model_copy(update={"optimizer": first.settings.get("optimizer", config.optimizer)})
         try:
-            replica = restore_replica(config, first.integers, first.task_state, first.fingerprint)
+            replica = restore_replica(config, first.integers, first.task_state, first.fingerprint, first.optimizer)
         except TaskError as error:
             raise ConfigError(f"export: {error}") from None
         facts = {"rounds": first.round, "samples": first.samples_clock}

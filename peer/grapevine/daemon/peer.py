@@ -176,7 +176,7 @@ class Peer(BasePeer):
             end.changed.set()
 
         control.on_membership, control.neighbors.is_in_use = see_records, end.means.uses
-        self.answer = end.rest.answer
+        self.answer = end.final_state.answer
         end.is_behind = lambda: steps is not None and steps.is_behind
         return end
 
@@ -498,7 +498,7 @@ class Peer(BasePeer):
         """After the training, give the replica the state of `final_model`. This blocks. Raises TaskError."""
         _, integers = self.final_model()
         self.replica.end_training()
-        self.replica.load_state_dict(self.end.rest.state if self.end and self.outcome else {}, integers)
+        self.replica.load_state_dict(self.end.final_state.state if self.end and self.outcome else {}, integers)
 
     async def snapshot(self) -> tuple[int, Tensor]:
         return await self.runner.snapshot()

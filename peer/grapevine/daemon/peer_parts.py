@@ -195,7 +195,9 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         planner = make_planner(config, is_emulated=bool(chunk_seconds or stragglers.trace or stragglers.draws))
         cores = num_cores(config, peer) if trainer_kind == "thread" and is_heavy(replica) else 1
         written = (
-            {"the number of values that the forward pass writes to": str(layout.num_buffers)} if layout.written else {}
+            {"the size of the model with the parameters that the forward pass writes to": str(layout.dim)}
+            if layout.written
+            else {}
         )
         return Parts(
             replica=replica,

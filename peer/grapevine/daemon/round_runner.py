@@ -133,8 +133,6 @@ class RoundRunner:
         self._is_small = state.params.is_cpu and state.params.numel() <= INLINE // state.wire.work
         optimizer = parts.trainer.local_optimizer or state.optimizer
         self._step_lock = optimizer.lock if isinstance(optimizer, MasterOptimizer) else None
-        # A local step waits for that lock with the trainer's own, which `off_loop` would take in the other order.
-        self._is_small &= self._step_lock is None or parts.trainer.local_optimizer is None
         self._num_queued = 0  # of the calls on the math thread
         self._math_thread = ThreadPoolExecutor(1, thread_name_prefix="grapevine-math")
         self._math_calls, self._is_in_math = 0, False

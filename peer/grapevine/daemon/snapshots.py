@@ -34,6 +34,8 @@ from grapevine.members.records import State
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
+from grapevine.system.stopping import detached
+from grapevine.training.replica import StateInUse
 from grapevine.training.task import TaskError
 from grapevine.transport.client import PeerUnreachable
 
@@ -148,8 +150,7 @@ class Snapshots:
         if (clock := self._runner.interpreter.clock) is not None and not with_edges:  # a resumed run counts anew
             settings["sample counts"] = clock.to_share()
 
-        def pack() -> Tensor:
-            task_state = self._task_state(is_own=with_edges)
+        def pack(task_state: Mapping[str, Any]) -> Tensor:
             with self._runner.master.lock:
                 model = algorithm.model_to_share()
                 if not is_finite(model):
@@ -170,15 +171,18 @@ class Snapshots:
                     task_state=task_state,
                 ).pack()
 
-        return await self._runner.off_loop(pack)
-
-    def _task_state(self, *, is_own: bool) -> dict[str, Any]:
-        if (replica := self._parts.replica) is None:
-            return {}
         try:
-            state = replica.state_dict(only_module=self._config.partition == "own" and not is_own)
+            with suppress(StateInUse):
+                return await self._runner.off_loop(lambda: pack(self._task_state(with_edges, 0.0)))
+            state = await detached(self._task_state, with_edges, self._config.round_timeout)
         except TaskError as error:
             raise BadSnapshot(f"lacks a part of the task: {error}".removesuffix(".")) from None
+        return await self._runner.off_loop(partial(pack, state))
+
+    def _task_state(self, is_own: bool, seconds: float) -> dict[str, Any]:
+        if (replica := self._parts.replica) is None:
+            return {}
+        state = replica.state_dict(only_module=self._config.partition == "own" and not is_own, seconds=seconds)
         replica.local_state.warn_about_unsaved(state)
         return state
 

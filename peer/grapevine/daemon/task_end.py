@@ -73,7 +73,7 @@ class TaskEnd(FinalModel):
         stop: Ends the training of this peer with a reason, because the run is complete.
 
     Attributes:
-        rest: The state of the final model that is not in its vector.
+        final_state: The state of the final model that is not in its vector.
         changed: The owner sets it after each urgent change of the records.
         is_behind: Returns whether this peer lacks steps of the common model.
     """
@@ -96,7 +96,9 @@ class TaskEnd(FinalModel):
         size = self._size + len(pack_integers(parts.integers))
         super().__init__(control, runner, partitions, ending, size, config.round_timeout, has_one_model=one)
         assert parts.replica is not None
-        self.rest = FinalState(parts.replica, control, config.round_timeout, is_private=config.partition == "own")
+        self.final_state = FinalState(
+            parts.replica, control, config.round_timeout, is_private=config.partition == "own"
+        )
         self.limits = Limits(*(getattr(config, name) or 0.0 for name in Limits._fields))
         self.changed = asyncio.Event()
         self.is_behind: Callable[[], bool] = lambda: False
@@ -114,7 +116,7 @@ class TaskEnd(FinalModel):
         """Return the final model [d] and its integer buffers, if this peer has them."""
         if (mean := self.means.mean) is None:
             return None
-        integers = self.rest.state.get("integers") or unpack_integers(mean[self._size :], self._parts.integers)
+        integers = self.final_state.state.get("integers") or unpack_integers(mean[self._size :], self._parts.integers)
         return mean[: self._size], integers
 
     def missing_sites(self) -> str:
@@ -169,7 +171,7 @@ class TaskEnd(FinalModel):
         while True:
             samples = self._runner.totals.samples
             await asyncio.sleep(self._ending.patience / 4)
-            if self._is_transferring or self.rest.num_transfers or self._runner.totals.samples > samples:
+            if self._is_transferring or self.final_state.num_transfers or self._runner.totals.samples > samples:
                 self._publish(loop=self._own._replace(rounds=self._own.rounds + 1))
 
     async def check_target(self, loss_of: Callable[[Tensor], Awaitable[float]], seconds: float) -> None:
@@ -271,7 +273,7 @@ class TaskEnd(FinalModel):
         self.means.mean = model
         self._publish(
             loop=self._own._replace(mean=1, checksum=checksum),
-            outcome=outcome._replace(has_state=bool(self.rest.state)),
+            outcome=outcome._replace(has_state=bool(self.final_state.state)),
         )
 
     # `FinalModel`
@@ -289,8 +291,8 @@ class TaskEnd(FinalModel):
 
     async def _complete(self, source: Member | None) -> bool:
         if source is not None:
-            return await self.rest.follow(source.slot, has_state=source.outcome.has_state)
-        await self.rest.choose(self._peers().keys() - {self._control.peer, *self._excluded()})
+            return await self.final_state.follow(source.slot, has_state=source.outcome.has_state)
+        await self.final_state.choose(self._peers().keys() - {self._control.peer, *self._excluded()})
         return True
 
     def _adopt(self, number: int, mean: Tensor, checksum: int, source: Member | None) -> None:

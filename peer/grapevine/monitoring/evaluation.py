@@ -2,7 +2,7 @@
 
 A separate thread evaluates a copy of the parameters, one batch at a time. So the event loop is not blocked, and at the end of the training
 the peer waits for one batch at most. If the task's code raises an exception in an evaluation, the peer logs the error and makes no more
-evaluations. Training continues.
+evaluations. Training continues. An evaluation takes turns with the training at the peer's one module (training/evaluate.py).
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
 from typing import Final
 
@@ -11,15 +12,29 @@ from torch import Tensor
 
 #: From this mean number of elements on, one call of torch for each tensor is faster than one call of numpy for all.
 LARGE: Final = 1 << 18
+#: A prime, so that no regular pattern of a layer lines up with it.
+COLUMNS: Final = 4093
 
 
 def checksum(tensor: Tensor) -> Tensor:
     """Return the sum of a dense tensor's 32-bit words, as an int32 scalar on its device."""
+    return _words(tensor).sum(dtype=torch.int32)
+
+
+def ordered_checksum(tensor: Tensor) -> int:
+    """Return a checksum that also changes if values swap places, as in a mask. It hashes the sums of rows and columns of the words."""
+    words = _words(tensor)
+    matrix = words[: len(words) - len(words) % COLUMNS].view(-1, COLUMNS)
+    sums = [matrix.sum(dim, dtype=torch.int32) for dim in (0, 1) if len(matrix)]
+    return zlib.crc32(torch.cat([*sums, words[matrix.numel() :]]).cpu().numpy().data)
+
+
+def _words(tensor: Tensor) -> Tensor:
     data = tensor.detach().contiguous()
     data = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
     if data.numel() % 4 or data.storage_offset() % 4:
         data = torch.cat([data, data.new_zeros(-data.numel() % 4)])
-    return data.view(torch.int32).sum(dtype=torch.int32)
+    return data.view(torch.int32)
 
 
 class Checksums:

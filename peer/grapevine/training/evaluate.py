@@ -96,7 +96,7 @@ class Evaluator:
     def _train(self) -> _Samples:
         data = self._replica.train_data
         if isinstance(data, IterableDataset):  # a copy might share an open file with the stream of the training
-            data = self._task.train_data()
+            data = self._replica.reload_train_data()
         return _Samples(self._task, data, "evaluate-train", self._seed, self._max_samples)
 
     @cached_property

@@ -9,6 +9,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from grapevine.system.stopping import abandon
+
 #: How often a waiting thread checks whether it is cancelled.
 POLL_SECONDS: Final = 0.05
 
@@ -25,6 +27,12 @@ class FairLock:
     @property
     def is_awaited(self) -> bool:
         return len(self._queue) > 1
+
+    @property
+    def is_owned(self) -> bool:
+        """Whether this thread has the lock, and was not evicted."""
+        with self._mutex:
+            return bool(self._queue) and self._queue[0] == threading.get_ident()
 
     def acquire(self, seconds: float = math.inf, cancelled: Callable[[], bool] = bool) -> bool:
         """Wait for the lock. Return False after this many seconds, or when `cancelled` returns True."""
@@ -52,10 +60,13 @@ class FairLock:
                     self._pass_on()
 
     def evict_after(self, seconds: float) -> None:
-        """Wait until the lock is free, and take it away from each owner that keeps it this long, because that thread hangs."""
+        """Wait until the lock is free, and abandon each owner that keeps it this long, because that thread hangs."""
         while not self.acquire(seconds):
             with self._mutex:
                 if self._queue:
+                    for thread in threading.enumerate():
+                        if thread.ident == self._queue[0] and thread.daemon:
+                            abandon(thread)
                     self._pass_on()
         self.release()
 

@@ -14,9 +14,10 @@ import hashlib
 import itertools
 import json
 import math
+import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
@@ -175,6 +176,7 @@ class FlatModel:
         self.step_parameters: list[tuple[str, Tensor]] = []
         self.shared = {storage_of(self.vector), *map(storage_of, self._working.places.values())}
         self.mutable: Collection[int] = ()
+        self._trial: Callable[[], Rollback | None] = lambda: None
         self._deferred: deque[Callable[[], None]] = deque(maxlen=1)
 
     # the working vector
@@ -244,7 +246,8 @@ class FlatModel:
             yield
             self._store(binding)
         finally:
-            self.entries.move_to(self._working.places)
+            if self.lock.is_owned:
+                self.entries.move_to(self._working.places)
             synchronize(self.vector.device)  # the next user of the module may have another stream
 
     @contextmanager
@@ -255,17 +258,21 @@ class FlatModel:
         """
         with self.lock, self.step_lock, self.registry.active():
             self.run_deferred()
-            roots = [
-                task,
-                self.module,
-                vars(self.registry),
-                self.optimizers,
-                self.step_parameters,
-                self.entries.aliases,
-            ]
+            roots: list[object] = [self.module, self.optimizers, self.step_parameters, self.entries.aliases]
+            roots += [] if task is None else [task, vars(self.registry)]
             mutable = {*self.mutable, *map(id, self.module.buffers())}
             with Rollback(roots, shared=self.shared, mutable=mutable, watches=watches) as rollback:
+                self._trial = weakref.ref(rollback)
                 yield rollback
+
+    def recover(self, seconds: float) -> None:
+        """Make the module available. A thread that keeps it this long is abandoned, and its trial is undone."""
+        self.lock.evict_after(seconds)
+        self.step_lock.evict_after(seconds)
+        with self.lock:
+            if (rollback := self._trial()) is not None:
+                rollback.restore()
+            self.entries.move_to(self._working.places)
 
     def show(self, vector: Tensor) -> None:
         """Let the module use a vector [d], which it may change, and copies of the integer buffers, until the end of a `trial`."""
@@ -290,16 +297,21 @@ class FlatModel:
 
     def when_free(self, work: Callable[[], None]) -> None:
         """Run a function with `lock` now, or else leave it to the next user of the module. It replaces a function that still waits."""
-        self._deferred.append(work)
-        if self.lock.acquire(0):
-            try:
-                self.run_deferred()
-            finally:
-                self.lock.release()
+        if not self.lock.acquire(0):
+            self._deferred.append(work)
+            return
+        try:
+            self._deferred.clear()
+            work()
+        finally:
+            self.lock.release()
 
     def run_deferred(self) -> None:
+        """Run the function of `when_free`. If it fails, it also fails for the next user, so that a pass reports the error."""
         while self._deferred:
-            self._deferred.pop()()
+            (work := self._deferred[0])()
+            with suppress(ValueError):
+                self._deferred.remove(work)
 
     def other_tensors(self) -> dict[str, Tensor]:
         """Return the frozen parameters, and the persistent buffers that did not exist at the start, by name."""

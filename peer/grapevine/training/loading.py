@@ -22,7 +22,7 @@ IMPORT_SEED: Final = 0
 
 
 class Setup(NamedTuple):
-    """What the setup of a task has left so far, outside the task object."""
+    """The random state and the registered objects of a task's setup."""
 
     randomness: SetupRandomness
     registry: Registry

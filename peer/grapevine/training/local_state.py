@@ -3,7 +3,7 @@
 It consists of the registered objects, and of whatever the training has changed among
 
 - the other entries of the module's `state_dict()`: frozen parameters, extra state, and buffers that appeared later,
-- the attributes of the task that have a `state_dict()`, such as an EMA or a loss with buffers.
+- the attributes of the task and of its layers that have a `state_dict()`, such as an EMA or a loss with buffers.
 
 Unchanged values are left out, because `model()` creates them again. So a frozen backbone is in no checkpoint.
 """
@@ -26,7 +26,7 @@ from grapevine.checkpoints.registered import Stateful
 from grapevine.checkpoints.tensor_values import dense
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import EXTRA_STATE, own_buffers, own_parameters
-from grapevine.training.checksums import checksum
+from grapevine.training.checksums import ordered_checksum
 from grapevine.training.flat import FlatModel
 from grapevine.training.references import tensors_in
 from grapevine.training.rollback import storage_of
@@ -38,11 +38,15 @@ CHECK_FRACTION: Final = 0.02
 
 
 class LocalState:
-    """Saves and loads the local state. Create it before the first forward pass."""
+    """Saves and loads the local state. Create it before the first forward pass.
 
-    def __init__(self, task: Task, model: FlatModel) -> None:
+    Args:
+        built: The `digest_frozen` of the module as `model()` has returned it.
+    """
+
+    def __init__(self, task: Task, model: FlatModel, built: Mapping[str, object]) -> None:
         self._task, self._model = task, model
-        self._initial = {name: _digest(value) for name, value in self._entries()}
+        self._initial = {name: built.get(name) or _digest(value) for name, value in self._entries()}
         self._initial_attributes: dict[str, object] = {}
         self._unsaved: set[str] = set()
         self.note_attributes()
@@ -100,7 +104,7 @@ class LocalState:
     def load(self, tree: Mapping[str, Any]) -> None:
         """Load a result of `save`. Raises TaskError."""
         loaders = {
-            "attributes": lambda name, state: getattr(self._task, name).load_state_dict(state),
+            "attributes": self._load_attribute,
             "registered": self._model.registry.load,
             "module": self._load_entry,
         }
@@ -109,6 +113,11 @@ class LocalState:
                 for name, text in tree.get(part, {}).items():
                     with explained(f"the saved state of {name!r} can't be loaded"):
                         load(name, decode(json.loads(text), tree["tensors"], self._model.vector.device))
+
+    def _load_attribute(self, name: str, state: Any) -> None:
+        if (value := dict(self._attributes()).get(name)) is None:
+            raise TaskError(f"the saved state has the attribute {name!r}, which does not exist; create it in model().")
+        value.load_state_dict(state)
 
     def _load_entry(self, name: str, value: Any) -> None:
         path, _, key = name.rpartition(".")
@@ -131,13 +140,16 @@ class LocalState:
                     yield f"{path}.{EXTRA_STATE}".lstrip("."), layer.get_extra_state()
 
     def _attributes(self) -> list[tuple[str, Any]]:
+        found = {name: value for name, value in [*vars(self._task).items()] if not isinstance(value, Dataset)}
+        for path, layer in [*self._model.module.named_modules(prefix="model()")]:
+            found |= {f"{path}.{name}": v for name, v in [*vars(layer).items()] if hasattr(type(v), "load_state_dict")}
         registered = {*map(id, self._model.registry.objects.values())}
-        return [
-            (n, v) for n, v in [*vars(self._task).items()] if id(v) not in registered and not isinstance(v, Dataset)
-        ]
+        return [(name, value) for name, value in found.items() if id(value) not in registered]
 
     def _own_tensors(self, value: object) -> list[Tensor]:
         """Return the tensors in an attribute that belong neither to the module nor to the optimizer."""
+        if isinstance(value, int | float | str | None):
+            return []
         model, module = self._model, self._model.module
         known = [self._task, *module.modules(), *module.parameters(), *module.buffers(), *model.optimizers]
         return [each for each in tensors_in([value], without=known) if storage_of(each) not in model.shared]
@@ -155,7 +167,7 @@ class UnchangedEntries:
     """
 
     def __init__(self, state: LocalState, why: str, allowed: Collection[str] = ()) -> None:
-        self._state, self._why, self._allowed, self._due = state, why, allowed, 0.0
+        self._state, self._why, self._allowed, self._due = state, why, {*allowed, *state.changed_entries()}, 0.0
 
     def check(self) -> None:
         """Raise TaskError if an entry outside the vector has changed."""
@@ -163,6 +175,10 @@ class UnchangedEntries:
             if changed := [name for name in self._state.changed_entries() if name not in self._allowed]:
                 raise TaskError(f"the training changes {changed[0]!r} in the model, but {self._why}.")
             self._due = began + (time.perf_counter() - began) / CHECK_FRACTION
+
+
+def digest_frozen(module: nn.Module) -> dict[str, object]:
+    return {name: _digest(param) for name, param in module.named_parameters() if not param.requires_grad}
 
 
 def _states(objects: Mapping[str, Stateful]) -> dict[str, Any]:
@@ -184,7 +200,7 @@ def _digest(value: Any) -> object:
 
 def _digest_tensor(tensor: Tensor) -> object:
     values = dense(tensor)
-    return "" if values is None else ([*values.shape], int(checksum(values)))
+    return "" if values is None else ([*values.shape], ordered_checksum(values))
 
 
 def _digest_start(tensor: Tensor) -> object:

@@ -76,7 +76,7 @@ class MasterOptimizer:
             inspect.signature(task.learning_rate_factor).bind(0, planned)
         except TypeError:  # the schedule of a task for Grapevine 0.1 has no parameter `planned`
             self._planned = ()
-        self._num_steps = 0
+        self._num_steps, self._is_reset = 0, False
         self.run_steps: Callable[[], int] = lambda: self._num_steps
         self.after_step: Callable[[], None] = lambda: None
         self._name, self.lr, self._model = name, lr, model
@@ -109,7 +109,10 @@ class MasterOptimizer:
         self._schedulers = Schedulers(made.optimizer, made.returned, made.schedulers)
         if self._model is not None:
             self._model.optimizers[:] = [made.optimizer, made.returned, *made.schedulers]
-        if not self.has_hook and is_plain_torch(made.optimizer):
+        is_kept = any(
+            each is made.optimizer for each in vars(self._task).values()
+        )  # it may look up a parameter's state
+        if not (self.has_hook or is_kept) and is_plain_torch(made.optimizer):
             replace_parameters(made.optimizer, self._view.leave_module())
         groups = made.optimizer.param_groups
         peaks = [group.get(key) for group in groups for key in ("lr", "initial_lr", "max_lr")]
@@ -194,6 +197,9 @@ class MasterOptimizer:
             self._model.progress[0] += 1
 
     def _step(self, gradient: Tensor, unused: set[str], scale: float, factor: float) -> None:
+        if self._is_reset:
+            reset_state(self._optimizer)
+            self._is_reset = False
         if self._schedulers is not None:
             self._schedulers.advance_to(self.run_steps())
         if self.hook_in_step:
@@ -254,6 +260,9 @@ class MasterOptimizer:
         """Discard the momentum and the moments."""
         if not self.is_plain_sgd:
             reset_state(self._optimizer)
+            self._is_reset = (
+                not self.is_builtin
+            )  # the end of an evaluation may restore the state, so the next step repeats this
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state dict. Its tensors are not copies, so clone them before the next step."""
@@ -293,7 +302,7 @@ class MasterOptimizer:
             if before is not None:
                 optimizer.load_state_dict(before)
             raise ValueError(f"the state of the optimizer is invalid: {error}") from None
-        self._optimizer = optimizer
+        self._optimizer, self._is_reset = optimizer, False
 
 
 def _start_momentum(optimizer: Optimizer) -> None:

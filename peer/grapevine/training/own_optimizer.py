@@ -36,13 +36,12 @@ def build_optimizer(
 
     If `lr` is only Grapevine's default and the task passes it on, the call is undone, and repeated with the optimizer's own default.
     """
-    lr = lr + 0.0  # a new object, which no constant of the task is identical to
     before = None if is_lr_given else Rollback([task])
     optimizer, returned = _call(task, params, name, lr)
     if before is not None and (default := _default_rate(optimizer, lr)) != lr:
         before.restore()
         optimizer, returned = _call(task, params, name, lr := default)
-        message = "no learning rate is given, so %s uses its own default, %s"
+        message = "no learning rate is given, so optimizer() gets the default of %s, %s"
         log.info(message, type(optimizer).__name__, default, extra=event("default-learning-rate", lr=default))
     known = [task, *_closures(optimizer)]
     schedulers = [each for each in reachable(known, without=[returned]) if _schedules(each, optimizer)]
@@ -122,9 +121,11 @@ def _default_rate(optimizer: Optimizer, lr: float) -> Any:
     """Return the default rate of the optimizer's class if it has got `lr`, and otherwise `lr`. SGD keeps Grapevine's default."""
     rates = [
         getattr(optimizer, "defaults", {}).get("lr"),
-        *(g.get("initial_lr", g.get("lr")) for g in optimizer.param_groups),
+        *(g.get(key) for g in optimizer.param_groups for key in ("lr", "initial_lr", "max_lr")),
     ]
-    if any(rate is lr for rate in rates) and not isinstance(optimizer, torch.optim.SGD):
+    # A task that divides `lr` by more than this has already adapted it to its optimizer.
+    is_passed_on = any(isinstance(rate, float) and rate >= lr / 4 for rate in rates)
+    if is_passed_on and not isinstance(optimizer, torch.optim.SGD):
         for base in type(optimizer).__mro__[:-1]:
             if (parameter := inspect.signature(base).parameters.get("lr")) is not None:
                 return parameter.default if isinstance(parameter.default, float | int) else lr

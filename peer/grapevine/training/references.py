@@ -16,6 +16,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from grapevine.system.torch_internals import SCRIPT_MODULE
 from grapevine.training.task import Task
 
 CONTAINERS: Final = (dict, list, set, deque)
@@ -42,6 +43,8 @@ def reachable(roots: Iterable[object], *, without: Iterable[object] = ()) -> Ite
         if isinstance(value, (*CONTAINERS, tuple)):
             if len(value) <= MAX_ITEMS:
                 pending += dict.values(value) if isinstance(value, dict) else value
+        elif isinstance(value, nn.Module) and isinstance(value, SCRIPT_MODULE):  # its attributes are in C++
+            pending += [*value.children(), *value.parameters(recurse=False), *value.buffers(recurse=False)]
         elif _has_state(kind) and hasattr(value, "__dict__"):  # type: ignore[arg-type]
             pending.append(vars(value))
 

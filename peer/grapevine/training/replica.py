@@ -27,17 +27,17 @@ from grapevine.checkpoints.registered import Registry
 from grapevine.training.devices import CPU, selected
 from grapevine.training.flat import FlatModel, check_tensors
 from grapevine.training.loading import Setup, create_task
-from grapevine.training.local_state import LocalState
+from grapevine.training.local_state import LocalState, digest_frozen
 from grapevine.training.references import is_held, tensors_in
 from grapevine.training.seeding import SetupRandomness, preserved_generators, seeded
-from grapevine.training.task import Batch, Task, TaskError, build_model, explained, has_step_code, hook
+from grapevine.training.task import Batch, Task, TaskError, build_model, explained, has_step_code, hook, uses
 from grapevine.training.task_check import Findings, check_task, two_samples
 
-#: A snapshot waits this long for an evaluation to pause, and then reads the local state anyway.
-STATE_SECONDS: Final = 1.0
+#: A snapshot waits this long for an evaluation to pause.
+STATE_SECONDS: Final = 20.0
 #: After the training, a thread that keeps the module this long is assumed to hang.
 HUNG_SECONDS: Final = 2.0
-#: The trainable parameters of all replicas in this process.
+#: The trainable parameters of all replicas in this process, each with the key of its replica.
 _IN_USE: Final = WeakIdKeyDictionary()
 
 
@@ -45,20 +45,32 @@ class ModuleInUse(TaskError):
     """`model()` has returned the parameters of another replica."""
 
 
+class StateInUse(TaskError):
+    """The local state can't be read now."""
+
+
 class Replica:
     """Builds the module of a task. For a training, call `check`, `flatten` and `initialize` in this order. All raise TaskError.
 
     Attributes:
         findings: The result of `check`.
-        lr: The rate that its optimizer has got.
+        lr: The learning rate that was passed to `optimizer()`.
         written: The trainable parameters that the forward pass may write to.
         missing: The attributes and registered objects of a restored replica that lack their trained values.
     """
 
     def __init__(self, task: Task, seed: int = 0, setup: Setup | None = None) -> None:
-        self.task, self.seed = task, seed
+        self.task, self.seed, self._key = task, seed, object()
         self._randomness, self._registry = setup or Setup(SetupRandomness(seed), Registry())
         self._before_data = copy.copy(self._randomness)
+        self._build()
+        self.findings, self.lr = Findings(), 0.0
+        self.written: tuple[str, ...] = ()
+        self.missing: tuple[str, ...] = ()
+        self._flat: tuple[FlatModel, LocalState] | None = None
+
+    def _build(self) -> None:
+        task, seed = self.task, self.seed
         with self._registry.active():
             box = [build_model(task, seed)]
         self._is_held = has_step_code(task) and is_held(box)
@@ -66,16 +78,13 @@ class Replica:
         self.module.train()
         check_tensors(self.module)
         trainable = {name: param for name, param in self.module.named_parameters() if param.requires_grad}
-        if used := [name for name, param in trainable.items() if param in _IN_USE]:
+        if used := [name for name, param in trainable.items() if param in _IN_USE and _IN_USE[param] is not self._key]:
             raise ModuleInUse(
                 f"model() of task {task.name!r} returns the same parameter {used[0]!r} for several peers or runs in this process; "
                 "build the model in the task's constructor or in model()."
             )
-        _IN_USE.update(dict.fromkeys(trainable.values()))
-        self.findings, self.lr = Findings(), 0.0
-        self.written: tuple[str, ...] = ()
-        self.missing: tuple[str, ...] = ()
-        self._flat: tuple[FlatModel, LocalState] | None = None
+        _IN_USE.update(dict.fromkeys(trainable.values(), self._key))
+        self._built = digest_frozen(self.module)
 
     @classmethod
     def load(cls, spec: str, seed: int, secret: int | None = None) -> Replica:
@@ -121,6 +130,11 @@ class Replica:
     def test_data(self) -> Dataset[Any]:
         return self._datasets[1]
 
+    def reload_train_data(self) -> Dataset[Any]:
+        """Return another training set, with the same random numbers."""
+        with copy.copy(self._before_data).resumed():
+            return self.task.train_data()
+
     def forget_data(self) -> None:
         """Load the datasets again when they are next needed, because a forked process uses their open files."""
         del self._datasets
@@ -144,11 +158,15 @@ class Replica:
             has_common_batch: Whether all peers can `initialize` the model with one batch. Otherwise they average what their first passes
                 write.
         """
+        before = {**vars(self.task)}
         samples = two_samples(self.task, self.train_data, "train_data")
         two_samples(self.task, self.test_data, "test_data")
+        if any(before.get(n) is not value and uses(self.task, "model", n) for n, value in vars(self.task).items()):
+            self._build()  # the data methods have changed a value that `model()` reads
         with self._registry.active():
             found = check_task(self.task, self.module, samples, [self._registry.objects])
         if not has_common_batch:
+            self._built = {}  # what the data methods have written to frozen parameters is private too
             found = found._replace(initialized=(), written=found.written + found.initialized)
         self.findings = found
         self.written = tuple(n for n, p in self.module.named_parameters() if p.requires_grad and n in found.written)
@@ -162,7 +180,7 @@ class Replica:
         model = FlatModel(self.module, memory, written=self.written, others=others, registry=self._registry)
         model.is_held = self._is_held or self.findings.keeps_module or bool(model.entries.aliases)
         model.mutable = self.findings.mutable
-        self._flat = model, LocalState(self.task, model)
+        self._flat = model, LocalState(self.task, model, self._built)
         return model
 
     @property
@@ -205,7 +223,7 @@ class Replica:
         Args:
             on_cpu: Whether to move the module to the CPU.
             watches: Whether the block may change any frozen weight in place. See `Rollback`.
-            keeps_task: Whether changes to the task's own attributes remain.
+            keeps_task: Whether changes to the task's attributes and registered objects remain.
         """
         model = self.model
         with model.trial(None if keeps_task else self.task, watches=watches):
@@ -216,20 +234,22 @@ class Replica:
 
     def end_training(self) -> None:
         """Make the module available, even if a pass, a step or an evaluation hangs."""
-        for lock in (self.model.lock, self.model.step_lock):
-            lock.evict_after(HUNG_SECONDS)
+        self.model.recover(HUNG_SECONDS)
 
-    def state_dict(self, *, only_module: bool = False) -> dict[str, Any]:
+    def state_dict(self, *, only_module: bool = False, seconds: float = STATE_SECONDS) -> dict[str, Any]:
         """Return a copy of the state that the vector and the integer buffers lack, or {} if there is none. Raises TaskError.
 
-        It does not wait for a straggler's pass, so it may contain a part of that pass's writes.
+        It does not wait for a straggler's pass, so it may contain a part of that pass's writes. But the writes of an evaluation are
+        temporary, so it raises StateInUse if one does not pause within `seconds`.
         """
-        is_locked = self.model.step_lock.acquire(STATE_SECONDS)
-        try:
-            state = self.local_state.save(only_module=only_module)
-        finally:
-            if is_locked:
-                self.model.step_lock.release()
+        lock, state = self.model.step_lock, dict[str, Any]()
+        if (is_locked := lock.acquire(0)) or self.local_state.save(only_module=only_module):
+            if not (is_locked or lock.acquire(seconds)):
+                raise StateInUse(f"an evaluation or a step has used the task's state for over {seconds:g} s.")
+            try:
+                state = self.local_state.save(only_module=only_module)
+            finally:
+                lock.release()
         if self.written:
             state["written"] = [*self.written]
         return state and state | {"progress": [*self.model.progress]}

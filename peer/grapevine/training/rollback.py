@@ -103,6 +103,9 @@ class Rollback:
             self._undo.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
         elif type(value) is random.Random:
             self._undo.append(partial(value.setstate, value.getstate()))
+        elif isinstance(value, nn.Module) and isinstance(value, internals.SCRIPT_MODULE):
+            attributes = [*value.named_buffers(recurse=False), ("training", getattr(value, "training", False))]
+            self._undo += [partial(setattr, value, name, each) for name, each in attributes]
         elif isinstance(value, nn.Module) and is_parametrized(value):  # `remove_parametrizations` changes the class
             self._undo.append(partial(setattr, value, "__class__", kind := type(value)))
             self._undo += [
@@ -138,9 +141,11 @@ class Rollback:
         return id(data) in self._values and not is_equal(data, self._values[id(data)])
 
     def restore(self) -> None:
-        for undo in self._undo:
+        """Undo the changes. Further calls, also by other threads, have no effect."""
+        undos, tensors, self._undo, self._tensors = self._undo, self._tensors, [], []
+        for undo in undos:
             self.has_changed |= bool(undo())
-        for tensor, data, requires_grad in self._tensors:
+        for tensor, data, requires_grad in tensors:
             if not is_alias(tensor, data):
                 tensor.data, self.has_changed = data, True
             if self._differs(data):

@@ -6,6 +6,7 @@ and how gradients are used. `examples/my_task.py` is a complete task.
 
 from __future__ import annotations
 
+import dis
 import inspect
 import logging
 from abc import ABC, abstractmethod
@@ -447,6 +448,13 @@ def uses(task: Task, method: str, name: str) -> bool:
         pending += (new := _names(member.fget if isinstance(member, property) else member) - found)
         found |= new
     return name in found
+
+
+def share_attribute(task: Task, writer: str, reader: str) -> bool:
+    """Return whether one method may leave a value in the task that another one uses."""
+    code = getattr(inspect.unwrap(getattr(task, writer)), "__code__", None)
+    stored = [each.argval for each in (dis.get_instructions(code) if code else ()) if each.opname == "STORE_ATTR"]
+    return any(uses(task, writer, name) and uses(task, reader, name) for name in (*stored, *vars(task)))
 
 
 def _names(code: object) -> set[str]:

@@ -56,6 +56,7 @@ class Child:
         resumed: A text about the earlier run that the peer continues.
         model: The sizes, the fingerprint and the learning rate of its model, once it has loaded the task.
         reply: Its answer to the last request (replica_service.py).
+        alive_at: The (monotonic) time of its last heartbeat during a request.
         progress: `FlatModel.progress`, its last message about the training.
         split: The fields of its `Split`, if it has no common model with the other peers.
         has_final_model: Whether it has the model on which the peers have agreed. None until its part in the run is over.
@@ -77,6 +78,7 @@ class Child:
     summary: Mapping[str, Any] | None = None
     model: Mapping[str, Any] = field(default_factory=dict)
     reply: dict[str, Any] = field(default_factory=dict)
+    alive_at: float = 0.0
     progress: Sequence[int] = ()
     split: tuple[Sequence[int], str] | None = None
     has_final_model: bool | None = None
@@ -235,6 +237,12 @@ class Launcher:
             task.cancel()
         await asyncio.gather(*watching, return_exceptions=True)
 
+    def release_ended(self) -> None:
+        """Let the processes of ended peers exit, because the run continues without them."""
+        for child in self.children:
+            if child.ended and child.can_answer:
+                child.release()
+
     async def wait_for_error(self) -> None:
         """Call this when no peer answers any more. If an error message arrives that explains why, raise it as Fatal."""
         await self.until(lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS)
@@ -287,8 +295,11 @@ class Launcher:
 
     def _note_end(self, child: Child) -> None:
         child.ended = True
-        if not self._stopping and not self._all_ended():  # the state of the others will be newer
-            child.release()
+        if not self._stopping:  # only the most trained state may still be needed
+            for each in sorted((c for c in self.children if c.ended and c.can_answer), key=lambda c: [*c.progress])[
+                :-1
+            ]:
+                each.release()
         was_cancelled = self._stopping and child.ready_at is None
         if child.died and not was_cancelled and (child.fatal is None or child.fatal.code is ExitCode.LOST):
             died = event("peer-died", about=child.peer, reason=child.cause_of_death)

@@ -123,7 +123,7 @@ class Observer:
 
     def final_models(self) -> dict[int, Tensor]:
         """Return the model [d] of each peer that answered the last fetch. With sharded batches, all get the latest one."""
-        if self.shares_batches:
+        if self.shares_batches and self.answered:
             return dict.fromkeys(self._reached, self.models[self.answered[0]])
         return {peer: self.models[peer] for peer in self.answered}
 

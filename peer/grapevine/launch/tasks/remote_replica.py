@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent import futures
 from functools import cached_property
@@ -12,7 +13,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from grapevine.checkpoints.snapshot import unpack_tree
-from grapevine.launch.tasks.launcher import Child, Launcher
+from grapevine.launch.tasks.launcher import STOP_SECONDS, Child, Launcher
 from grapevine.launch.tasks.replica_service import ReplicaService
 from grapevine.launch.tasks.results import code_of_task
 from grapevine.monitoring.report.model_file import NotSaved, PackedModel, restore_replica
@@ -22,6 +23,9 @@ from grapevine.training.evaluate import Cancelled
 
 #: How often a waiting call checks whether it is cancelled, or its peer has become unreachable.
 POLL_SECONDS: Final = 0.1
+#: After this time without a heartbeat, the next peer is asked. A request gets another second for this many bytes.
+SILENT_SECONDS: Final = 3.0
+SLOW_BYTES: Final = 50e6
 
 
 class RemoteReplica:
@@ -32,16 +36,13 @@ class RemoteReplica:
 
     Args:
         rank: Returns a key for the id of a peer. The peer with the greatest key is asked first.
-        is_silent: Returns whether a peer that still trains has stopped answering.
 
     Attributes:
         cpu_seconds: The processor time that the peers have spent on the calls.
     """
 
-    def __init__(
-        self, launcher: Launcher, rank: Callable[[int], tuple[int, ...]], is_silent: Callable[[int], bool]
-    ) -> None:
-        self._launcher, self._rank, self._is_silent = launcher, rank, is_silent
+    def __init__(self, launcher: Launcher, rank: Callable[[int], tuple[int, ...]]) -> None:
+        self._launcher, self._rank = launcher, rank
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count()
         self._backup: Tensor | None = None
@@ -69,7 +70,8 @@ class RemoteReplica:
 
     def back_up(self, cancelled: IsCancelled) -> None:
         """Copy the state that the vector lacks, for the case that all peers are killed."""
-        self._backup = self._call({"method": "state"}, None, cancelled)[1]
+        if (state := self._call({"method": "state"}, None, cancelled)[1]) is not None:
+            self._backup = state
 
     def pack(self, vector: Tensor, facts: Mapping[str, object], peers: Collection[int] | None = None) -> PackedModel:
         """Return `pack_model` of one of these peers, by default of any. Without peers, this does not need the event loop."""
@@ -107,26 +109,29 @@ class RemoteReplica:
     async def _ask(
         self, children: list[Child], request: dict[str, Any], vector: Tensor | None
     ) -> dict[str, Any] | None:
-        """Return the reply of the best peer that answers, or None if all processes have ended."""
-
-        def best() -> Child | None:
-            alive = [each for each in children if each.can_answer]
-            return max(alive, key=lambda each: (answers(each), self._rank(each.peer), -each.peer), default=None)
-
-        def answers(child: Child) -> bool:
-            return child.ended or not self._is_silent(child.peer)
-
-        while (child := best()) is not None:
-            assert child.channel is not None
-            child.channel.send("request", request | {"number": (number := next(self._numbers))}, vector)
-            try:
-                while child.can_answer and (answers(child) or not answers(best() or child)):
-                    if await self._launcher.until(lambda: child.reply.get("number") == number, POLL_SECONDS):
-                        reply, child.reply = child.reply, {}
-                        return reply
-            finally:
-                child.channel.send("cancel", number)
+        """Return the reply of the best peer that answers, or None if none does."""
+        while children := [each for each in children if each.can_answer]:
+            children.remove(child := max(children, key=lambda each: (self._rank(each.peer), -each.peer)))
+            # The last peer, and the state for the saved file, are worth a longer wait.
+            patience = SILENT_SECONDS if children and request["method"] != "pack" else STOP_SECONDS
+            if (reply := await self._ask_peer(child, request, vector, patience)) is not None:
+                return reply
         return None
+
+    async def _ask_peer(
+        self, child: Child, request: dict[str, Any], vector: Tensor | None, patience: float
+    ) -> dict[str, Any] | None:
+        assert child.channel is not None
+        child.channel.send("request", request | {"number": (number := next(self._numbers))}, vector)
+        child.alive_at = time.monotonic() + (0 if vector is None else vector.nbytes / SLOW_BYTES)
+        try:
+            while child.can_answer and time.monotonic() < child.alive_at + patience:
+                if await self._launcher.until(lambda: child.reply.get("number") == number, POLL_SECONDS):
+                    reply, child.reply = child.reply, {}
+                    return reply
+            return None
+        finally:
+            child.channel.send("cancel", number)
 
     @cached_property
     def _own_service(self) -> ReplicaService:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final, NoReturn
 
 import torch
 from torch import Tensor
@@ -17,10 +17,12 @@ from grapevine.launch.tasks.channel import Channel
 from grapevine.launch.tasks.results import code_of_task, make_evaluator
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import Config
-from grapevine.system.event_loop import Background, IsCancelled
+from grapevine.system.event_loop import Background, IsCancelled, first_of
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.replica import Replica
 from grapevine.training.task import TaskError
+
+HEARTBEAT_SECONDS: Final = 0.5
 
 
 class ReplicaService:
@@ -64,7 +66,9 @@ class ReplicaService:
     async def _answer(self, request: Mapping[str, Any], channel: Channel) -> None:
         reply: dict[str, Any] = {"number": request["number"]}
         try:
-            (reply["result"], data), reply["seconds"] = await self._background.run(partial(self._timed, request))
+            (reply["result"], data), reply["seconds"] = await first_of(
+                self._background.run(partial(self._timed, request)), _send_heartbeats(channel)
+            )
         except Fatal as fatal:
             reply["fatal"], data = (int(fatal.code), fatal.message), None
         channel.send("reply", reply, data)
@@ -73,3 +77,9 @@ class ReplicaService:
         began = time.thread_time()
         with code_of_task():
             return self.call(request, cancelled), time.thread_time() - began
+
+
+async def _send_heartbeats(channel: Channel) -> NoReturn:
+    while True:
+        await asyncio.sleep(HEARTBEAT_SECONDS)
+        channel.send("alive_at", time.monotonic())

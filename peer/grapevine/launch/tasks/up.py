@@ -51,6 +51,7 @@ from grapevine.system.own_process import exit_at_once
 from grapevine.training.devices import device_of_peer
 from grapevine.training.loading import load_task_class
 from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.wire.gossip_pb2 import STATE_TRAINING
 
 log = logging.getLogger("grapevine.run")
 
@@ -168,7 +169,7 @@ class LocalRun:
             parameter_server_of(config),
             shares_batches=config.method.shares_batches,
         )
-        replica = RemoteReplica(launcher, partial(self._rank, observer), lambda peer: observer.unanswered[peer] > 0)
+        replica = RemoteReplica(launcher, partial(self._rank, observer))
         self._save = partial(self._save_model, observer, partial(replica.pack, peers=()))
         reason = await self.train(observer, replica)
         wall_seconds = time.monotonic() - ready_at
@@ -224,7 +225,12 @@ class LocalRun:
         """Return a key that is greatest for the healthy peer whose local state has had the most updates."""
         child, status = self.launcher.children[peer], observer.statuses[peer] if observer.statuses else None
         is_healthy = peer in observer.answered or (observer.shares_batches and bool(child.progress))
-        return is_healthy, *(child.progress or (0, 0)), status.samples if status else 0
+        return (
+            is_healthy,
+            child.ended or status is not None,
+            *(child.progress or (0, 0)),
+            status.samples if status else 0,
+        )
 
     async def _wait_until_training(self) -> float:
         """Wait until all peers train. Return the (monotonic) time at which the last peer began to train."""
@@ -292,6 +298,7 @@ class LocalRun:
         while True:
             self.launcher.check()
             finished = self._all_finished(observer)
+            has_ended = any(child.ended for child in self.launcher.children)
             if finished:
                 await observer.refresh_statuses()
                 await observer.fetch_final(self.launcher.holders())
@@ -312,6 +319,8 @@ class LocalRun:
                 return reached
             if finished:
                 return LIMIT
+            if has_ended and any(status is not None and status.state == STATE_TRAINING for status in observer.statuses):
+                self.launcher.release_ended()
             if self._alone is not None:
                 await self._compare(partial(self._alone.train_until, seen.seconds))
             pause = pause_after(

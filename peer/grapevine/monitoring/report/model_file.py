@@ -21,9 +21,10 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 from grapevine.system.output import FileInUse, NoSpace, OutputFile
 from grapevine.system.version import __version__
+from grapevine.training.evaluate import Evaluator
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.replica import Replica
-from grapevine.training.task import TaskError, overrides, uses
+from grapevine.training.task import TaskError, overrides, share_attribute, uses
 
 log = logging.getLogger("grapevine.run")
 
@@ -108,6 +109,9 @@ def pack_model(config: Config, replica: Replica, vector: Tensor, facts: Mapping[
     replica.end_training()
     error = ""
     if overrides(replica.task, "saved_state"):
+        if overrides(replica.task, "evaluate") and share_attribute(replica.task, "evaluate", "saved_state"):
+            with suppress(Exception):  # it may keep the best model; an evaluation reports its errors
+                Evaluator(replica).metrics(vector)
         try:
             with replica.lend(vector, on_cpu=True, watches=True):
                 return PackedModel(pack(_saved_state(replica), metadata), False, "")
@@ -119,7 +123,11 @@ def pack_model(config: Config, replica: Replica, vector: Tensor, facts: Mapping[
 
 
 def restore_replica(
-    config: Config, integers: Mapping[str, Tensor], state: Mapping[str, Any], fingerprint: str = ""
+    config: Config,
+    integers: Mapping[str, Tensor],
+    state: Mapping[str, Any],
+    fingerprint: str = "",
+    optimizer: Mapping[str, Any] | None = None,
 ) -> Replica:
     """Return a new replica with the state of a snapshot, for `pack_model`. It loads no data. Raises TaskError."""
     replica = Replica.load(config.task, config.seed)
@@ -132,9 +140,12 @@ def restore_replica(
     if not overrides(task, "saved_state"):
         state = {"module": state.get("module", {}), "tensors": state.get("tensors", [])}
     lacks = state.get("registered", {}).keys() - model.registry.objects.keys() or state.get("attributes")
-    if lacks and overrides(task, "optimizer"):  # which may create these objects
-        with suppress(TaskError), replica.setting_up():
-            MasterOptimizer(task, model.layout, model.vector.clone(), config.optimizer, config.lr, model=model)
+    # `saved_state` may need what `optimizer()` creates, or the optimizer's own average of the weights.
+    if overrides(task, "optimizer") and (lacks or (optimizer and share_attribute(task, "optimizer", "saved_state"))):
+        with suppress(ValueError), replica.setting_up():
+            made = MasterOptimizer(task, model.layout, model.vector.clone(), config.optimizer, config.lr, model=model)
+            if optimizer:
+                made.load_state_dict(dict(optimizer))
     replica.load_state_dict(state, integers)
     replica.missing = (
         *model.registry.waiting,

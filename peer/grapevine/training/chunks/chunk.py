@@ -190,7 +190,7 @@ class LocalGradientWorker:
         try:
             with self._turn(), self._model.step_lock, preserved_generators():
                 return SplitCheck(self._task, self._model, samples, self._backpropagate, self.trial).run(request)
-        except InterruptedError:
+        except (InterruptedError, TaskError):  # the next pass raises it too
             return SplitChecked(is_equal=False)
 
     def _halve(self, size: int) -> None:
@@ -269,34 +269,35 @@ class _Backward:
         self._marks = Marks(model.layout, model.vector.device)
 
     def run(self, loss: Tensor, num_samples: int) -> None:
-        """Write the gradient of `num_samples * loss`."""
+        """Write the gradient of `num_samples * loss`. The hooks of the task see that of the mean, as in a plain loop."""
         used: set[int] = set()
         hooks = [
-            param.register_post_accumulate_grad_hook(partial(self._move, used, i))  # type: ignore[no-untyped-call]
+            param.register_post_accumulate_grad_hook(partial(self._move, used, num_samples, i))  # type: ignore[no-untyped-call]
             for i, param in self._large
             if param.requires_grad
         ]
         try:
-            # `loss.backward(torch.tensor(num_samples))` has the same result, but it imports sympy, which takes each process a second.
-            (loss * num_samples).backward()  # type: ignore[no-untyped-call]
+            loss.backward()  # type: ignore[no-untyped-call]
         finally:
             for hook in hooks:
                 hook.remove()
             for i, (param, _) in enumerate(self._parts):
-                self._move(used, i, param)
+                self._move(used, num_samples, i, param)
         self._marks.add(self._gradient, num_samples)
         for i, (_, view) in enumerate(self._parts):
             if i not in used:
                 view.zero_()
 
-    def _move(self, used: set[int], i: int, param: Tensor) -> None:
+    def _move(self, used: set[int], factor: int, i: int, param: Tensor) -> None:
         if (grad := param.grad) is None:
             return
         param.grad, view = None, self._parts[i][1]
         if i in used:  # reentrant checkpoints deliver the gradient of a shared parameter in several parts
-            view.add_(grad)
+            view.add_(grad, alpha=factor)
         elif grad.is_sparse:
-            view.zero_().add_(grad)
+            view.zero_().add_(grad, alpha=factor)
+        elif grad.dtype == view.dtype:
+            torch.mul(grad, factor, out=view)
         else:
-            view.copy_(grad)
+            view.copy_(grad).mul_(factor)
         used.add(i)

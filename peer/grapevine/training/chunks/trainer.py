@@ -12,6 +12,8 @@ Rules
   copy never contains values of two rounds.
 - `close` never waits for a chunk. It waits at most until one gradient [d] is added to the sum and one local step is made. If the model is
   large, the daemon calls `open` and `close` from a worker thread.
+- The exception is a local step that runs code of the task. Its lock (`MasterOptimizer.lock`) is taken before the condition, because an
+  evaluation or a pass may keep it long.
 
 Emulated delays (--chunk-seconds, --straggler): a chunk takes chunk_seconds * factor, or its real time if that is longer. If chunk_seconds
 is 0, it takes its real time * factor. Pauses are added. If a chunk directly follows another one, its time counts from the planned end of
@@ -23,7 +25,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -39,6 +41,7 @@ from grapevine.training.chunks.gradient_process import GradientProcess
 from grapevine.training.chunks.passes import PassPlanner
 from grapevine.training.data import Indices, SampleStream
 from grapevine.training.devices import use_cores
+from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.seeding import release_generators
 from grapevine.training.stragglers import Slowness
 
@@ -172,6 +175,8 @@ class Trainer:
         self._notify = notify
         self._clock = clock or Clock()
         self._condition = threading.Condition()
+        local = accumulator.local_optimizer
+        self._step_lock = (local.lock if isinstance(local, MasterOptimizer) else None) or nullcontext()
         self._seconds = _Seconds()
         self._began_at: float | None = None
         self._has_opened = False
@@ -238,7 +243,7 @@ class Trainer:
             lock: The thread holds it while it copies the parameters, before the next computation. With local steps, they are copied at
                 once.
         """
-        with self._condition:
+        with self._step_lock, self._condition:
             self._accumulator.open(round, params, samples_clock)
             self._published = params, lock
             self._publish_local_params()
@@ -263,7 +268,7 @@ class Trainer:
     def close(self, round: int, reason: str) -> Accumulated:
         """Close the round and return the gradients that count in it. With --in-flight drain, call `hold` before, and wait until `in_flight`
         is False."""
-        with self._condition:
+        with self._step_lock, self._condition:
             accumulated = self._accumulator.close(round, reason)
             self._planner.round_closed(accumulated.num_chunks)
             self._condition.notify_all()
@@ -412,6 +417,7 @@ class Trainer:
     def _finish(self, work: _Work, chunk: Chunk, seconds: float) -> ChunkEvent | None:
         with self._condition:
             self._emulate(work, seconds, self._clock.now())
+        with self._step_lock, self._condition:
             if self._stopping:
                 return None
             staleness = self._accumulator.staleness
