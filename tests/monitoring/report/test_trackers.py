@@ -75,7 +75,7 @@ def test_a_part_of_mlflow_is_not_enough_for_its_database(monkeypatch: pytest.Mon
 
 async def test_up_connects_to_the_tracker_before_it_loads_the_data(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wandb", SimpleNamespace(init=Mock(side_effect=OSError("not logged in"))))
-    monkeypatch.setattr(f"{up.__name__}.Launcher.spawn", lambda *_: pytest.fail("the data are loaded"))
+    monkeypatch.setattr(f"{up.__name__}.Launcher.spawn", lambda *_, **__: pytest.fail("the data are loaded"))
     with (
         Results(validated({"track": "wandb", "save": "none"}), Mock()) as results,
         pytest.raises(ConfigError, match="--track wandb: not logged in"),

@@ -1,6 +1,6 @@
 """Run one peer of a local cluster in a process that the launcher has forked.
 
-The peer sends the fields of `launcher.Child` (channel.py), and the launcher sends: load, addresses, request, cancel, stop, exit. After its
+The peer sends the fields of `launcher.Child` (channel.py), and the launcher sends: addresses, request, cancel, stop, exit. After its
 training, the peer answers requests until `exit`. If the connection breaks, the launcher has ended, and the peer stops too.
 """
 
@@ -12,8 +12,8 @@ import os
 import signal
 import socket
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -40,15 +40,12 @@ FINAL_MODEL: Final = b"final model"
 async def _run(slot: Slot, end: socket.socket) -> ExitCode:
     """Run the peer until it stops, and send its summary to the launcher. Return the exit code."""
     channel, code = await Channel.open(end), ExitCode.OK
-    messages, reading = channel.messages(), None
-    # Peer 0 loads the task first, because that may download or prepare files.
-    if slot.number and (await anext(messages, ("stop", None)))[0] != "load":
-        return code
+    reading = None
     try:
         async with open_peer(slot, Peer, warns=slot.number == 0) as peer:
             channel.send("model", _describe_model(peer))
             addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
-            reading = asyncio.create_task(_obey(peer, channel, messages, addresses), name="launcher")
+            reading = asyncio.create_task(_obey(peer, channel, addresses), name="launcher")
             answer_peer = peer.answer
 
             async def address_book(bound: BoundPorts) -> Mapping[int, str]:
@@ -101,9 +98,7 @@ def _describe_model(peer: Peer) -> dict[str, object]:
     }
 
 
-async def _obey(
-    peer: Peer, channel: Channel, messages: AsyncIterator[tuple[str, Any]], addresses: asyncio.Future[Sequence[str]]
-) -> None:
+async def _obey(peer: Peer, channel: Channel, addresses: asyncio.Future[Sequence[str]]) -> None:
     """Handle the messages of the launcher.
 
     Args:
@@ -119,7 +114,7 @@ async def _obey(
     exit_after_sigterm(peer.stop_seconds)
     service = ReplicaService(peer.config, peer.replica)
     peer.health.watch("evaluation", service.current_work)
-    async for kind, content in messages:
+    async for kind, content in channel.messages():
         if kind == "exit":
             return
         if kind == "stop":

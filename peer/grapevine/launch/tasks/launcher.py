@@ -123,16 +123,17 @@ class Launcher:
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     _stopping: bool = False
 
-    def spawn(self, cancelled: Callable[[], bool] = lambda: False) -> list[Child]:
-        """Start the processes of all peers and return them. This blocks until the fork server has imported torch.
+    def spawn(self, cancelled: Callable[[], bool] = lambda: False, *, only_first: bool = False) -> list[Child]:
+        """Start the processes of the missing peers and return them. This blocks until the fork server has imported torch.
 
         Args:
             cancelled: Called after each start; if it returns True, kill the started processes and return.
+            only_first: Whether to start only peer 0. It finds the mistakes in the task, and may download files for the others.
         """
         processes = context(self.config)
         solved = solutions(make_schedule(self.config))  # computed once here, and not by each peer
         children: list[Child] = []
-        for peer in range(self.config.peers):
+        for peer in range(len(self.children), 1 if only_first else self.config.peers):
             ours, theirs = socket.socketpair()
             slot = local_slot(self.config, peer, self.keyring)
             process = processes.Process(target=child_main, args=(slot, theirs, solved), name=f"grapevine-peer-{peer}")
@@ -163,8 +164,6 @@ class Launcher:
     async def send_addresses(self) -> None:
         """Wait until every peer accepts connections, then send all addresses to each peer. Raise Fatal if a peer fails. There is no time
         limit, because a peer first loads its data."""
-        await self.load_first()
-        self._send("load", None)
         await self.until(lambda: self._have("address"))
         self._send("addresses", [child.address for child in self.children])
 

@@ -145,17 +145,22 @@ class LocalRun:
         with Signals(self.request_stop, self.end_at_once), shared_with_user(launcher.keyring), self.view:
             await unless_stopped(self.stop, self._background.run(self._prepare))
             started_at = time.monotonic()
-            for child in await unless_stopped(self.stop, self._background.run(launcher.spawn)):
-                launcher.add(child)
+            await self._spawn(only_first=True)
             try:
                 loading = self._show_wait(self._load(), lambda: f"loading the data of task {config.task}")
                 num_elements = await unless_stopped(self.stop, loading)
                 self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
                 self.results.explain_missing_model()
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
+                await self._spawn(only_first=False)
                 return await self._run_started(num_elements, started_at)
             finally:
                 await launcher.stop("the cluster is stopping")
+
+    async def _spawn(self, *, only_first: bool) -> None:
+        spawning = self._background.run(partial(self.launcher.spawn, only_first=only_first))
+        for child in await unless_stopped(self.stop, spawning):
+            self.launcher.add(child)
 
     async def _run_started(self, num_elements: int, started_at: float) -> dict[str, Any]:
         """Train, stop the peers, and write the results, after the processes of the peers have been started."""
