@@ -346,6 +346,16 @@ async def test_an_evaluation_takes_at_most_a_tenth_of_a_core(monkeypatch: pytest
     assert page["grapevine_eval_round"] == 7
 
 
+async def test_an_evaluation_that_waits_takes_at_most_a_tenth_of_the_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It keeps the module for 3 s without using the processor, as with a GPU or a slow disk."""
+    clocks = SimpleNamespace(monotonic=iter([100, 103]).__next__, thread_time=float)
+    monkeypatch.setattr(f"{Evaluation.__module__}.time", clocks)
+    times = iter([100])
+    monkeypatch.setattr(f"{Evaluator.__module__}.time", SimpleNamespace(monotonic=lambda: next(times, 103)))
+    pause, _ = await evaluated(load_task("tests.daemon.tasks:Graded"))
+    assert 3 / (3 + pause) == pytest.approx(0.1)
+
+
 async def test_a_model_that_is_not_available_in_time_is_evaluated_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grapevine.monitoring.evaluation.SNAPSHOT_SECONDS", 0.02)
     task, given_up = load_task("tests.daemon.tasks:Graded"), asyncio.Event()

@@ -145,7 +145,7 @@ async def test_an_unexpected_error_of_the_observer_is_raised() -> None:
             raise ZeroDivisionError("a bug of ours")
 
     clients: Any = [Client(1.0)]
-    watching, ready = Broken(clients, torch.zeros(1, 2), 0.0), Mock(loss=SumOfModel().loss, cpu_seconds=0.0)
+    watching, ready = Broken(clients, torch.zeros(1, 2), 0.0), Mock(loss=SumOfModel().loss, busy_seconds=0.0)
     config = validated({"eval_every": 1000.0, "save": "none"})
     view = ProgressView(Console(quiet=True), config)
     run = LocalRun(Results(config, view), view)

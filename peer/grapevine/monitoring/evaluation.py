@@ -23,7 +23,7 @@ from grapevine.training.replica import Replica
 
 log = logging.getLogger("grapevine.evaluation")
 
-#: The maximum fraction of one processor core that regular evaluations of a model use.
+#: The maximum fraction of one processor core, and of a peer's training time, that regular evaluations of a model use.
 SHARE_OF_A_CORE: Final = 0.1
 #: How long an evaluation waits for a copy of the parameters. After that, this evaluation is skipped.
 SNAPSHOT_SECONDS: Final = 30.0
@@ -111,7 +111,7 @@ class Evaluation:
         except TimeoutError:
             request.cancel()  # the peer is busy, so try again after the interval
             return self._every
-        began, cpu_began = time.monotonic(), time.thread_time()
+        began, cpu_began, held = time.monotonic(), time.thread_time(), evaluator.held_seconds
         self._is_evaluating = True
         try:
             self.newest = rounds, evaluator.evaluate(model, self._stopping.is_set)
@@ -119,15 +119,15 @@ class Evaluation:
             self._is_evaluating = False
         elapsed = time.monotonic() - began
         self.seconds = self.seconds[0] + elapsed, self.seconds[1] + 1
-        return pause_after(elapsed, time.thread_time() - cpu_began, self._every)
+        return pause_after(elapsed, max(time.thread_time() - cpu_began, evaluator.held_seconds - held), self._every)
 
 
-def pause_after(seconds: float, cpu_seconds: float, every: float) -> float:
+def pause_after(seconds: float, busy_seconds: float, every: float) -> float:
     """Return the pause in seconds that keeps evaluations below SHARE_OF_A_CORE.
 
     Args:
         seconds: Wall time of the last evaluation.
-        cpu_seconds: CPU time of the last evaluation.
+        busy_seconds: Its CPU time, or the time for which it has paused the training if that is longer.
         every: Requested interval between evaluations.
     """
-    return max(every - seconds, cpu_seconds / SHARE_OF_A_CORE - seconds, 0.0)
+    return max(every - seconds, busy_seconds / SHARE_OF_A_CORE - seconds, 0.0)

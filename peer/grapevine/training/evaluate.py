@@ -90,6 +90,7 @@ class Evaluator:
         self._device = replica.model.vector.device
         self._loss_and_outputs = hook(self._task, "loss_and_outputs")
         self._max_samples = max_samples
+        self.held_seconds = 0.0  # how long it has kept the module from the training
         self.num_batches = 0  # shows another thread that an evaluation makes progress
 
     @cached_property
@@ -145,9 +146,11 @@ class Evaluator:
     def _turn(self, cancelled: Callable[[], bool]) -> Iterator[None]:
         if not (lock := self._replica.model.lock).acquire(cancelled=cancelled):
             raise Cancelled
+        began = time.monotonic()
         try:
             yield
         finally:
+            self.held_seconds += time.monotonic() - began
             lock.release()
 
     @torch.no_grad()

@@ -38,7 +38,7 @@ class RemoteReplica:
         rank: Returns a key for the id of a peer. The peer with the greatest key is asked first.
 
     Attributes:
-        cpu_seconds: The processor time that the peers have spent on the calls.
+        busy_seconds: The processor time or the training time that the calls have cost the peers.
     """
 
     def __init__(self, launcher: Launcher, rank: Callable[[int], tuple[int, ...]]) -> None:
@@ -47,7 +47,7 @@ class RemoteReplica:
         self._numbers = itertools.count()
         self._backup: Tensor | None = None
         self._sizes: dict[str, int | None] = {}
-        self.cpu_seconds = 0.0
+        self.busy_seconds = 0.0
 
     @property
     def sizes(self) -> Mapping[str, int | None]:
@@ -95,7 +95,7 @@ class RemoteReplica:
             if (reply := asking.result()) is not None:
                 if "fatal" in reply:
                     raise Fatal(ExitCode(reply["fatal"][0]), reply["fatal"][1])
-                self.cpu_seconds += reply["seconds"]
+                self.busy_seconds += reply["seconds"]
                 return reply["result"], reply.get("data")
         if self._backup is None:
             lost = "all peers have ended before they sent the state of the task"

@@ -74,9 +74,9 @@ class ReplicaService:
         channel.send("reply", reply, data)
 
     def _timed(self, request: Mapping[str, Any], cancelled: IsCancelled) -> tuple[tuple[Any, Tensor | None], float]:
-        began = time.thread_time()
+        began, held = time.thread_time(), self._evaluator.held_seconds
         with code_of_task():
-            return self.call(request, cancelled), time.thread_time() - began
+            return self.call(request, cancelled), max(time.thread_time() - began, self._evaluator.held_seconds - held)
 
 
 async def _send_heartbeats(channel: Channel) -> NoReturn:

@@ -307,7 +307,7 @@ class LocalRun:
             if finished:
                 await observer.refresh_statuses()
                 await observer.fetch_final(self.launcher.holders())
-            began, busy = time.monotonic(), time.process_time() + replica.cpu_seconds
+            began, busy = time.monotonic(), time.process_time() + replica.busy_seconds
             if not finished:
                 await self._background.run(replica.back_up)
             try:
@@ -329,7 +329,7 @@ class LocalRun:
             if self._alone is not None:
                 await self._compare(partial(self._alone.train_until, seen.seconds))
             pause = pause_after(
-                time.monotonic() - began, time.process_time() + replica.cpu_seconds - busy, config.eval_every
+                time.monotonic() - began, time.process_time() + replica.busy_seconds - busy, config.eval_every
             )
             await self.launcher.until(lambda: self._all_finished(observer), pause)
 
