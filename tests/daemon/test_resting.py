@@ -133,7 +133,7 @@ async def test_up_saves_the_newest_model_with_the_state_of_its_peer() -> None:
 
     observer = Observer([client(5), client(40)], torch.zeros(2, 1), 0.0, shares_batches=True)
     await observer.fetch()
-    children = [SimpleNamespace(peer=0, progress=(5, 5)), SimpleNamespace(peer=1, progress=(40, 40))]
+    children = [SimpleNamespace(ended=True, progress=(5, 5)), SimpleNamespace(ended=True, progress=(40, 40))]
     run = Mock(config=Machines().config, launcher=Mock(children=children, summaries=[]))
     LocalRun._save_model(run, observer, Mock())
     assert run.results.save_model.call_args.args[0].item() == 40
