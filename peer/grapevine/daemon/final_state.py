@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection
-from contextlib import suppress
 from copy import deepcopy
 from typing import Any, Final
 
@@ -32,6 +31,8 @@ PROGRESS, CURRENT, FINAL = b"state progress", b"current state", b"final state"
 MAX_CANDIDATES: Final = 16
 #: A peer that has answered no request in this time is skipped when the state is chosen.
 PROGRESS_SECONDS: Final = 5.0
+#: The largest reply to PROGRESS.
+PROGRESS_BYTES: Final = 4096
 
 
 class FinalState:
@@ -61,7 +62,7 @@ class FinalState:
     async def choose(self, others: Collection[int]) -> None:
         """Set `state` to the most trained one of this peer and some of these others."""
         state, progress = await self._own(), self._replica.model.progress
-        if state or not progress[1]:  # a peer that has computed nothing can't know whether there is any
+        if state or not progress[1]:  # without a pass, the own state is empty even if that of others is not
             ids = sorted(j for j in others if j in self._control.neighbors.addresses)[:MAX_CANDIDATES]
             replies = await asyncio.gather(*(self._ask(j, PROGRESS, PROGRESS_SECONDS) for j in ids))
             ahead = [(progress_of(reply), j) for j, reply in zip(ids, replies, strict=True) if reply]
@@ -86,11 +87,16 @@ class FinalState:
     async def _ask(self, neighbor: int, question: bytes, timeout: float) -> dict[str, Any] | None:
         self.num_transfers += 1
         try:
-            with suppress(PeerUnreachable, BadSnapshot):
-                async with copying_from(self._control, neighbor) as donor:
-                    packed = await donor.ask_script(question, VARIABLE_BYTES, timeout)
-                tree = await asyncio.to_thread(unpack_tree, bytes(packed))
-                return tree if isinstance(tree, dict) else None
+            async with copying_from(self._control, neighbor) as donor:
+                packed = await donor.ask_script(
+                    question, PROGRESS_BYTES if question == PROGRESS else VARIABLE_BYTES, timeout
+                )
+            tree = await asyncio.to_thread(unpack_tree, bytes(packed))
+            if not (isinstance(tree, dict) and isinstance(tree.get("integers", {}), dict)):
+                raise BadSnapshot("is not the state of a task")
+            return tree
+        except (PeerUnreachable, BadSnapshot) as error:
+            log.info("the request for the %s of peer %d failed: %s", question.decode(), neighbor, error)
             return None
         finally:
             self.num_transfers -= 1

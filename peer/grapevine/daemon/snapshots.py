@@ -293,7 +293,11 @@ class Snapshots:
         """Migrate a snapshot of format 1, whose vectors have no offsets for the parameters that the forward pass writes to."""
         if self._parts.replica is None or not self._parts.replica.written or snapshot.task_state:
             return snapshot
-        size, dim = snapshot.model.numel(), self._parts.replica.model.layout.dim
+        model = self._parts.replica.model
+        dim = model.layout.dim
+        size = dim - sum(offset.numel() for _, offset in model.layout.offsets(model.vector))
+        if not _fits(snapshot.model, model.vector[:size]):
+            return snapshot  # padding would hide that it has another model
 
         def padded(name: str, saved: Any) -> Any:
             live = getattr(self._parts.algorithm, name, None)

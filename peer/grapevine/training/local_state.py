@@ -25,7 +25,7 @@ from grapevine.checkpoints.encoding import TensorTable, Unsupported, decode, enc
 from grapevine.checkpoints.registered import Stateful
 from grapevine.checkpoints.tensor_values import dense
 from grapevine.system.logs import event
-from grapevine.system.torch_internals import EXTRA_STATE, own_buffers, own_parameters
+from grapevine.system.torch_internals import EXTRA_STATE, non_persistent_buffers, own_buffers, own_parameters
 from grapevine.training.checksums import ordered_checksum
 from grapevine.training.flat import FlatModel
 from grapevine.training.references import tensors_in
@@ -125,6 +125,11 @@ class LocalState:
         if key == EXTRA_STATE:
             layer.set_extra_state(value)
         elif (live := getattr(layer, key, None)) is not None:
+            is_saved = key in own_parameters(layer) or (
+                key in own_buffers(layer) and key not in non_persistent_buffers(layer)
+            )
+            if not is_saved:
+                raise TaskError(f"the saved state has {name!r}, which is not in the state_dict() of this model.")
             fits = (live.shape, live.dtype) == (value.shape, value.dtype)
             live.data = live.data.copy_(value) if fits else value.to(live.device)
         elif key in own_parameters(layer):
