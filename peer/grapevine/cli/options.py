@@ -46,8 +46,6 @@ GROUPS = {
 }
 #: Finds the part "(default: ...)" of an option's description. Options have it if their default depends on other options.
 DEFAULT = re.compile(r" \(default: ([^)]*)\)")
-#: The end of the description of an option that must be equal on all peers.
-ALIKE = " [alike]"
 #: A boolean option x has a second parameter, which turns it off. The name of this parameter has this prefix: no_x.
 NO = "no_"
 
@@ -221,7 +219,7 @@ def _removed() -> list[inspect.Parameter]:
 
 def described(name: str, left_out: Collection[str] = ()) -> str:
     """Return an option's help text, with its valid values and the algorithms or topologies that it applies to, except `left_out`."""
-    text = DEFAULT.sub("", declared(name).description or "").removesuffix(ALIKE)
+    text = DEFAULT.sub("", declared(name).description or "")
     names = choices(name)
     if not all(choice in text for choice in names):
         text += f": {', '.join(names)}"

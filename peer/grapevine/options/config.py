@@ -34,9 +34,11 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
 from grapevine.options.methods import (
+    ALIKE,
     CHOICES,
     CHUNKS,
     METHODS,
+    Alike,
     Compressing,
     DPSGDOptions,
     LocalStepsOptions,
@@ -92,7 +94,7 @@ def split_list(value: object) -> object:
 
 
 class Config(BaseModel):
-    """The options of a run. An option with the mark [alike] must be equal on all peers. Two peers compare these options when they connect.
+    """The options of a run. An option of the type `Alike` must be equal on all peers. Two peers compare these options when they connect.
 
     The fields of this class are the options that every run has. Other options exist only with some algorithms, topologies, closing policies
     or partitions; `method` and `options_of` return them.
@@ -101,53 +103,53 @@ class Config(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
     # the run
-    run: str = Field(
-        "grapevine", min_length=1, description="Name of the run. Peers only connect to peers of the same run [alike]"
+    run: Alike[str] = Field(
+        "grapevine", min_length=1, description="Name of the run. Peers only connect to peers of the same run"
     )
-    peers: int = Field(8, ge=1, le=MAX_PEERS, description="Number of peers [alike]")
-    seed: int = Field(
+    peers: Alike[int] = Field(8, ge=1, le=MAX_PEERS, description="Number of peers")
+    seed: Alike[int] = Field(
         0,
         ge=0,
         lt=2**63,
-        description="Seed of all random choices: initial model, order of the data, random graphs, emulated delays [alike]",
+        description="Seed of all random choices: initial model, order of the data, random graphs, emulated delays",
     )
 
     # how peers exchange models
-    algorithm: str = Field(
+    algorithm: Alike[str] = Field(
         "shared-batch",
         description="How the peers combine their models or gradients. Use module:Class for a plug-in, or a built-in algorithm (default: "
-        "shared-batch; relay with --topology; dpsgd with a plug-in topology or round options such as --closing) [alike]",
+        "shared-batch; relay with --topology; dpsgd with a plug-in topology or round options such as --closing)",
     )
-    topology: str = Field(
+    topology: Alike[str] = Field(
         "ring",
         description="Communication graph: ring, torus, complete, star, exponential, random-regular, erdos-renyi, "
         "geometric, the time-varying graphs base and equidyn, a file with edges or a mixing matrix, or module:Class for a "
         "plug-in (default: complete for "
-        "shared-batch and noloco, star for sync-sgd and async-sgd, else ring) [alike]",
+        "shared-batch and noloco, star for sync-sgd and async-sgd, else ring)",
     )
-    algorithm_options: tuple[str, ...] = Field(
-        (), description="NAME=VALUE: set an option of a plug-in algorithm. May be repeated [alike]"
+    algorithm_options: Alike[tuple[str, ...]] = Field(
+        (), description="NAME=VALUE: set an option of a plug-in algorithm. May be repeated"
     )
-    topology_options: tuple[str, ...] = Field(
+    topology_options: Alike[tuple[str, ...]] = Field(
         (),
         description="NAME=VALUE: set an option of a plug-in topology. May be repeated. For an ambiguous topology file, set format to "
-        "edges, directed-edges, mixing or adjacency [alike]",
+        "edges, directed-edges, mixing or adjacency",
     )
 
     # format of vectors on the network
-    wire_dtype: str | None = Field(
+    wire_dtype: Alike[str | None] = Field(
         None,
         description="Format in which peers send models and gradients: fp32, bf16, fp16, int8, or top-k:R, which sends the fraction R of "
         "the values (default: fp32; int8 for choco-sgd, and on a slow link for shared-batch and for the slices of "
-        "--mixing-order auto) [alike]",
+        "--mixing-order auto)",
     )
 
     # when a round ends
-    closing: Literal["barrier", "first", "quorum", "deadline", "none"] = Field(
+    closing: Alike[Literal["barrier", "first", "quorum", "deadline", "none"]] = Field(
         "first",
         description="When a round ends. first: when the first peer finishes its batch; barrier: when all peers do; quorum: when a "
         "fraction of the neighbours do; deadline: after a time limit; none: rounds are asynchronous "
-        "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first) [alike]",
+        "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first)",
     )
     round_timeout: float = Field(
         300.0,
@@ -159,22 +161,22 @@ class Config(BaseModel):
         description="What happens to a gradient that is not finished when the round ends. carry: it counts in the next round; "
         "redo: it is recomputed, unless the peer is too slow to finish one within a round; drain: the peer waits for it",
     )
-    weighting: Literal["samples", "peers", "relative"] = Field(
+    weighting: Alike[Literal["samples", "peers", "relative"]] = Field(
         "peers",
         description="How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the "
         "peer has computed; relative: likewise, but their mean weight stays 1 (default: relative for dpsgd and matcha with IID data, "
-        "else peers) [alike]",
+        "else peers)",
     )
-    quarantine: bool = Field(
+    quarantine: Alike[bool] = Field(
         True,
-        description="Gossip scales down updates that are far larger than the other peers'. --no-quarantine uses them as they are [alike]",
+        description="Gossip scales down updates that are far larger than the other peers'. --no-quarantine uses them as they are",
     )
 
     # training
-    task: str = Field(
+    task: Alike[str] = Field(
         "digits",
         description="What to train: digits, digits-cnn, fashion-mnist, cifar10, cifar100, or module:Class for your own task. "
-        "The command simulate also accepts timing, which has no model [alike]",
+        "The command simulate also accepts timing, which has no model",
     )
     batch_size: int = Field(
         16,
@@ -189,15 +191,15 @@ class Config(BaseModel):
         "0: use one pass, unless the peer is a straggler or an emulated device, and chunks give the same gradient. With shared-batch, "
         "this only affects --chunk-seconds (default: 0; built-in tasks have 4 or 8)",
     )
-    lr: float = Field(0.1, gt=0, description="Learning rate (default: 0.1; 0.001 for adam and adamw) [alike]")
-    optimizer: str = Field(
-        "sgd", description="Optimizer: sgd, momentum, adam or adamw. A task can define others [alike]"
+    lr: Alike[float] = Field(0.1, gt=0, description="Learning rate (default: 0.1; 0.001 for adam and adamw)")
+    optimizer: Alike[str] = Field(
+        "sgd", description="Optimizer: sgd, momentum, adam or adamw. A task can define others"
     )
-    partition: Literal["iid", "iid-fixed", "sorted", "shards", "dirichlet", "own"] = Field(
+    partition: Alike[Literal["iid", "iid-fixed", "sorted", "shards", "dirichlet", "own"]] = Field(
         "iid",
         description="How the training data is partitioned among the peers. iid: random shards, which rotate among the peers; "
         "iid-fixed: each peer keeps its random shard; sorted, shards, dirichlet: non-IID, "
-        "by class label; own: federated training, in which each peer has its own dataset [alike]",
+        "by class label; own: federated training, in which each peer has its own dataset",
     )
     trainer: Literal["auto", "thread", "process"] = Field(
         "auto",
@@ -636,7 +638,7 @@ _CHECKED_ELSEWHERE = {"run", "peers", "topology", *OPTION_TABLES}
 
 def is_alike(name: str) -> bool:
     """Return whether an option must be equal on all peers."""
-    return "[alike]" in (declared(name).description or "")
+    return ALIKE in declared(name).metadata
 
 
 def options_of_run(given: Mapping[str, object]) -> dict[str, object]:

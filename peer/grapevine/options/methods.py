@@ -7,7 +7,7 @@ class in this module. This module must not import torch, so that `grapevine --he
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Annotated, ClassVar, Final, Literal, Protocol
+from typing import Annotated, ClassVar, Final, Literal, Protocol, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -23,6 +23,11 @@ CLIPS_ONLY_MODELS: Final = (
 STEPS_AFTER_GRADIENTS: Final = (
     "--mix-gradients: with --mixing-order step-first, peers exchange only models; leave one of the two out"
 )
+
+T = TypeVar("T")
+ALIKE: Final = object()
+#: The type of an option that must be equal on all peers.
+Alike = Annotated[T, ALIKE]
 
 
 class RunOptions(Protocol):
@@ -74,28 +79,28 @@ NO_OPTIONS = Options()
 
 # Algorithms
 
-Steps = Annotated[int, Field(ge=1, description="Number of local optimizer steps between two synchronizations [alike]")]
+Steps = Annotated[Alike[int], Field(ge=1, description="Number of local optimizer steps between two synchronizations")]
 OuterRate = Annotated[
-    float,
+    Alike[float],
     Field(
         gt=0,
-        description="Learning rate of the outer optimizer, which applies the peers' average update after each round [alike]",
+        description="Learning rate of the outer optimizer, which applies the peers' average update after each round",
     ),
 ]
 OuterMomentum = Annotated[
-    float,
+    Alike[float],
     Field(
         ge=0,
         lt=1,
-        description="Momentum of the outer optimizer [alike]",
+        description="Momentum of the outer optimizer",
     ),
 ]
 Budget = Annotated[
-    float,
+    Alike[float],
     Field(
         gt=0,
         le=1,
-        description="Communication budget: average fraction of the matchings (sets of disjoint edges) that are active per round [alike]",
+        description="Communication budget: average fraction of the matchings (sets of disjoint edges) that are active per round",
     ),
 ]
 
@@ -109,18 +114,18 @@ class LocalStepsOptions(Options):
 class MixingOptions(LocalStepsOptions):
     """The options of an algorithm that averages the models of neighbours, and that works with all values of --wire-dtype."""
 
-    consensus_step: float | None = Field(
+    consensus_step: Alike[float | None] = Field(
         default=None,
         gt=0,
         le=1,
         description="How far a round moves the model towards those of the neighbours, from 0 to 1. If it is too large, training "
-        "diverges. Needs --wire-dtype int8 or top-k:R, except with noloco (default: 1 for int8 and noloco, R for top-k:R) [alike]",
+        "diverges. Needs --wire-dtype int8 or top-k:R, except with noloco (default: 1 for int8 and noloco, R for top-k:R)",
     )
-    max_staleness: int = Field(
+    max_staleness: Alike[int] = Field(
         default=MAX_STALENESS,
         ge=0,
         description="Number of rounds for which a peer trains on during an unfinished exchange of models, before it waits for it. "
-        "0: each round waits for its exchanges, as with --closing barrier [alike]",
+        "0: each round waits for its exchanges, as with --closing barrier",
     )
 
     def conflict(self, config: RunOptions) -> str | None:
@@ -132,21 +137,21 @@ class MixingOptions(LocalStepsOptions):
 
 
 class RobustMixing(MixingOptions):
-    clipped_gossip: int | None = Field(
+    clipped_gossip: Alike[int | None] = Field(
         default=None,
         ge=1,
         description="Robust mixing with ClippedGossip: limit how far a neighbour can move a peer's model. The value is the number of "
-        "faulty neighbours to tolerate (default: no clipping) [alike]",
+        "faulty neighbours to tolerate (default: no clipping)",
     )
 
 
 class GradientMixingOptions(RobustMixing):
     """A script's config never has `mix_gradients`, because its default depends on the optimizer. It is in the `ClusterRequest`."""
 
-    mix_gradients: bool = Field(
+    mix_gradients: Alike[bool] = Field(
         default=False,
         description="Neighbours also average their gradients before the optimizer step. This helps Adam on non-IID data, and doubles the "
-        "traffic [alike]",
+        "traffic",
     )
 
     def conflict(self, config: RunOptions) -> str | None:
@@ -160,15 +165,15 @@ class GradientMixingOptions(RobustMixing):
 class DecentralizedSGD(GradientMixingOptions):
     """The common options of dpsgd and matcha."""
 
-    mixing_order: Literal["auto", "step-first", "mix-first"] = Field(
+    mixing_order: Alike[Literal["auto", "step-first", "mix-first"]] = Field(
         default="auto",
         description="When neighbours exchange models. step-first: after the optimizer step; mix-first: during the computation, which needs "
-        "a smaller learning rate; auto: step-first, but a slow link carries a slice of the model during each computation [alike]",
+        "a smaller learning rate; auto: step-first, but a slow link carries a slice of the model during each computation",
     )
-    mix_moments: bool = Field(
+    mix_moments: Alike[bool] = Field(
         default=True,
         description="With Adam or AdamW and non-IID data, neighbours also average the optimizer's second moments. "
-        "--no-mix-moments keeps them local [alike]",
+        "--no-mix-moments keeps them local",
     )
 
     @classmethod
@@ -191,10 +196,10 @@ class DecentralizedSGD(GradientMixingOptions):
 class RandomGraphs(Options):
     """The options of an algorithm that also converges if peers get other neighbours during the run."""
 
-    random_graph_every: int = Field(
+    random_graph_every: Alike[int] = Field(
         default=0,
         ge=0,
-        description="Number of rounds after which the peers get a new random graph; 0: never [alike]",
+        description="Number of rounds after which the peers get a new random graph; 0: never",
     )
 
     @property
@@ -203,14 +208,14 @@ class RandomGraphs(Options):
 
 
 class Compressing(Options):
-    compress: bool = Field(
+    compress: Alike[bool] = Field(
         default=False,
-        description="For slow links: compress gradients with PowerSGD and int8 quantization. This changes the result slightly [alike]",
+        description="For slow links: compress gradients with PowerSGD and int8 quantization. This changes the result slightly",
     )
-    compress_ratio: float = Field(
+    compress_ratio: Alike[float] = Field(
         default=COMPRESS_RATIO,
         ge=4,
-        description="PowerSGD compression ratio of --compress. Use 4 for int8 quantization alone [alike]",
+        description="PowerSGD compression ratio of --compress. Use 4 for int8 quantization alone",
     )
 
     def conflict(self, config: RunOptions) -> str | None:
@@ -229,10 +234,10 @@ class RingOptions(Compressing, LocalStepsOptions):
 class SharedBatchOptions(Compressing):
     defaults: ClassVar = {"closing": "none", "topology": "complete"}
     shares_batches: ClassVar[bool] = True
-    whole_batches: bool = Field(
+    whole_batches: Alike[bool] = Field(
         default=False,
         description="Treat --batch-size as the batch size per peer, as DDP does. The global batch grows with the number of peers, "
-        "and steps do not get faster [alike]",
+        "and steps do not get faster",
     )
 
     @classmethod
@@ -279,11 +284,11 @@ class NoLoCoOptions(OuterStep):
     local_steps: Steps = 50
     outer_lr: OuterRate = 0.7
     outer_momentum: OuterMomentum = 0.5
-    consensus_step: float = Field(
+    consensus_step: Alike[float] = Field(
         default=1.0,
         gt=0,
         le=1,
-        description="How far a round moves the models of a pair of peers towards each other, from 0 to 1 [alike]",
+        description="How far a round moves the models of a pair of peers towards each other, from 0 to 1",
     )
 
     def max_consensus_step(self, num_peers: int) -> float:
@@ -308,10 +313,10 @@ class HasParameterServer(Options):
     """The options of an algorithm with a parameter server. One of the peers is the parameter server."""
 
     defaults: ClassVar = {"topology": "star"}
-    head: int = Field(
+    head: Alike[int] = Field(
         default=0,
         ge=0,
-        description="Id of the parameter server: the peer that has the model and applies the gradients [alike]",
+        description="Id of the parameter server: the peer that has the model and applies the gradients",
     )
 
     @property
@@ -327,14 +332,14 @@ class HasParameterServer(Options):
 
 
 class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
-    head_computes: bool = Field(
+    head_computes: Alike[bool] = Field(
         default=True,
-        description="The parameter server also computes gradients. With --no-head-computes, it only applies them [alike]",
+        description="The parameter server also computes gradients. With --no-head-computes, it only applies them",
     )
-    backup_workers: int = Field(
+    backup_workers: Alike[int] = Field(
         default=0,
         ge=0,
-        description="Number of stragglers that a round does not wait for. Their gradients are dropped [alike]",
+        description="Number of stragglers that a round does not wait for. Their gradients are dropped",
     )
 
     @classmethod
@@ -361,15 +366,15 @@ class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
 
 class AsyncSGDOptions(HasParameterServer):
     defaults: ClassVar = {"topology": "star", "closing": "none"}
-    simulate_staleness: int = Field(
+    simulate_staleness: Alike[int] = Field(
         default=0,
         ge=0,
         le=1000,
-        description="For experiments: delay each gradient until this many newer gradients have arrived [alike]",
+        description="For experiments: delay each gradient until this many newer gradients have arrived",
     )
-    staleness_aware_lr: bool = Field(
+    staleness_aware_lr: Alike[bool] = Field(
         default=False,
-        description="Divide the learning rate of a gradient by its staleness, measured in model updates [alike]",
+        description="Divide the learning rate of a gradient by its staleness, measured in model updates",
     )
 
 
@@ -408,46 +413,46 @@ METHODS: Mapping[str, type[Options]] = {
 
 
 class RandomRegular(Options):
-    degree: int | None = Field(
+    degree: Alike[int | None] = Field(
         default=None,
         ge=1,
-        description="Number of neighbours of each peer (default: 4, or fewer if there are few peers) [alike]",
+        description="Number of neighbours of each peer (default: 4, or fewer if there are few peers)",
     )
 
 
 class ErdosRenyi(Options):
-    probability: float | None = Field(
+    probability: Alike[float | None] = Field(
         default=None,
         gt=0,
         le=1,
-        description="Probability that two peers are neighbours (default: high enough to connect all peers) [alike]",
+        description="Probability that two peers are neighbours (default: high enough to connect all peers)",
     )
 
 
 class Geometric(Options):
-    radius: float | None = Field(
+    radius: Alike[float | None] = Field(
         default=None,
         gt=0,
         description="Each peer has a random position in a unit square. Two peers are neighbours if their distance is at most this value "
         "(default: large enough to "
-        "connect all peers) [alike]",
+        "connect all peers)",
     )
 
 
 class Base(Options):
-    base_k: int = Field(
+    base_k: Alike[int] = Field(
         default=1,
         ge=1,
-        description="Maximum number of neighbours of a peer in one round. A higher value reaches consensus in fewer rounds [alike]",
+        description="Maximum number of neighbours of a peer in one round. A higher value reaches consensus in fewer rounds",
     )
 
 
 class QuorumOptions(Options):
-    quorum: float = Field(
+    quorum: Alike[float] = Field(
         default=0.5,
         gt=0,
         le=1,
-        description="End the round of a peer when this fraction of its neighbours has finished [alike]",
+        description="End the round of a peer when this fraction of its neighbours has finished",
     )
 
 
@@ -460,10 +465,10 @@ class DeadlineOptions(Options):
 
 
 class Dirichlet(Options):
-    alpha: float = Field(
+    alpha: Alike[float] = Field(
         default=0.5,
         gt=0,
-        description="Concentration parameter of --partition dirichlet. A smaller value makes the data more non-IID [alike]",
+        description="Concentration parameter of --partition dirichlet. A smaller value makes the data more non-IID",
     )
 
 
