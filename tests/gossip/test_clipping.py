@@ -14,6 +14,7 @@ from grapevine.gossip.core.effects import Inbox, MixResult, ModelPair
 from grapevine.gossip.mixing.clipping import MEMORY
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, mix_models
 from grapevine.options.config import validated
+from grapevine.options.plan import Workload, resolve_request
 from grapevine.options.scripts import read_options
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.schedule import make_plan
@@ -81,6 +82,6 @@ def test_clipping_is_refused_where_it_cannot_work(options: dict[str, Any]) -> No
 def test_a_script_sends_no_unclipped_gradients() -> None:
     request = read_options({"clipped_gossip": 1, "partition": "own"}).request([], total=3)
     assert (request.options["algorithm"], request.options["clipped_gossip"]) == ("dpsgd", 1)
-    assert request.mix_gradients is False
+    assert not resolve_request(request, Workload(is_adam=True)).mix_gradients
     with pytest.raises(ConfigError, match="clips only models"):
         read_options({"clipped_gossip": 1, "mix_gradients": True})

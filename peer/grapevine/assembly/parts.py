@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from grapevine.assembly.algorithm_class import algorithm_class, configured_class, option_names
+from grapevine.assembly.planning import plan_of
 from grapevine.assembly.plug_in_options import canonical, option_values
 from grapevine.assembly.plug_ins import load_class, load_topology
 from grapevine.gossip.algorithms import ALGORITHMS
@@ -35,13 +36,13 @@ from grapevine.options.methods import (
     MAX_STALENESS,
     AsyncSGDOptions,
     DecentralizedSGD,
-    GradientMixingOptions,
     HasParameterServer,
     MixingOptions,
     RandomGraphs,
     RobustMixing,
     SyncSGDOptions,
 )
+from grapevine.options.plan import TrainingPlan, Workload
 from grapevine.options.plug_ins import is_plug_in, option_texts
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
 from grapevine.options.topology_file import static_graph
@@ -128,7 +129,7 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"--clipped-gossip: this option needs whole models, but --wire-dtype {wire} sends changes; use bf16 or fp16"
     if _num_faulty(config) and config.task == TIMING:
         yield f"--clipped-gossip: --task {TIMING} has no model to clip; leave it out"
-    if _mixes_gradients(config) and config.task == TIMING:
+    if config.task == TIMING and plan_of(config).mix_gradients:
         yield f"--mix-gradients: --task {TIMING} has no gradients to mix; leave it out"
     if config.weighting == "relative" and not isinstance(config.method, DecentralizedSGD):
         yield f"--weighting: relative is for dpsgd and matcha, not {name}; use samples or peers"
@@ -172,32 +173,6 @@ def _consensus_step(config: Config) -> float | None:
 
 def _num_faulty(config: Config) -> int | None:
     return config.method.clipped_gossip if isinstance(config.method, RobustMixing) else None
-
-
-def _mixes_gradients(config: Config) -> bool:
-    return isinstance(config.method, GradientMixingOptions) and config.method.mix_gradients
-
-
-def _mixes_moments(config: Config) -> bool:
-    """Return whether neighbours average the second moments of a task's Adam.
-
-    An optimizer with local steps has seen gradients that the quarantine has not limited, and ClippedGossip limits only models. With top-k,
-    the moments would be many times as large as the model's payload.
-    """
-    method = config.method
-    if not isinstance(method, DecentralizedSGD) or method.mix_gradients or method.clipped_gossip:
-        return False
-    return method.mix_moments and not config.is_iid and method.local_steps == 1 and wire_dtype(config).kind != "top-k"
-
-
-def mixes_on_device(config: Config) -> bool:
-    """Return whether the rounds support a model on an accelerator, of which they copy only the exchanged elements.
-
-    With local steps, the optimizer is on the device anyway. Mixed gradients and ClippedGossip need whole vectors on the host.
-    """
-    method = config.method
-    is_plain = isinstance(method, DecentralizedSGD) and not (method.mix_gradients or method.clipped_gossip)
-    return is_plain and config.algorithm in ("dpsgd", "matcha") and not steps_locally(config)
 
 
 def _check_degrees(config: Config, topology: Topology) -> None:
@@ -386,6 +361,7 @@ def make_algorithm(
     num_elements: int | None = None,
     num_params: int | None = None,
     second_moments: Callable[[], Iterable[SecondMoment]] | None = None,
+    plan: TrainingPlan | None = None,
 ) -> Algorithm:
     """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
 
@@ -397,7 +373,10 @@ def make_algorithm(
         num_elements: The size of the simulated model if `params` is empty, as with the task `timing`.
         num_params: For a script, how many elements of `params` are parameters rather than buffers.
         second_moments: For a script, returns the second moments of its Adam if neighbours average them.
+        plan: The plan of a script. That of a task follows from `optimizer` and `params`.
     """
+    is_adam = isinstance(optimizer, MasterOptimizer) and optimizer.is_adam
+    plan = plan or plan_of(config, Workload(is_adam=is_adam, fits_device=not params.is_cpu))
     state = PeerState(
         peer=peer,
         num_peers=config.peers,
@@ -417,7 +396,8 @@ def make_algorithm(
         steps_locally=steps_locally(config),
         has_script=config.task == SCRIPT,
         quarantines=config.quarantine,
-        may_quantize=config.wire_dtype is None,
+        may_quantize=bool(plan.quantization),
+        plan=plan,
         second_moments=second_moments,
         staging=None if params.is_cpu else torch.empty(params.shape, pin_memory=True),
     )
@@ -426,10 +406,10 @@ def make_algorithm(
         state.base_learning_rate = optimizer.base_learning_rate
         state.prepare_gradient = optimizer.prepare_gradient
         optimizer.hook_in_step &= not configured_class(config).prepares_gradients
-        if _mixes_moments(config) and optimizer.is_adam:
+        if plan.mix_moments:
             state.second_moments = optimizer.second_moments
     algorithm = configured_class(config)(state)
-    if _mixes_gradients(config):
+    if plan.mix_gradients and not plan.workload.is_script:
         enable_gradient_mixing(algorithm, TaskGradientMixing(state))
     return algorithm
 
@@ -502,7 +482,6 @@ def make_accumulator(
             weighting=config.weighting,
             num_peers=config.num_computing,
         )
-    spreads = not config.is_iid and config.weighting == "peers" and not config.chunks and local is None
     return Accumulator(
         start.numel(),
         config.round_chunks,
@@ -513,7 +492,7 @@ def make_accumulator(
         single_buffer=owns_worker and config.algorithm in ("dpsgd", "matcha"),  # they apply the sum within its round
         device=device,
         result_device=start.device,
-        spreader=Spreader(num_params or start.numel()) if spreads else None,
+        spreader=Spreader(num_params or start.numel()) if plan_of(config).spreading else None,
     )
 
 

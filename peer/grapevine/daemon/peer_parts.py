@@ -22,9 +22,9 @@ from grapevine.assembly.parts import (
     make_shares,
     make_stragglers,
     make_stream,
-    mixes_on_device,
     nominal_chunk_seconds,
 )
+from grapevine.assembly.planning import plan_of
 from grapevine.assembly.private_seeds import private_seeds
 from grapevine.assembly.splitting import make_planner
 from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
@@ -40,6 +40,7 @@ from grapevine.gossip.core.algorithm import Algorithm, Optimizer
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.gossip.round_closing.policies import ClosingPolicy
 from grapevine.options.config import Config, flag
+from grapevine.options.plan import Workload
 from grapevine.options.scenario import Scenario
 from grapevine.system.allocator import keep_free_memory
 from grapevine.system.exit_codes import ConfigError
@@ -239,7 +240,7 @@ def _make_training(config: Config, peer: int, replica: Replica, device: torch.de
             config, peer, vector, optimizer, num_params=model.layout.num_params, owns_worker=True, device=device
         )
 
-    if mixes_on_device(config) and _has_room(config, peer, device, model.vector):
+    if plan_of(config, Workload(fits_device=True)).mix_on_device and _has_room(config, peer, device, model.vector):
         before = Rollback([replica.task, model.registry.objects])
         algorithm, accumulator = make(device)
         assert isinstance(algorithm.state.optimizer, MasterOptimizer)

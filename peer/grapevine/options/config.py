@@ -40,13 +40,14 @@ from grapevine.options.methods import (
     METHODS,
     Alike,
     Compressing,
-    DPSGDOptions,
     LocalStepsOptions,
     Options,
     PlugInOptions,
     SharedBatchOptions,
 )
-from grapevine.options.plug_ins import OPTION_TABLES, is_class_spec, is_plug_in, option_texts
+from grapevine.options.plan import Origins, has_iid_data, stated
+from grapevine.options.plug_ins import OPTION_TABLES, is_class_spec, option_texts
+from grapevine.options.selection import select_for_task
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import TOPOLOGIES, VARYING
@@ -326,6 +327,7 @@ class Config(BaseModel):
 
     _choice_values: dict[str, Options] = PrivateAttr(default_factory=dict)
     _misplaced: dict[str, object] = PrivateAttr(default_factory=dict)
+    _origins: Origins = PrivateAttr(default_factory=Origins)
     _is_seed_inherited: bool = PrivateAttr(default=False)
 
     @field_validator("algorithm")
@@ -387,7 +389,7 @@ class Config(BaseModel):
             return handler(values)
         if values.get("topology") == "one-peer-exponential":  # an earlier name
             values = {**values, "topology": "base"}
-        algorithm = str(values.get("algorithm", default_algorithm(values)))
+        algorithm, reason = select_for_task(values)
         defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
         if not is_class_spec(str(values.get("task", ""))):
             defaults.setdefault("chunks", CHUNKS)
@@ -402,6 +404,7 @@ class Config(BaseModel):
                 {name: left.pop(name) for name in kind.model_fields if name in left}
             )
         made._misplaced.update(left)
+        made._origins = Origins(dict.fromkeys(values, "given"), reason)
         return made
 
     @model_serializer(mode="wrap")
@@ -441,6 +444,16 @@ class Config(BaseModel):
         made._is_seed_inherited = self.partition == "own" and "seed" in self.model_fields_set
         return made
 
+    @property
+    def origins(self) -> Origins:
+        """Where the options come from, and why the algorithm is selected."""
+        return self._origins
+
+    def with_origins(self, origins: Origins) -> Config:
+        made = self.model_copy()
+        made._origins = origins
+        return made
+
     def options_of(self, choice: str) -> dict[str, Any]:
         """Return the options that exist only with the chosen value of `choice`: "topology", "closing" or "partition"."""
         return self._choice_values[choice].model_dump()
@@ -448,6 +461,11 @@ class Config(BaseModel):
     def options_in_effect(self) -> set[str]:
         """Return the names of all options that exist with the chosen algorithm, topology, closing policy and partition."""
         return {name for part in (self, *self._choice_values.values()) for name in type(part).model_fields}
+
+    def ignored(self) -> dict[str, str]:
+        """Return a reason such as "--algorithm is relay" for each option that is set, but does not exist with the chosen values."""
+        choices = {name: CHOICE_OPTIONS[name].choice for name in self._misplaced}
+        return {name: stated(choice, getattr(self, choice)) for name, choice in choices.items()}
 
     def misplaced(self, strict: Collection[str] = ()) -> dict[str, str]:
         """Return an error message for each option that the user set, but that the chosen algorithm, topology, policy or partition ignores.
@@ -477,8 +495,8 @@ class Config(BaseModel):
 
     @property
     def is_iid(self) -> bool:
-        """Whether one peer's samples can replace those of another. In a shared batch, they must be the very same samples."""
-        return self.partition == "iid" or (self.partition == "iid-fixed" and not self.method.shares_batches)
+        """Whether one peer's samples can replace those of another."""
+        return has_iid_data(self.partition, shares_batches=self.method.shares_batches)
 
     @property
     def batch_chunks(self) -> int:
@@ -534,24 +552,6 @@ class ChoiceOption:
         """Return whether `value` is one of the defaults of this option. Files from `grapevine init` contain them, so they are no error with
         an algorithm that does not have the option."""
         return any(str(value).lower() == str(declared.default).lower() for declared in self.fields.values())
-
-
-def default_algorithm(given: Mapping[str, object]) -> str:
-    """Return the default algorithm: the first of `shared-batch`, `relay` and `dpsgd` that supports the `given` options.
-
-    The last two were the defaults of earlier versions.
-    """
-    topology = given.get("topology", "complete")
-    needs_rounds = (
-        given.get("closing", "none") != "none"
-        or given.get("in_flight", "carry") != "carry"
-        or given.get("wire_dtype") not in (None, "fp32")
-        or topology in VARYING
-        or is_plug_in(topology)
-        or (topology != "complete" and given.get("task") == TIMING)
-        or any(name in given and not CHOICE_OPTIONS[name].is_default(given[name]) for name in DPSGDOptions.model_fields)
-    )
-    return "dpsgd" if needs_rounds else "shared-batch" if topology == "complete" else "relay"
 
 
 def _choice_options() -> dict[str, ChoiceOption]:

@@ -11,6 +11,7 @@ from typing import Annotated, ClassVar, Final, Literal, Protocol, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from grapevine.options.plan import has_relative_weights
 from grapevine.options.request import COMPRESS_RATIO
 
 #: The usual number of chunks in a batch.
@@ -178,11 +179,13 @@ class DecentralizedSGD(GradientMixingOptions):
 
     @classmethod
     def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        """With IID data, any sample is as good as another. Local steps already move a model in proportion to their samples."""
-        is_iid = given.get("partition", "iid") in ("iid", "iid-fixed")
-        has_own_step = str(given.get("mix_gradients", False)).lower() in ("false", "0", "no", "off")
-        is_relative = is_iid and has_own_step and str(given.get("local_steps", 1)) == "1"
-        return {**cls.defaults, **({"weighting": "relative"} if is_relative else {})}
+        options = {
+            "algorithm": "dpsgd",
+            "partition": given.get("partition", "iid"),
+            "mix_gradients": str(given.get("mix_gradients", False)).lower() not in ("false", "0", "no", "off"),
+            "local_steps": int(steps) if (steps := str(given.get("local_steps", 1))).isdecimal() else 0,
+        }
+        return {**cls.defaults, **({"weighting": "relative"} if has_relative_weights(options) else {})}
 
     def conflict(self, config: RunOptions) -> str | None:
         if self.mix_gradients and self.mixing_order == "step-first":

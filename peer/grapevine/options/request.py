@@ -38,7 +38,8 @@ class ClusterRequest(NamedTuple):
             late peer from skipping steps.
         words: The script and its arguments, for checkpoints of shared-batch.
         run_seed: The seed for these checkpoints, if this host starts the run.
-        mix_moments: Whether the options let neighbours average Adam's second moments.
+        option_sources: Where the user has set each option.
+        selection: Why Grapevine has selected the algorithm.
         run: The value of `--run`.
         script: The path or module of the script, which names the run if `--run` is not set.
         seed_file: The file in which a site that can restart stores its secret seed.
@@ -68,7 +69,8 @@ class ClusterRequest(NamedTuple):
     trusts_optimizer: bool = False
     freeze_batch_norm: int | None = None
     mix_gradients: bool | None = None
-    mix_moments: bool = False
+    option_sources: Mapping[str, str] = {}
+    selection: str = ""
     run: str | None = None
     script: str = ""
     seed_file: str | None = None

@@ -20,11 +20,11 @@ from grapevine.options.config import (
     SCRIPT,
     Config,
     declared,
-    default_algorithm,
     flag,
     validated,
 )
 from grapevine.options.methods import CLIPS_ONLY_MODELS, STEPS_AFTER_GRADIENTS, LocalStepsOptions
+from grapevine.options.plan import TYPED, Origins, Workload, resolve
 from grapevine.options.plug_ins import OPTION_TABLES, is_plug_in, overridden
 from grapevine.options.request import (
     MIN_BATCH_NORM,
@@ -34,6 +34,7 @@ from grapevine.options.request import (
     SLOTS,
     ClusterRequest,
 )
+from grapevine.options.selection import select_for_script
 from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file, without_removed
 from grapevine.options.topology_file import static_graph
 from grapevine.security.keyring import is_loopback
@@ -64,14 +65,6 @@ OF_GOSSIP: Final = (
     *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
 )
 SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
-_OF_GRAPHS: Final = {
-    "topology",
-    "random_graph_every",
-    "consensus_step",
-    "max_staleness",
-    "clipped_gossip",
-    "mixing_order",
-}
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
 _OWN_STEP: Final = "applies the gradients itself, but a script has its own optimizer; use dpsgd"
@@ -125,6 +118,7 @@ class ScriptOptions:
 
     given: Mapping[str, Any]
     implied: Mapping[str, Any]
+    origins: Origins
 
     @property
     def is_gossip(self) -> bool:
@@ -157,7 +151,6 @@ class ScriptOptions:
             options |= {"local_steps": config.local_steps} if isinstance(config.method, LocalStepsOptions) else {}
         else:
             options = {"peers": SLOTS, "min_peers": total or 1, **options}
-        mixes_only_models = given.get("clipped_gossip") or given.get("mixing_order") == "step-first"
         return ClusterRequest(
             list(addresses),
             options,
@@ -175,8 +168,9 @@ class ScriptOptions:
             reloads_data=given.get("reload_data", False),
             torchrun=given.get("torchrun", False),
             site_steps=given.get("site_steps", 0),
-            mix_gradients=False if mixes_only_models else given.get("mix_gradients"),
-            mix_moments="mix_gradients" not in given and _allows_moments(options),
+            mix_gradients=given.get("mix_gradients"),
+            option_sources=self.origins.sources,
+            selection=self.origins.selection,
             keeps_training=given.get("keep_training", False),
             trusts_optimizer=given.get("trust_optimizer", False),
             freeze_batch_norm=given.get("freeze_batch_norm"),
@@ -223,20 +217,21 @@ def read_options(
         if name not in SCRIPT_OPTIONS or name in ("listen", "run") or is_idle or (name == "peers" and counts_peers):
             del given[name]
     try:
-        return _checked(given, unchanged)
+        return _checked(given, unchanged, typed)
     except ConfigError as error:
         if any(str(error).startswith(f"{flag(name)}: ") for name in in_file):
             raise ConfigError(f"{file}: {error}") from None
         raise
 
 
-def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
+def _checked(given: dict[str, Any], unchanged: set[str], typed: Collection[str]) -> ScriptOptions:
     for name in given:
         if name not in (*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS):
             known = suggest(name, (*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS))
             raise ConfigError(why_not(name) if name in OPTIONS else f"unknown option {name!r}; {known}")
-    implied = _implied(given)
-    is_gossip = implied["algorithm"] != SHARED_BATCH
+    algorithm, reason = select_for_script(given)
+    implied = _script_defaults(given, algorithm)
+    is_gossip = algorithm != SHARED_BATCH
     if "checkpoint" not in given:
         for name in ("resume_changed", "checkpoint_every"):
             if given.get(name, False) is not False:
@@ -260,42 +255,23 @@ def _checked(given: dict[str, Any], unchanged: set[str]) -> ScriptOptions:
     if message := next(chain(_refusals(config, given), misplaced.values(), conflicts), None):
         raise ConfigError(message)
     has_effect = (*OF_ALL, *ONLY_OF_SCRIPTS, *(config.options_in_effect() if is_gossip else ()))
-    return ScriptOptions({name: value for name, value in given.items() if name in has_effect}, implied)
+    given = {name: value for name, value in given.items() if name in has_effect}
+    return ScriptOptions(given, implied, Origins({name: TYPED if name in typed else "file" for name in given}, reason))
 
 
-def _implied(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the algorithm, and the defaults for scripts that do not depend on the cluster."""
+def _script_defaults(given: Mapping[str, Any], algorithm: str) -> dict[str, Any]:
+    """Return the algorithm, and its defaults for scripts that do not depend on the cluster."""
     has_own_data = given.get("partition") == "own"
-    without_steps = {
-        name: value for name, value in given.items() if name not in ("local_steps", "mix_gradients", "mix_moments")
-    }
-    implied: dict[str, Any]
-    if "algorithm" in given:
-        implied = {"algorithm": given["algorithm"]}
-    elif has_own_data and not given.keys() & _OF_GRAPHS:
-        implied = {"algorithm": "ring-all-reduce"}  # it is closest to one machine on non-IID data
-    elif "topology" in given or default_algorithm(without_steps) != SHARED_BATCH:
-        implied = {"algorithm": "dpsgd"}
-    else:
-        implied = {**LOCAL_STEPS} if str(given.get("local_steps", 1)) != "1" else {"algorithm": SHARED_BATCH}
-    if implied["algorithm"] != SHARED_BATCH:
-        implied["weighting"] = "peers" if implied["algorithm"] == "relay" else "samples"
-        is_needed = has_own_data or ("min_peers" in given and implied["algorithm"] not in OPEN_SIZE)
+    implied: dict[str, Any] = {**LOCAL_STEPS} if _has_only_local_steps(given, algorithm) else {"algorithm": algorithm}
+    if algorithm != SHARED_BATCH:
+        implied["weighting"] = "peers" if algorithm == "relay" else "samples"
+        is_needed = has_own_data or ("min_peers" in given and algorithm not in OPEN_SIZE)
         implied["start_timeout"] = PATIENT_SECONDS if is_needed else START_SECONDS
-    has_local_steps = str(given.get("local_steps", 1)) != "1" or implied["algorithm"] in ("slowmo", "diloco", "noloco")
+    has_local_steps = str(given.get("local_steps", 1)) != "1" or algorithm in ("slowmo", "diloco", "noloco")
     # In a single round without a site, the model can forget it.
-    if has_own_data and (has_local_steps or implied["algorithm"] == "ring-all-reduce"):
+    if has_own_data and (has_local_steps or algorithm == "ring-all-reduce"):
         implied["closing"] = "barrier"
     return implied
-
-
-def _allows_moments(options: Mapping[str, Any]) -> bool:
-    """Return whether the options of a script's config allow mixed moments. ClippedGossip limits only models, and top-k saves traffic."""
-    if options["algorithm"] not in MIXING_GRADIENTS or options.get("partition") != "own":
-        return False
-    if options.get("local_steps", 1) > 1 or options.get("clipped_gossip"):
-        return False
-    return bool(options.get("mix_moments", True)) and not str(options.get("wire_dtype")).startswith("top-k")
 
 
 def _has_only_local_steps(given: Mapping[str, Any], algorithm: str) -> bool:
@@ -327,8 +303,10 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
             yield f"{flag(name)}: use at least {least}, not {size!r}"
     if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
-    if given.get("mix_moments") and ("mix_gradients" in given or not _allows_moments(config.model_dump())):
-        yield "--mix-moments: only sites with dpsgd or matcha mix moments, and not with these options; leave it out"
+    if given.get("mix_moments"):
+        options = {**config.model_dump(), "mix_gradients": given.get("mix_gradients")}
+        if not (moments := resolve(options, Workload(is_script=True, is_adam=True)).mix_moments):
+            yield f"--mix-moments: this option has no effect, because {moments.reason}; leave it out"
     if given.get("mix_gradients") and given.get("clipped_gossip"):
         yield CLIPS_ONLY_MODELS
     if given.get("mix_gradients") and given.get("mixing_order") == "step-first":

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from grapevine.options.config import ADAPTIVE_RATES, OPTIONS, REMOVED_OPTIONS, Config, flag, validated
+from grapevine.options.plan import TYPED, Origins
 from grapevine.options.plug_ins import OPTION_TABLES, overridden
 from grapevine.security.secret import VARIABLE
 from grapevine.system.exit_codes import ConfigError
@@ -59,7 +60,8 @@ def load(
         seen: Called with all options that the user set, before validation.
     """
     in_file = from_file(file) if file else {}
-    given = overridden(in_file, _from_environment(environment), command_line)
+    in_environment = _from_environment(environment)
+    given = overridden(in_file, in_environment, command_line)
     seen(given)
     given = without_removed(given)
     task = given.get("task", Config.model_fields["task"].default)
@@ -75,7 +77,11 @@ def load(
             raise
         raise ConfigError(f"{file}: {error}") from None
     unwanted = config.misplaced().keys() - given.keys()
-    config = validated({name: value for name, value in {**defaults, **given}.items() if name not in unwanted})
+    values = {name: value for name, value in {**defaults, **given}.items() if name not in unwanted}
+    places = {"task": defaults, "file": in_file, "environment": in_environment, TYPED: command_line}
+    sources = {name: source for source, names in places.items() for name in names if name in values}
+    config = validated(values)
+    config = config.with_origins(Origins(sources, config.origins.selection))
     return config if "seed" in given else config.with_inherited_seed()
 
 

@@ -16,7 +16,7 @@ from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 from grapevine.channel.shared_memory import remove_file, take_vector
 from grapevine.options.scripts import read_options
 from grapevine.scripts.channel.gossip import MOMENT_PARTS
-from grapevine.scripts.gossip.hooks.gradient_mixing import exchanges_gradients, mixes_moments
+from grapevine.scripts.gossip.hooks.gradient_mixing import complete_plan, exchanges_gradients
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector, as_real
 from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.system.exit_codes import ConfigError
@@ -35,7 +35,10 @@ def sent(*kinds: Callable[..., Optimizer], is_shared: bool = False, **options: o
     request = read_options({"algorithm": "dpsgd", **options}).request(["127.0.0.1:1"], total=4)
     common = nn.Parameter(torch.zeros(1))
     optimizers = [kind([common if is_shared else nn.Parameter(torch.zeros(1))], 0.1) for kind in kinds]
-    found = {"gradients": exchanges_gradients(request, optimizers, None), "moments": mixes_moments(request, optimizers)}
+    found = {
+        "gradients": exchanges_gradients(request, optimizers, None),
+        "moments": complete_plan(request, optimizers).mix_moments,
+    }
     return {name for name in found if found[name]}
 
 

@@ -19,6 +19,7 @@ from grapevine.allreduce.pending import PRESENT
 from grapevine.channel.shared_memory import make_file, map_vector, take_bytes
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.members.site_lengths import Lengths, SitePlan
+from grapevine.options.plan import Workload, resolve_request
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.connection import ENCODING, Message
 from grapevine.scripts.channel.gossip import (
@@ -98,10 +99,10 @@ class Script(ABC):
         self._received: tuple[int, Tensor] | None = None  # a momentum, and the step at which to load it
         size = len(self.vector)
         self.model = PhaseModel("", size, size, "0" * 64, json.dumps({"weight": [0, [size], "torch.float32"]}))
-        self._mixes_gradients = request.mix_gradients
-        if request.mix_gradients is None:
-            self._mixes_gradients = problem.is_adam and request.has_own_data
-        if problem.is_adam and request.mix_moments:
+        plan = resolve_request(request, Workload(is_sgd=not problem.is_adam, is_adam=problem.is_adam))
+        self.model = self.model._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
+        self._mixes_gradients = bool(plan.mix_gradients)
+        if plan.mix_moments:
             path = make_file(4 * (length := Span.whole(size).part(0, MOMENT_PARTS).size))
             self._moments, self.model = map_vector(path, length), self.model._replace(moments_path=str(path))
         if request.sums_gradients or self._mixes_gradients:

@@ -186,7 +186,7 @@ class Ring:
         self.view = View(0, ())
         self._state = state
         self._whole_bytes = whole_bytes
-        self._counts = zeros(2 if state.weighting == "peers" and not state.has_script else 1)  # of this peer
+        self._counts = zeros(2 if state.weighting == "peers" and state.knows_batch_size else 1)  # of this peer
         self._total = zeros(state.params.numel() + len(self._counts))
         self._position = self._first_phase = 0
         self._rows: list[Tensor] = []
@@ -347,7 +347,7 @@ class RingAlgorithm(Algorithm):
         state = self.state
         before = state.samples_clock
         samples = 1 if state.weighting == "samples" else state.batch_size * state.local_steps
-        counts_batches = state.local_steps == 1 and not state.has_script
+        counts_batches = state.local_steps == 1 and state.knows_batch_size
         batches = state.num_batches(done.num_samples) if counts_batches else int(done.num_samples > 0)
         weight = done.num_samples if state.weighting == "samples" else batches
         summed = yield from self.ring.sum(vector, weight, done.num_samples)

@@ -20,7 +20,8 @@ from grapevine.gossip.core.broadcast import Broadcast
 from grapevine.gossip.core.effects import Accumulated, Effects
 from grapevine.gossip.core.outliers import Outliers
 from grapevine.members.anomaly import ALL_NORMAL, Anomaly
-from grapevine.options.methods import NO_OPTIONS, HasParameterServer, Options
+from grapevine.options.methods import NO_OPTIONS, DecentralizedSGD, HasParameterServer, Options
+from grapevine.options.plan import TrainingPlan, Workload, resolve
 from grapevine.wire.compression import FP32, WireFormat, pieces
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, Topology, star
 
@@ -69,6 +70,13 @@ class SecondMoment(NamedTuple):
     correction: float
 
 
+def _plain_plan(mixing_order: str) -> TrainingPlan:
+    return resolve({"algorithm": "dpsgd", "max_staleness": 0, "mixing_order": mixing_order}, Workload())
+
+
+_PLAIN_PLAN: Final = _plain_plan("mix-first")
+
+
 @dataclass(slots=True)
 class PeerState:
     """The training state of one peer, which an algorithm finds in ``self.state``.
@@ -96,11 +104,13 @@ class PeerState:
         quarantines: Whether faulty peers are detected and contained.
         is_withholding: Whether Grapevine has dropped this peer's last update, as an outlier that it could not scale down.
         mean_samples: For a task, the samples of an average peer in a round. 0 means unknown.
-        may_quantize: Whether the user has left ``--wire-dtype`` to Grapevine.
+        may_quantize: Whether Grapevine may quantize what it sends on a slow link, as ``plan.quantization``.
         second_moments: Returns the optimizer's second moments if neighbours average them; otherwise None.
         moment_part: Returns (i, n) if an exchange has only the i-th of n parts of these moments. n is constant, and equal on all peers.
         bottleneck: The edge with the smallest slices, for the report. None if all edges exchange whole models.
         staging: Host memory [d] for the exchanged elements if `params` is on an accelerator, which it never is for a plug-in.
+        plan: The features of this run, such as ``plan.mix_moments``. The default is D-PSGD that waits for whole models, in the mixing
+            order of `options`.
     """
 
     peer: int
@@ -130,8 +140,23 @@ class PeerState:
     bottleneck: Bottleneck | None = None
     moment_part: Callable[[], tuple[int, int]] = lambda: (0, 1)
     staging: Tensor | None = None
+    plan: TrainingPlan = _PLAIN_PLAN
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
+
+    def __post_init__(self) -> None:
+        if self.plan is _PLAIN_PLAN and isinstance(self.options, DecentralizedSGD):
+            self.plan = _plain_plan(self.options.mixing_order)
+
+    @property
+    def knows_batch_size(self) -> bool:
+        """Whether a full step has `batch_size` samples. A script chooses its own batches."""
+        return not self.has_script
+
+    @property
+    def controls_optimizer(self) -> bool:
+        """Whether Grapevine has the raw gradients, and sets the learning rate. A script only reports its rate and its first moments."""
+        return not self.has_script
 
     def begin_round(self, round: int) -> None:
         self._began = round, self.samples_clock

@@ -89,7 +89,7 @@ class Screening:
         self._algorithm = algorithm
         self._judges = Quarantine("update"), Quarantine("buffers"), Quarantine("gradient")
         # A script reports Adam's first moments, in which one spike lasts for many rounds. So they decide only `is_usual_gradient`.
-        self._binding = self._judges[:2] if state.has_script else self._judges
+        self._binding = self._judges if state.controls_optimizer else self._judges[:2]
         self.deferral = Deferral()
         self._recent: deque[Sizes] = deque(maxlen=WINDOW)
         self._published: Sizes = (0.0, 0.0, 0.0, 0.0)
@@ -105,7 +105,7 @@ class Screening:
         """The verdict on this peer, including that of the algorithm. A quarantine comes before a dispute."""
         update, buffers, gradient = (judge.verdicts.get(self._state.peer) for judge in self._judges)
         buffers = buffers and buffers._replace(ratio=buffers.ratio**2)
-        gradient = None if self._state.has_script else gradient
+        gradient = gradient if self._state.controls_optimizer else None
         verdicts = [each for each in (self._algorithm.anomaly, update, buffers, gradient) if each is not None]
         return max(verdicts, key=lambda each: each.is_quarantined, default=None)
 
@@ -149,7 +149,7 @@ class Screening:
         state = self._state
         norms = self._norms = self._norms or self._norms_of(state.params)
         batches, divisor = self._batches(done), self._divisor(done)
-        own_rate = done.learning_rate if state.has_script else 0.0
+        own_rate = 0.0 if state.controls_optimizer else done.learning_rate
         length, buffers = self._norms_of(done.grad_sum if done.displacement is None else done.displacement)
         params, buffers = length / divisor, buffers / divisor
         if done.displacement is None:
@@ -160,7 +160,7 @@ class Screening:
                 max(params, SMALL_GRADIENT) * own_rate,
             )
         else:
-            rate = done.learning_rate if state.has_script else state.base_learning_rate
+            rate = state.base_learning_rate if state.controls_optimizer else done.learning_rate
             harm, params = length, max(params, NEGLIGIBLE * norms[0], SMALL_GRADIENT * rate)
         gradient = done.gradient_norm and max(done.gradient_norm / min(batches, 1.0) ** GROWTH, SMALL_GRADIENT)
         are_large = (harm > HARMLESS * norms[0], buffers > norms[1]) if len(self._recent) < WINDOW else ()
@@ -170,7 +170,7 @@ class Screening:
         return (params, math.sqrt(buffers), gradient, own_rate), early, length  # variances grow with squared inputs
 
     def _batches(self, done: Accumulated) -> float:
-        return done.num_chunks if self._state.has_script else done.num_samples / self._state.batch_size
+        return done.num_samples / self._state.batch_size if self._state.knows_batch_size else done.num_chunks
 
     def _divisor(self, done: Accumulated) -> float:
         """Return the expected ratio between the norm of an update, and that of the mean gradient or the step of one full batch."""
@@ -228,7 +228,7 @@ class Screening:
         if is_normal and not (has_no_limit or self._is_quarantined):
             return "keep"
         # Scaling the gradient does not undo a wrong learning rate: Adam normalizes it, and gradient tracking adds those of other peers.
-        cannot_scale = has_no_limit or (has_wrong_rate and not self._state.has_script) or own[0] == math.inf
+        cannot_scale = has_no_limit or (has_wrong_rate and self._state.controls_optimizer) or own[0] == math.inf
         return "drop" if cannot_scale else "scale"
 
     def _compare_rates(self, others: dict[int, Sizes]) -> bool:

@@ -13,6 +13,7 @@ from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.balancing.shards import ShardAssignment
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
+from grapevine.options.plan import Choice
 
 #: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
 LATER_PHASE: Final = 1 << 40
@@ -73,6 +74,8 @@ class PhaseModel(NamedTuple):
         freeze_batch_norm: The value of `--freeze-batch-norm`, if given.
         sources: The name and the hash of each file of the script, for the checkpoint folder. None if another process reports them.
         moments_path: The file for a part of Adam's second moments, if neighbours average them.
+        mix_gradients: This part of the plan depends on the loop's optimizers.
+        mix_moments: Likewise.
     """
 
     path: str
@@ -87,6 +90,8 @@ class PhaseModel(NamedTuple):
     freeze_batch_norm: int | None = None
     sources: tuple[tuple[str, str], ...] | None = None
     moments_path: str = ""
+    mix_gradients: Choice = Choice(value=False)
+    mix_moments: Choice = Choice(value=False)
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from grapevine.assembly.elasticity import schedule_of_peer
 from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
+from grapevine.assembly.planning import plan_of
 from grapevine.daemon.base_peer import AddressBook
 from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.peer import Peer
@@ -24,7 +25,6 @@ from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.options.config import Config
-from grapevine.options.request import MIXING_GRADIENTS
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
 from grapevine.scripts.daemon.time_left import TimeLeft
@@ -116,10 +116,11 @@ class GossipPeer(Peer):
     def _make_parts(
         self, model: PhaseModel, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
     ) -> Parts:
+        plan = plan_of(config, decided={"mix_gradients": model.mix_gradients, "mix_moments": model.mix_moments})
         self._trainer: ScriptTrainer
         if not model.gradient_path:
             self._trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)
-        elif config.algorithm in MIXING_GRADIENTS:
+        elif plan.mix_gradients:
             self._trainer = NeighborTrainer(vector, model, config, notify)
         else:
             self._trainer = GradientTrainer(vector, model, notify)
@@ -133,6 +134,7 @@ class GossipPeer(Peer):
             trainer.local_optimizer,
             num_params=model.num_params,
             second_moments=None if moments is None else moments.second_moments,
+            plan=plan,
         )
         if moments is not None:
             algorithm.state.moment_part = moments.part

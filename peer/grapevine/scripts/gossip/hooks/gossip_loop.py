@@ -20,7 +20,7 @@ from grapevine.channel.shared_memory import remove_file
 from grapevine.scripts.channel.gossip import LATER_PHASE
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.first_statistics import FirstStatistics
-from grapevine.scripts.gossip.hooks.gradient_mixing import GRADIENT_MIXING_FIX, exchanges_gradients, mixes_moments
+from grapevine.scripts.gossip.hooks.gradient_mixing import GRADIENT_MIXING_FIX, complete_plan, exchanges_gradients
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle
 from grapevine.scripts.gossip.hooks.loop_end import LoopEnd
@@ -395,7 +395,7 @@ class GossipLoop(Engine):
     def _join(self) -> Participant:
         request, optimizers = self._request, self.gradients.optimizers
         opaque = self.gradients.find_opaque()
-        has_moments = opaque is None and mixes_moments(request, optimizers)
+        plan = complete_plan(request, optimizers, opaque)
         exchanges = exchanges_gradients(request, optimizers, opaque)
         self.gradients.losses.is_local = not exchanges
         if exchanges and not (request.sums_gradients or request.has_own_data):
@@ -406,10 +406,11 @@ class GossipLoop(Engine):
             try:
                 model = ModelVector(optimizers, earlier, has_own_data=request.has_own_data)
                 files.callback(remove_file, Path((message := model.message).path))
+                message = message._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
                 if slots := GradientSlots(model) if exchanges else None:
                     files.callback(remove_file, slots.path)
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
-                if moments := SecondMoments(model) if has_moments else None:
+                if moments := SecondMoments(model) if plan.mix_moments else None:
                     files.callback(remove_file, moments.path)
                     message = message._replace(moments_path=str(moments.path))
             except OSError as error:

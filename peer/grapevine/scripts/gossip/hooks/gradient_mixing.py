@@ -1,4 +1,4 @@
-"""Decides whether a script exchanges gradients or Adam's second moments besides its model. bench/mixed_gradients.py compares them."""
+"""Completes a script's plan with its optimizers, which decide about mixed gradients and moments. See bench/mixed_gradients.py."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Final
 
 from torch.optim import ASGD, LBFGS, SGD, Optimizer
 
-from grapevine.options.request import MIXING_GRADIENTS, ClusterRequest
+from grapevine.options.plan import TrainingPlan, Workload, resolve_request
+from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.hooks.second_moments import has_second_moments
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.state.optimizer_state import parameters_of
@@ -26,18 +27,17 @@ ONLY_MODELS: Final = (
 )
 
 
-def mixes_moments(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> bool:
-    """Return whether neighbours average Adam's second moments."""
-    if not (request.mix_moments and _has_only_adam(optimizers)):
-        return False
-    ids = [key for each in filter(has_second_moments, optimizers) for key in {*map(id, parameters_of(each))}]
-    return len(ids) == len({*ids})  # an element has room for one moment
-
-
-def _has_only_adam(optimizers: Sequence[Optimizer]) -> bool:
-    """Return whether there are adaptive optimizers, and all are Adam or AdamW."""
+def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None = None) -> TrainingPlan:
+    """Return the plan for the optimizers of a script's first step. `exchanges_gradients` describes `opaque`."""
     adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
-    return bool(adaptive) and all(map(has_second_moments, adaptive))
+    ids = [key for each in filter(has_second_moments, optimizers) for key in {*map(id, parameters_of(each))}]
+    workload = Workload(
+        is_sgd=not adaptive,
+        is_adam=bool(adaptive) and all(map(has_second_moments, adaptive)),
+        shares_parameters=len(ids) != len({*ids}),
+        is_opaque=opaque is not None,
+    )
+    return resolve_request(request, workload)
 
 
 def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
@@ -49,7 +49,7 @@ def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]
     Raises:
         ClusterError: An option needs gradients that must stay private.
     """
-    is_wanted = request.sums_gradients or mixes_gradients(request, optimizers)
+    is_wanted = request.sums_gradients or bool(complete_plan(request, optimizers).mix_gradients)
     if opaque is None or not is_wanted:
         return is_wanted
     needs_loss = any(isinstance(each, LBFGS) for each in optimizers)
@@ -60,18 +60,3 @@ def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]
     if not needs_loss:
         print_warning(ONLY_MODELS.format(name=opaque))
     return False
-
-
-def mixes_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> bool:
-    """Return the value of --mix-gradients, or else its default."""
-    if request.options.get("algorithm") not in MIXING_GRADIENTS or request.local_steps > 1:
-        return False
-    if request.mix_gradients is not None:
-        return request.mix_gradients
-    wire = request.options.get("wire_dtype") or "fp32"
-    # The steps of SGD are linear in the gradients, so mixing the models averages them already.
-    if all(isinstance(each, SGD | ASGD) for each in optimizers) or wire.startswith("top-k"):
-        return False
-    saves_traffic = wire != "fp32" or request.preset == "wan" or request.options["algorithm"] == "matcha"
-    # With IID data, the second moments of Adam agree by themselves, and the second wait costs more than it gains.
-    return request.has_own_data or not (saves_traffic or _has_only_adam(optimizers))

@@ -1,0 +1,473 @@
+"""Resolve the options and the workload of a run to a `TrainingPlan`, which states what the run does, and why.
+
+`FEATURES` lists what each feature requires. The round, the report and docs/reference/algorithms.md all follow from this table.
+selection.py selects the algorithm before, because the other defaults depend on it. Scripts load this module, so it imports neither
+pydantic nor torch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from grapevine.options.request import MIXING_GRADIENTS, SHARED_BATCH, ClusterRequest
+
+#: The source of an option that the user has typed, and that of an option that nobody has set.
+TYPED, DEFAULT = "command line", "default"
+
+
+class Choice(NamedTuple):
+    """One decision of a plan. It is true if its value is.
+
+    Attributes:
+        reason: Why a feature is off, or why Grapevine has selected the value. Otherwise empty.
+        source: Where the deciding option was set, as in `Origins.sources`.
+    """
+
+    value: bool | str
+    reason: str = ""
+    source: str = DEFAULT
+
+    def __bool__(self) -> bool:
+        return bool(self.value)
+
+
+class Workload(NamedTuple):
+    """What a plan needs to know about the task or script.
+
+    Attributes:
+        is_sgd: Whether all optimizers of a script are SGD, with or without momentum.
+        is_adam: Whether there are adaptive optimizers, and all are Adam or AdamW.
+        shares_parameters: Whether a parameter has several of these Adams.
+        is_opaque: Whether an optimizer must step with its local gradients, which must not leave the peer.
+        fits_device: Whether an accelerator can hold the peer's model and its optimizer.
+    """
+
+    is_script: bool = False
+    is_sgd: bool = False
+    is_adam: bool = False
+    shares_parameters: bool = False
+    is_opaque: bool = False
+    fits_device: bool = False
+
+
+class Traits(NamedTuple):
+    """The class attributes of the algorithm on which a plan depends. The defaults are those of D-PSGD."""
+
+    tolerates_staleness: bool = True
+    steps_locally: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Origins:
+    """Where the options come from. Two configs with the same values are equal, whatever their origins are.
+
+    Attributes:
+        sources: For each option that is set: "command line", "environment", "file", "task", or "given" by the cluster or a program.
+        selection: Why Grapevine has selected the algorithm. Empty if the algorithm is set, or is the default.
+    """
+
+    sources: Mapping[str, str] = field(default_factory=dict, compare=False)
+    selection: str = field(default="", compare=False)
+
+    def of(self, option: str) -> str:
+        return self.sources.get(option, DEFAULT)
+
+
+class Facts(NamedTuple):
+    """The input of the requirements: the workload, the traits, and the options. An absent option has the default in this class."""
+
+    workload: Workload
+    traits: Traits
+    algorithm: str = SHARED_BATCH
+    closing: str = "first"
+    partition: str = "iid"
+    weighting: str = "peers"
+    preset: str = "local"
+    mixing_order: str = "auto"
+    wire_dtype: str | None = None
+    local_steps: int = 1
+    chunks: int = 0
+    max_staleness: int | None = None
+    clipped_gossip: int | None = None
+    mix_gradients: bool | None = None
+    mix_moments: bool = True
+    compress: bool = False
+    checkpoint: object = None
+
+    @property
+    def is_iid(self) -> bool:
+        return has_iid_data(self.partition, shares_batches=self.algorithm == SHARED_BATCH)
+
+
+def has_iid_data(partition: object, *, shares_batches: bool) -> bool:
+    """Return whether one peer's samples can replace those of another. In a shared batch, they must be the very same samples."""
+    return partition == "iid" or (partition == "iid-fixed" and not shares_batches)
+
+
+class Requirement(NamedTuple):
+    """A condition for a feature.
+
+    Attributes:
+        text: The condition, for the manual.
+        option: The option that decides it, or "" if the workload does.
+        reason: Why it does not hold. The default states the value of `option`.
+        scope: The runs to which it applies, for the manual. Empty for all.
+    """
+
+    text: str
+    option: str
+    holds: Callable[[Facts], object]
+    reason: str = ""
+    scope: str = ""
+
+    def unless(self, is_exempt: Callable[[Facts], object], scope: str) -> Requirement:
+        """Return a requirement that applies only within the `scope`."""
+        return self._replace(scope=scope, holds=lambda run: is_exempt(run) or self.holds(run))
+
+
+class Feature(NamedTuple):
+    """A feature is on if all its requirements hold. Otherwise the first one that fails is the reason.
+
+    Attributes:
+        option: The option that asks for it, if there is one.
+    """
+
+    title: str
+    option: str
+    requirements: tuple[Requirement, ...]
+
+
+def _script_default(requirement: Requirement) -> Requirement:
+    return requirement.unless(lambda run: run.mix_gradients, "without `--mix-gradients`")
+
+
+def _script_default_with_iid_data(requirement: Requirement) -> Requirement:
+    return requirement.unless(lambda run: run.mix_gradients or not run.is_iid, "without `--mix-gradients`, on IID data")
+
+
+_DECENTRALIZED = Requirement("`dpsgd` or `matcha`", "algorithm", lambda run: run.algorithm in MIXING_GRADIENTS)
+_TASK = Requirement("a task", "", lambda run: not run.workload.is_script, "a script steps its own optimizer")
+_ONE_STEP = Requirement("no `--local-steps`", "local_steps", lambda run: run.local_steps == 1)
+_NON_IID = Requirement("non-IID data", "partition", lambda run: not run.is_iid)
+# ClippedGossip needs the distances of whole models on the host, and limits nothing else.
+_NO_CLIPPING = Requirement("no `--clipped-gossip`", "clipped_gossip", lambda run: not run.clipped_gossip)
+# Gradients or moments would be many times as large as the model's payload.
+_DENSE = Requirement("no `--wire-dtype top-k`", "wire_dtype", lambda run: not str(run.wire_dtype).startswith("top-k"))
+_NOT_OPAQUE = Requirement(
+    "an optimizer whose gradients may leave the peer",
+    "",
+    lambda run: not run.workload.is_opaque,
+    "the optimizer needs its local gradients",
+)
+_OWN_GRADIENTS = Requirement(
+    "no mixed gradients", "mix_gradients", lambda run: _failed(_GRADIENTS, run), "gradients are mixed"
+)
+_NO_WAITING = (
+    Requirement("no `--closing barrier`", "closing", lambda run: run.closing != "barrier"),
+    Requirement("no `--max-staleness 0`", "max_staleness", lambda run: run.max_staleness != 0),
+)
+_SLICES = (
+    _DECENTRALIZED,
+    Requirement("`--mixing-order auto`", "mixing_order", lambda run: run.mixing_order == "auto"),
+    *_NO_WAITING,
+    _NO_CLIPPING,
+)
+_GRADIENTS: tuple[Requirement, ...] = (
+    _DECENTRALIZED,
+    Requirement(
+        "`--mix-gradients`, or a script without `--no-mix-gradients`",
+        "mix_gradients",
+        lambda run: run.workload.is_script if run.mix_gradients is None else run.mix_gradients,
+    ),
+    _ONE_STEP,
+    _NO_CLIPPING,
+    Requirement("no `--mixing-order step-first`", "mixing_order", lambda run: run.mixing_order != "step-first"),
+    _NOT_OPAQUE,
+    # The steps of SGD are linear in the gradients, so mixing the models averages them already.
+    _script_default(Requirement("not only SGD", "", lambda run: not run.workload.is_sgd, "the optimizer is SGD")),
+    _script_default(_DENSE),
+    # With IID data, the second moments of Adam agree by themselves, and the second wait costs more than it gains.
+    _script_default_with_iid_data(
+        Requirement("neither Adam nor AdamW", "", lambda run: not run.workload.is_adam, "Adam has IID data")
+    ),
+    # These options show that traffic matters.
+    _script_default_with_iid_data(Requirement("not `matcha`", "algorithm", lambda run: run.algorithm != "matcha")),
+    _script_default_with_iid_data(Requirement("no `--preset wan`", "preset", lambda run: run.preset != "wan")),
+    _script_default_with_iid_data(
+        Requirement("no `--wire-dtype` but `fp32`", "wire_dtype", lambda run: run.wire_dtype in (None, "fp32"))
+    ),
+)
+_MOMENTS = (
+    _DECENTRALIZED,
+    Requirement("no `--no-mix-moments`", "mix_moments", lambda run: run.mix_moments),
+    _NON_IID,
+    Requirement("Adam or AdamW", "", lambda run: run.workload.is_adam, "the optimizer is not torch's Adam or AdamW"),
+    Requirement(
+        "one Adam for each parameter", "", lambda run: not run.workload.shares_parameters, "a parameter has two Adams"
+    ),
+    _ONE_STEP,  # the optimizer would have seen gradients that the quarantine has not limited
+    _NO_CLIPPING,
+    _DENSE,
+    _NOT_OPAQUE,
+    Requirement(
+        "no `--mix-gradients`, nor a script's `--no-mix-gradients`",
+        "mix_gradients",
+        lambda run: run.mix_gradients is None if run.workload.is_script else not run.mix_gradients,
+    ),
+)
+#: When `--weighting` defaults to relative. With IID data, any sample is as good as another. Local steps already move a model in
+#: proportion to their samples.
+RELATIVE_WEIGHTS: Final = (
+    _DECENTRALIZED,
+    _TASK,
+    Requirement("IID data", "partition", lambda run: run.is_iid),
+    _ONE_STEP,
+    _OWN_GRADIENTS,
+)
+_HAS_WEIGHTS = (
+    Requirement("not `relay`", "algorithm", lambda run: run.algorithm != "relay"),
+    Requirement(
+        "not `shared-batch` on IID data", "algorithm", lambda run: run.algorithm != SHARED_BATCH or not run.is_iid
+    ),
+)
+
+#: The features, by their attribute in `TrainingPlan`.
+FEATURES: Final[Mapping[str, Feature]] = {
+    "carried_exchanges": Feature(
+        "carried exchanges",
+        "max_staleness",
+        (
+            Requirement(
+                "`dpsgd`, `matcha`, `choco-sgd`, or a plug-in that tolerates staleness",
+                "algorithm",
+                lambda run: run.traits.tolerates_staleness,
+            ),
+            *_NO_WAITING,
+        ),
+    ),
+    "slices": Feature("slices", "mixing_order", _SLICES),
+    "quantization": Feature(
+        "automatic quantization",
+        "",
+        (
+            *(each.unless(lambda run: run.algorithm == SHARED_BATCH, "except with `shared-batch`") for each in _SLICES),
+            Requirement("no `--wire-dtype`", "wire_dtype", lambda run: run.wire_dtype is None),
+        ),
+    ),
+    "mix_during_computation": Feature(
+        "mixing during the computation",
+        "",
+        (*_SLICES, _OWN_GRADIENTS, _ONE_STEP.unless(lambda run: run.workload.is_script, "for a task")),
+    ),
+    "mix_gradients": Feature("mixed gradients", "mix_gradients", _GRADIENTS),
+    "mix_moments": Feature("mixed moments", "mix_moments", _MOMENTS),
+    "sample_weights": Feature(
+        "sample weights",
+        "weighting",
+        (
+            *_HAS_WEIGHTS,
+            Requirement("`--weighting samples` or `relative`", "weighting", lambda run: run.weighting != "peers"),
+        ),
+    ),
+    "spreading": Feature(
+        "spreading",
+        "",
+        (
+            _TASK,
+            Requirement("no outer optimizer", "algorithm", lambda run: not run.traits.steps_locally),
+            _NON_IID,
+            Requirement("`--chunks 0`", "chunks", lambda run: not run.chunks),
+            Requirement("`--weighting peers`", "weighting", lambda run: run.weighting == "peers"),
+            _ONE_STEP,
+        ),
+    ),
+    "mix_on_device": Feature(
+        "mixing on the device",
+        "",
+        (
+            _DECENTRALIZED,
+            _TASK,
+            Requirement(
+                "an accelerator with room for the model and a torch optimizer",
+                "",
+                lambda run: run.workload.fits_device,
+                "the peer's model is in host memory",
+            ),
+            _ONE_STEP,  # the optimizer is then on the device anyway
+            _OWN_GRADIENTS,
+            _NO_CLIPPING,
+        ),
+    ),
+}
+#: What other options need to have an effect. Most of their values are errors otherwise, but their defaults are accepted.
+_NEEDS: Final[Mapping[str, tuple[Requirement, ...]]] = {
+    "weighting": _HAS_WEIGHTS,
+    "quarantine": (Requirement("gossip", "algorithm", lambda run: run.algorithm != SHARED_BATCH),),
+    "in_flight": (Requirement("rounds", "algorithm", lambda run: run.closing != "none"),),
+    "compress_ratio": (Requirement("`--compress`", "compress", lambda run: run.compress),),
+    "checkpoint_every": (Requirement("`--checkpoint`", "checkpoint", lambda run: run.checkpoint),),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingPlan:
+    """What a run does. `resolve` builds it.
+
+    Attributes:
+        mixing_order: The order that runs: "auto" only with slices, else "step-first" or "mix-first". "" if the algorithm has its own.
+        carried_exchanges: Whether an exchange may end in a later round.
+        slices: Whether a slow edge exchanges a part of the model in each round.
+        quantization: Whether Grapevine may quantize what it sends on a slow link.
+        mix_during_computation: Whether slices may change the model while the trainer computes.
+        mix_gradients: Whether neighbours average their gradients.
+        mix_moments: Whether neighbours average Adam's second moments.
+        sample_weights: Whether an update counts in proportion to its samples.
+        spreading: Whether a straggler's whole batch is spread over as many rounds as it took.
+        mix_on_device: Whether the peer's model is on the accelerator.
+        sources: The pairs of `Origins.sources`.
+        warnings: A message for each typed option that has no effect.
+    """
+
+    algorithm: Choice
+    mixing_order: Choice
+    carried_exchanges: Choice
+    slices: Choice
+    quantization: Choice
+    mix_during_computation: Choice
+    mix_gradients: Choice
+    mix_moments: Choice
+    sample_weights: Choice
+    spreading: Choice
+    mix_on_device: Choice
+    workload: Workload
+    sources: tuple[tuple[str, str], ...]
+    warnings: tuple[str, ...]
+
+    def describe(self) -> str:
+        """Return one line with the algorithm, the features that are on, and those that another option than --algorithm has turned off."""
+        choices: dict[str, Choice] = {feature.title: getattr(self, name) for name, feature in FEATURES.items()}
+        parts = [
+            f"plan: {self.algorithm.value}" + (f", because {self.algorithm.reason}" if self.algorithm.reason else "")
+        ]
+        if self.mixing_order:
+            parts.append(f"mixing order {self.mixing_order.value}")
+        if on := [title for title, choice in choices.items() if choice]:
+            parts.append(f"on: {', '.join(on)}")
+        off: dict[str, list[str]] = {}
+        for title, choice in choices.items():
+            if not choice and choice.source != DEFAULT and choice.reason != stated("algorithm", self.algorithm.value):
+                off.setdefault(choice.reason, []).append(title)
+        return "; ".join([*parts, *(f"off, because {reason}: {', '.join(titles)}" for reason, titles in off.items())])
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the plan as JSON values, for the report."""
+        names = ("algorithm", "mixing_order", *FEATURES)
+        return {
+            **{name: getattr(self, name)._asdict() for name in names},
+            "sources": [{"option": option, "source": source} for option, source in self.sources],
+            "warnings": list(self.warnings),
+        }
+
+
+def resolve(
+    options: Mapping[str, Any],
+    workload: Workload,
+    traits: Traits | None = None,
+    origins: Origins | None = None,
+    *,
+    decided: Mapping[str, Choice] | None = None,
+    ignored: Mapping[str, str] | None = None,
+) -> TrainingPlan:
+    """Return the plan of a run.
+
+    Args:
+        options: The validated values by name, with the algorithm.
+        decided: The features that a script has resolved in its own process, where its optimizers are.
+        ignored: Why the algorithm, topology, closing policy or partition lacks an option, by its name.
+    """
+    origins, ignored = origins or Origins(), ignored or {}
+    run = _facts({name: options[name] for name in options if name not in ignored}, workload, traits or Traits())
+    choices = {name: _choose(feature, run, origins) for name, feature in FEATURES.items()} | dict(decided or {})
+    without_effect = dict(_without_effect(run, choices)) | dict(ignored)
+    if str(options.get("local_steps")) == "1":  # an algorithm without this option makes one step too
+        without_effect.pop("local_steps", None)
+    return TrainingPlan(
+        algorithm=Choice(run.algorithm, origins.selection, origins.of("algorithm")),
+        mixing_order=_mixing_order(run, choices, origins),
+        **choices,
+        workload=workload,
+        sources=tuple(sorted(origins.sources.items())),
+        warnings=tuple(
+            f"{_spelled(name, options[name])} has no effect, because {reason}"
+            for name, reason in without_effect.items()
+            if origins.of(name) == TYPED and name in options
+        ),
+    )
+
+
+def resolve_request(request: ClusterRequest, workload: Workload) -> TrainingPlan:
+    """Return the plan of a script from its own options. Its daemon takes mixed gradients and mixed moments from it."""
+    options = {**request.options, "mix_gradients": request.mix_gradients}
+    return resolve(
+        options, workload._replace(is_script=True), origins=Origins(request.option_sources, request.selection)
+    )
+
+
+def has_relative_weights(options: Mapping[str, Any]) -> bool:
+    """Return whether a task with these options defaults to `--weighting relative`."""
+    return _failed(RELATIVE_WEIGHTS, _facts(options, Workload(), Traits())) is None
+
+
+def stated(option: str, value: object) -> str:
+    """Return a clause such as "--local-steps is 4"."""
+    text = "not set" if value is None else "on" if value is True else "off" if value is False else value
+    return f"{_spelled(option, value=True)} is {text}"
+
+
+def _spelled(option: str, value: object) -> str:
+    name = option.replace("_", "-")
+    return f"--{name}" if value is True else f"--no-{name}" if value is False else f"--{name} {value}"
+
+
+def _facts(options: Mapping[str, Any], workload: Workload, traits: Traits) -> Facts:
+    return Facts(workload, traits, **{name: options[name] for name in Facts._field_defaults if name in options})
+
+
+def _failed(requirements: Iterable[Requirement], run: Facts) -> Requirement | None:
+    return next((each for each in requirements if not each.holds(run)), None)
+
+
+def _reason(failed: Requirement, run: Facts) -> str:
+    return failed.reason or stated(failed.option, getattr(run, failed.option))
+
+
+def _choose(feature: Feature, run: Facts, origins: Origins) -> Choice:
+    if failed := _failed(feature.requirements, run):
+        return Choice(value=False, reason=_reason(failed, run), source=origins.of(failed.option))
+    return Choice(value=True, source=origins.of(feature.option))
+
+
+def _mixing_order(run: Facts, choices: Mapping[str, Choice], origins: Origins) -> Choice:
+    slices = choices["slices"]
+    if not _DECENTRALIZED.holds(run):
+        return slices._replace(value="")
+    if slices or run.mixing_order != "auto":
+        return Choice(run.mixing_order, source=origins.of("mixing_order"))
+    return slices._replace(value="mix-first" if choices["mix_gradients"] else "step-first")
+
+
+def _without_effect(run: Facts, choices: Mapping[str, Choice]) -> Iterator[tuple[str, str]]:
+    """Yield each option whose value the run does not follow, and the reason."""
+    wanted = {
+        "carried_exchanges": run.max_staleness,
+        "slices": run.mixing_order == "auto",
+        "mix_moments": run.mix_moments,
+    }
+    for name, is_wanted in wanted.items():
+        if is_wanted and not choices[name]:
+            yield FEATURES[name].option, choices[name].reason
+    for option, requirements in _NEEDS.items():
+        if failed := _failed(requirements, run):
+            yield option, _reason(failed, run)
