@@ -119,7 +119,7 @@ class Config(BaseModel):
     algorithm: Alike[str] = Field(
         "shared-batch",
         description="How the peers combine their models or gradients. Use module:Class for a plug-in, or a built-in algorithm (default: "
-        "shared-batch; relay with --topology; dpsgd with a plug-in topology or round options such as --closing)",
+        "shared-batch; relay with a fixed --topology and plain SGD; otherwise dpsgd with --topology or round options such as --closing)",
     )
     topology: Alike[str] = Field(
         "ring",

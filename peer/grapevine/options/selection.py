@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from grapevine.options.methods import METHODS, DPSGDOptions
 from grapevine.options.plan import stated
-from grapevine.options.plug_ins import is_plug_in
+from grapevine.options.plug_ins import is_class_spec, is_plug_in
 from grapevine.options.request import SHARED_BATCH
 from grapevine_topology import VARYING
 
@@ -32,8 +32,14 @@ class Selection(NamedTuple):
     reason: str = ""
 
 
-def select_for_task(given: Mapping[str, object]) -> Selection:
-    """Return the first of `shared-batch`, `relay` and `dpsgd` that supports the `given` options."""
+def select_for_task(given: Mapping[str, object], *, has_own_optimizer: bool | None = None) -> Selection:
+    """Return the first of `shared-batch`, `relay` and `dpsgd` that suits the `given` options.
+
+    The weights of relay are tuned for plain SGD. With momentum, its stale updates can ruin the model.
+
+    Args:
+        has_own_optimizer: Whether the task overrides `optimizer()`. If this is unknown, only a built-in task can get relay.
+    """
     if "algorithm" in given:
         return Selection(str(given["algorithm"]))
     if cause := next(_needing_rounds(given), None):
@@ -43,7 +49,21 @@ def select_for_task(given: Mapping[str, object]) -> Selection:
     graph = stated("topology", given["topology"])
     if given.get("task") == "timing":
         return Selection("dpsgd", f"{graph} and the task has no model")
-    return Selection("relay", graph)
+    if given.get("closing") == "none":  # dpsgd would refuse it
+        return Selection("relay", f"{graph} and --closing is none (relay is tuned only for plain SGD)")
+    if given.get("optimizer", "sgd") != "sgd":
+        return Selection("dpsgd", f"{graph} and {stated('optimizer', given['optimizer'])}")
+    if has_own_optimizer:
+        return Selection("dpsgd", f"{graph} and the task has its own optimizer")
+    if has_own_optimizer is None and is_class_spec(str(given.get("task", ""))):
+        return Selection("dpsgd", f"{graph} and the optimizer is unknown")
+    return Selection("relay", f"{graph} and the optimizer is plain SGD")
+
+
+def depends_on_optimizer(given: Mapping[str, object]) -> bool:
+    """Return whether these options of a task leave the choice between `relay` and `dpsgd` to its optimizer."""
+    with_sgd = select_for_task({**given, "optimizer": "sgd"}, has_own_optimizer=False)
+    return with_sgd.algorithm != select_for_task(given, has_own_optimizer=True).algorithm
 
 
 def select_for_script(given: Mapping[str, object]) -> Selection:

@@ -14,6 +14,7 @@ from pathlib import Path
 from grapevine.options.config import ADAPTIVE_RATES, OPTIONS, REMOVED_OPTIONS, Config, flag, validated
 from grapevine.options.plan import TYPED, Origins
 from grapevine.options.plug_ins import OPTION_TABLES, overridden
+from grapevine.options.selection import Selection
 from grapevine.security.secret import VARIABLE
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.text_file import parse_toml, read_text
@@ -48,6 +49,7 @@ def load(
     file: Path | None = None,
     defaults_of: Callable[[str], Mapping[str, object]] = lambda task: {},
     seen: Callable[[Mapping[str, object]], None] = lambda given: None,
+    select: Callable[[Config], Selection] | None = None,
 ) -> Config:
     """Build the config of a run from the user's options and the defaults. Raise ConfigError if an option is invalid.
 
@@ -58,6 +60,7 @@ def load(
         file: The config file, or None.
         defaults_of: Returns the defaults that a task sets.
         seen: Called with all options that the user set, before validation.
+        select: Returns the final algorithm, given the config with the one that the options alone select.
     """
     in_file = from_file(file) if file else {}
     in_environment = _from_environment(environment)
@@ -81,7 +84,10 @@ def load(
     places = {"task": defaults, "file": in_file, "environment": in_environment, TYPED: command_line}
     sources = {name: source for source, names in places.items() for name in names if name in values}
     config = validated(values)
-    config = config.with_origins(Origins(sources, config.origins.selection))
+    algorithm, reason = select(config) if select else (config.algorithm, config.origins.selection)
+    if algorithm != config.algorithm:  # it then counts as set, so a host that joins gets it too
+        config = validated({**values, "algorithm": algorithm})
+    config = config.with_origins(Origins(sources, reason))
     return config if "seed" in given else config.with_inherited_seed()
 
 

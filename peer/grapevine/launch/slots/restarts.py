@@ -22,8 +22,15 @@ class Restarts:
         self._config, self._peer, self._folder = config, peer, config.checkpoint
         # Only what the user has set, so that an upgrade with new options or defaults leaves the command the same.
         of_run = options_of_run(config.model_dump(mode="json", exclude_defaults=True, exclude_unset=True))
+        if config.origins.selection:
+            of_run.pop("algorithm", None)
         self._command = {**of_run, "resume": config.resume}
         self._is_repeated = self._folder is not None and notes.has_started(self._folder, peer, self._command)
+
+    @property
+    def continues(self) -> bool:
+        """Whether the same command has already written a checkpoint, so that its `--resume` has taken effect."""
+        return self._folder is not None and self._is_repeated and bool(files_of(self._folder, self._peer))
 
     def has_ended(self) -> bool:
         """Return whether the run of this command has reached its limits. Raise Fatal if it has ended with an error."""
@@ -33,8 +40,8 @@ class Restarts:
 
     def config(self) -> Config:
         """Return the options for this start. `--resume` becomes auto once the same command has written a checkpoint."""
-        config, folder = self._config, self._folder
-        if config.resume == "auto" or folder is None or not (self._is_repeated and files_of(folder, self._peer)):
+        config = self._config
+        if config.resume == "auto" or not self.continues:
             return config
         log.warning(
             "peer %d: --resume %s took effect at an earlier start, so the run continues; to start again, add --run with a new name",

@@ -1,0 +1,57 @@
+"""Complete the selection of a task's algorithm with the facts that the options lack: its optimizer, and its checkpoints."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from grapevine.options.config import Config
+from grapevine.options.plug_ins import is_class_spec
+from grapevine.options.selection import Selection, depends_on_optimizer, select_for_task
+
+
+def select(config: Config) -> Selection:
+    """Return the algorithm of a command. A run that resumes on a fixed graph keeps `relay` or `dpsgd`, unless its optimizer changes."""
+    given = config.model_dump(exclude_unset=True)
+    if not depends_on_optimizer(given):
+        return Selection(config.algorithm, config.origins.selection)
+    selected = select_for_task(given, has_own_optimizer=_has_own_optimizer(config.task))
+    saved = _resumed_settings(config)
+    algorithm, has_same_optimizer = saved.get("algorithm"), saved.get("optimizer") == config.optimizer
+    if algorithm in ("relay", "dpsgd") and algorithm != selected.algorithm and has_same_optimizer:
+        return Selection(str(algorithm), "the run resumes from a checkpoint of this algorithm")
+    return selected
+
+
+def _has_own_optimizer(task: str) -> bool:
+    if not is_class_spec(task):
+        return False  # this avoids the import of torch
+    from grapevine.training.loading import load_task_class
+    from grapevine.training.task import Task
+
+    return load_task_class(task).optimizer is not Task.optimizer
+
+
+def _resumed_settings(config: Config) -> Mapping[str, object]:
+    """Return the settings in the newest readable checkpoint from which this host would resume. The peers report damaged files."""
+    if config.resume in ("auto", "never") and not (config.checkpoint and os.path.isdir(config.checkpoint)):
+        return {}
+    from grapevine.checkpoints.checkpoints import files_of
+    from grapevine.checkpoints.snapshot import BadSnapshot, read
+    from grapevine.launch.slots.restarts import Restarts
+
+    is_own = config.resume == "auto" or Restarts(config, config.peer or 0).continues
+    path = config.checkpoint if is_own else None if config.resume == "never" else Path(config.resume)
+    if path is None:
+        return {}
+    peers = {*range(config.peers), config.peer or 0}
+    with suppress(OSError):
+        files = [path] if path.is_file() else [file for peer in peers for file in files_of(path, peer)]
+        for file in sorted(files, key=lambda file: file.name, reverse=True):
+            with suppress(BadSnapshot):
+                settings = read(file, values=False).settings
+                if not is_own or settings.get("run") == config.run:
+                    return settings
+    return {}
