@@ -362,6 +362,7 @@ def make_algorithm(
     num_params: int | None = None,
     second_moments: Callable[[], Iterable[SecondMoment]] | None = None,
     plan: TrainingPlan | None = None,
+    tensor_sizes: Sequence[int] = (),
 ) -> Algorithm:
     """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
 
@@ -374,6 +375,7 @@ def make_algorithm(
         num_params: For a script, how many elements of `params` are parameters rather than buffers.
         second_moments: For a script, returns the second moments of its Adam if neighbours average them.
         plan: The plan of a script. That of a task follows from `optimizer` and `params`.
+        tensor_sizes: For a script, the number of elements of each tensor in `params`.
     """
     is_adam = isinstance(optimizer, MasterOptimizer) and optimizer.is_adam
     plan = plan or plan_of(config, Workload(is_adam=is_adam, fits_device=not params.is_cpu))
@@ -400,6 +402,7 @@ def make_algorithm(
         plan=plan,
         second_moments=second_moments,
         staging=None if params.is_cpu else torch.empty(params.shape, pin_memory=True),
+        tensor_sizes=optimizer.tensor_sizes if isinstance(optimizer, MasterOptimizer) else tuple(tensor_sizes),
     )
     if isinstance(optimizer, MasterOptimizer):
         state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor

@@ -67,7 +67,7 @@ class MasterOptimizer:
             model: The module that the task trains in this process.
         """
         self._task = task
-        self.num_params = layout.num_params
+        self.num_params, self.tensor_sizes = layout.num_params, tuple(layout.sizes)
         self._x = x
         #: Returns a newer estimate of `planned`, or 0.
         self.projected: Callable[[], int] = lambda: 0

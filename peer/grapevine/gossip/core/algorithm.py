@@ -111,6 +111,7 @@ class PeerState:
         staging: Host memory [d] for the exchanged elements if `params` is on an accelerator, which it never is for a plug-in.
         plan: The features of this run, such as ``plan.mix_moments``. The default is D-PSGD that waits for whole models, in the mixing
             order of `options`.
+        tensor_sizes: The number of elements of each tensor in `params`. Empty if they are unknown.
     """
 
     peer: int
@@ -141,6 +142,7 @@ class PeerState:
     moment_part: Callable[[], tuple[int, int]] = lambda: (0, 1)
     staging: Tensor | None = None
     plan: TrainingPlan = _PLAIN_PLAN
+    tensor_sizes: tuple[int, ...] = ()
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
 
@@ -210,6 +212,11 @@ class PeerState:
     @property
     def size_on_wire(self) -> int:
         return self.params.numel() if self.num_elements is None else self.num_elements
+
+    @property
+    def sizes_on_wire(self) -> tuple[int, ...]:
+        """`tensor_sizes`. If they are unknown, the parameters count as one tensor, and so do the buffers."""
+        return self.tensor_sizes or (self.num_parameters, self.size_on_wire - self.num_parameters)
 
 
 class Bottleneck(NamedTuple):

@@ -76,6 +76,7 @@ class PhaseModel(NamedTuple):
         moments_path: The file for a part of Adam's second moments, if neighbours average them.
         mix_gradients: This part of the plan depends on the loop's optimizers.
         mix_moments: Likewise.
+        sizes: The number of elements of each tensor in the vector.
     """
 
     path: str
@@ -92,6 +93,7 @@ class PhaseModel(NamedTuple):
     moments_path: str = ""
     mix_gradients: Choice = Choice(value=False)
     mix_moments: Choice = Choice(value=False)
+    sizes: tuple[int, ...] = ()
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.

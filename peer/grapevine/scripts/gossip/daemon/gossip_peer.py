@@ -135,6 +135,7 @@ class GossipPeer(Peer):
             num_params=model.num_params,
             second_moments=None if moments is None else moments.second_moments,
             plan=plan,
+            tensor_sizes=model.sizes,
         )
         if moments is not None:
             algorithm.state.moment_part = moments.part

@@ -82,7 +82,8 @@ class ModelVector:
         self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
         tensors = self.tensors()
         self._shapes = [each.shape for each in tensors]
-        starts = [*accumulate((as_real(each).numel() for each in tensors), initial=0)]
+        sizes = tuple(as_real(each).numel() for each in tensors)
+        starts = [*accumulate(sizes, initial=0)]
         self.starts = dict(zip(found, starts, strict=False))
         places = {
             id(each): [start, [*each.shape], str(each.dtype)] for each, start in zip(tensors, starts, strict=False)
@@ -91,7 +92,9 @@ class ModelVector:
         fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
         path = make_vector_file(starts[-1])
         self.vector = map_vector(path, starts[-1])
-        self.message = PhaseModel(str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names))
+        self.message = PhaseModel(
+            str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names), sizes=sizes
+        )
         self.read()
 
     @property
