@@ -102,7 +102,7 @@ def test_the_moments_of_a_slice_move_towards_the_neighbours_after_their_bias_cor
         size, [SecondMoment(0, first, own[:first], 0.5), SecondMoment(first, size - 10, own[first:], 0.5)]
     )
     payload = mixing_of(size, [SecondMoment(0, first, theirs, 0.1)]).encode({0: span})[0]
-    assert mixing.encode({1: span})[1].nbytes == payload.nbytes == mixing.num_bytes(span.size)
+    assert mixing.encode({1: span})[1].nbytes == payload.nbytes == mixing.num_bytes(span)
     done = Accumulated(torch.zeros(0), 0, 0, 0.0, (), "")
     assert mixing.mix_(make_plan(0, 0, {1: 0.25}), Inbox({1: payload}), done, spans={1: span}).num_received == 1
     before[7:first].lerp_(5 * theirs[7:], 0.25)

@@ -13,9 +13,9 @@ On a new link there is no median yet. The smaller one of ||x_i|| and ||x_j|| is 
 instance a change of the model. This vector has its own median. On a new link, its norm is added to that of the model. If two vectors are
 equal except for rounding, their distance is not used for the median, because it is not typical.
 
-A slice of the model is compared with the distances of whole models, to which all slices of a pass through the model add up. It may
-be PLAUSIBLE norms apart without a confirmation, because a slow edge can have had no exchange for many steps. After a refused slice, the
-peers exchange whole models again.
+A slice of the model has its share of these limits, so a diverged model can't enter in small parts. Slices with as many elements as the
+model, in any order, count as one exchange of it. Tensors differ, so a slice may also use its own norm, or hold the whole usual distance. It
+may be PLAUSIBLE norms apart without a confirmation, because a slow edge can have had no exchange for many steps.
 
 **Both ends make the same decision**, without a message. Both have the same two vectors and the same earlier distances. Each end deletes the
 earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every host. So after a
@@ -45,6 +45,12 @@ MULTIPLE: Final = 16.0
 RECENT: Final = 5
 SMALL: Final = 0.25
 PLAUSIBLE: Final = 4.0
+#: One slice may have this multiple of the usual distance of whole models.
+CONCENTRATED: Final = 2.0
+#: A smaller slice has the limit of this many elements, because single elements vary much more than their mean.
+MIN_ELEMENTS: Final = 1024
+#: On a new link, the elements that no slice has covered count with this magnitude. The first slice may have only zero-initialized tensors.
+TYPICAL_WEIGHT: Final = 0.02
 #: A peer copies a model only after this many refusals.
 PATIENCE: Final = 3
 #: A distance of up to this fraction of the vectors' norm counts as a rounding error.
@@ -66,13 +72,17 @@ class _History:
 
     Attributes:
         sizes: The norms of (the own vector, that of the neighbour), measured when there was no earlier distance, and after a refusal.
-        squares: The sum of the squared distances of the slices since the beginning of the model. NaN if some are missing.
+        covered: The number of elements in the accepted slices of the current pass through the model.
+        squares: The sum of their squared distances.
+        size_squares: The sum of their squared norms.
     """
 
     recent: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
     was_refused: bool = False
     sizes: tuple[float, float] = (0.0, 0.0)
-    squares: float = math.nan
+    covered: int = 0
+    squares: float = 0.0
+    size_squares: float = 0.0
 
 
 class Outliers:
@@ -124,7 +134,7 @@ class Outliers:
         histories = self._histories.setdefault(peer, {})
         history = histories.setdefault(kind, _History())
         between, sizes = _SumOfSquares(), (_SumOfSquares(), _SumOfSquares())
-        measures_sizes, copy = history.was_refused or not history.recent, []
+        measures_sizes, copy = is_slice or history.was_refused or not history.recent, []
         for mine, theirs in vectors:
             between.add(theirs - mine)
             if measures_sizes:
@@ -136,7 +146,7 @@ class Outliers:
         if not math.isfinite(distance):
             return CORRUPT
         if span is not None and is_slice:
-            return self._refusal_of_slice(history, distance, min(each.root() for each in sizes), span)
+            return self.refusal_of_slice(peer, distance, min(each.root() for each in sizes), span)
         if measures_sizes:
             history.sizes = sizes[0].root(), sizes[1].root()
         is_rounding = distance <= ROUNDING * min(history.sizes)
@@ -149,18 +159,24 @@ class Outliers:
             self._refusals.clear()
         return OUTLIER if history.was_refused else None
 
-    def _refusal_of_slice(self, history: _History, distance: float, size: float, span: Span) -> str | None:
-        if size > min(history.sizes):  # a new link has had no whole model, so its largest slice stands in
-            history.sizes = size, size
-        size = min(history.sizes)
-        history.was_refused = distance > max(MULTIPLE * median_low(history.recent or [size]), PLAUSIBLE * size)
+    def refusal_of_slice(self, peer: int, distance: float, size: float, span: Span) -> str | None:
+        """Return why two slices may not be averaged, or None if they may, given their distance and the smaller of their norms."""
+        if not math.isfinite(distance):
+            return CORRUPT
+        history = self._histories.setdefault(peer, {}).setdefault(MODELS, _History())
+        history.was_refused = distance > _slice_limit(history, size, span)
         if history.was_refused:
             return OUTLIER
         self._accepted.append(distance * math.sqrt(span.total / span.size))
         self._refusals.clear()
-        history.squares = distance**2 + (history.squares if span.start else 0.0)
-        if span.stop == span.total and math.sqrt(history.squares) > ROUNDING * size:
-            history.recent.append(math.sqrt(history.squares))
+        history.covered += span.size
+        history.squares += distance**2
+        history.size_squares += size**2
+        if (passes := history.covered / span.total) >= 1:
+            distance, size = math.sqrt(history.squares / passes), math.sqrt(history.size_squares / passes)
+            history.sizes, history.covered, history.squares, history.size_squares = (size, size), 0, 0.0, 0.0
+            if distance > ROUNDING * size:
+                history.recent.append(distance)
         return None
 
     def take_healthy_model(self, own: int, is_quarantined: Callable[[int], bool]) -> Tensor | None:
@@ -173,6 +189,16 @@ class Outliers:
         self._refusals.clear()
         self._sources = []
         return torch.cat(copy)
+
+
+def _slice_limit(history: _History, size: float, span: Span) -> float:
+    """Return the largest acceptable distance of two slices with this norm."""
+    share = math.sqrt(min(max(span.size, MIN_ELEMENTS) / span.total, 1.0))
+    unseen = (span.total - history.covered) * TYPICAL_WEIGHT**2
+    size = max(size, share * (min(history.sizes) or math.sqrt(history.size_squares + unseen)))
+    if not history.recent:
+        return MULTIPLE * size
+    return max(max(MULTIPLE * share, CONCENTRATED) * median_low(history.recent), PLAUSIBLE * size)
 
 
 def _is_far(distance: float, size: float, history: _History) -> bool:

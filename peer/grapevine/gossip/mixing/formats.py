@@ -6,6 +6,8 @@ W are the weights of the round, and Q(x) is the vector x after encoding and deco
     bf16, fp16   x_i <- x_i + sum_j W_ij (Q(x_j) - Q(x_i)). One end of an edge adds what the other subtracts, so the mean is kept.
     int8, top-k  only the changes of a vector are sent, as in CHOCO-SGD (replicas.py)
 
+Without `--wire-dtype`, fast edges use fp32, and slow ones are quantized (references.py).
+
 An exchange that completes in a later round (gossip/exchange/carrying.py) adds W_ij (x_j - x_i) of the models that were sent. An exchange
 of a slice (gossip/exchange/slices.py) changes only its elements.
 """
@@ -47,10 +49,11 @@ class Mixing(ABC):
         self._wire = state.wire
         self._outliers = outliers
         self._whole = Span.whole(state.params.numel())
+        self._num_params = state.num_parameters
 
-    def num_bytes(self, num_elements: int) -> int:
-        """Return the size of a payload."""
-        return self._wire.num_bytes(num_elements)
+    def num_bytes(self, span: Span) -> int:
+        """Return the size of a payload with these elements."""
+        return self._wire.num_bytes(span.size)
 
     @abstractmethod
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
@@ -78,6 +81,17 @@ class Mixing(ABC):
             spans: The elements of each exchange. The default is the whole model.
         """
 
+    def _add_difference_(self, start: int, sent: Tensor, theirs: Tensor, weight: float) -> None:
+        """Add `weight * (theirs - sent)` to the elements from `start` on.
+
+        A running variance may have shrunk since it was sent. So a buffer that is positive in all three models skips a change of its sign.
+        """
+        x, difference = self._x[start : start + len(sent)], theirs - sent
+        if (first := max(self._num_params - start, 0)) < len(x):
+            is_positive = x[first:].minimum(sent[first:]).minimum(theirs[first:]) > 0
+            difference[first:].masked_fill_(is_positive & (x[first:].add(difference[first:], alpha=weight) <= 0), 0.0)
+        x.add_(difference, alpha=weight)
+
     def edges(self) -> Mapping[Any, Any]:
         """Return the state of the edges, for a checkpoint."""
         return {}
@@ -96,8 +110,8 @@ class MixingWrapper(Mixing):
         super().__init__(state, outliers)
         self._inner = inner
 
-    def num_bytes(self, num_elements: int) -> int:
-        return self._inner.num_bytes(num_elements)
+    def num_bytes(self, span: Span) -> int:
+        return self._inner.num_bytes(span)
 
     def edges(self) -> Mapping[Any, Any]:
         return self._inner.edges()
@@ -136,9 +150,9 @@ class PlainMixing(Mixing):
         self._average_(plan, inbox.vectors, {j: span for j, span in accepted.items() if j not in late})
         for j, weight in zip(plan.neighbors, plan.weights, strict=True):
             if j in late and j in accepted:
-                x, theirs = self._part(accepted[j]), inbox.vectors[j]
-                for start, stop in pieces(x.numel()):
-                    x[start:stop].add_(theirs[start:stop] - late[j][start:stop], alpha=weight)
+                span, theirs = accepted[j], inbox.vectors[j]
+                for start, stop in pieces(span.size):
+                    self._add_difference_(span.start + start, late[j][start:stop], theirs[start:stop], weight)
         return Update(done, lost, len(accepted), self._outliers.distance())
 
     def _average_(self, plan: RoundPlan, vectors: Mapping[int, Tensor], spans: Mapping[int, Span]) -> None:
@@ -188,7 +202,7 @@ class RoundedMixing(Mixing):
         for j, span in accepted.items():
             at = span.start
             for mine, theirs in self._decoded(sent[j], inbox.vectors[j], span):
-                self._x[at : at + mine.numel()].add_(theirs.sub_(mine), alpha=weights[j])
+                self._add_difference_(at, mine, theirs, weights[j])
                 at += mine.numel()
         return Update(done, lost, len(accepted), self._outliers.distance())
 

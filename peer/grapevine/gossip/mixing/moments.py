@@ -50,8 +50,8 @@ class MomentMixing(MixingWrapper):
         # Payloads reuse their memory, because page faults cost more than the copy.
         self._buffers: dict[int, Tensor] = {}
 
-    def num_bytes(self, num_elements: int) -> int:
-        return self._head_bytes(num_elements) + self._inner.num_bytes(num_elements)
+    def num_bytes(self, span: Span) -> int:
+        return self._head_bytes(span.size) + self._inner.num_bytes(span)
 
     def _head_bytes(self, num_elements: int) -> int:
         """Return how many bytes of a payload precede the model."""

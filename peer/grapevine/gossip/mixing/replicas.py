@@ -34,7 +34,7 @@ from grapevine.gossip.core.algorithm import PeerState, Update
 from grapevine.gossip.core.effects import Accumulated, Inbox
 from grapevine.gossip.core.outliers import CORRUPT, Outliers
 from grapevine.gossip.mixing.formats import NOTHING, Mixing
-from grapevine.wire.compression import PIECE, WireFormat, pieces
+from grapevine.wire.compression import PIECE, pieces
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
@@ -60,25 +60,19 @@ class ReplicaMixing(Mixing):
     """Mixing with int8 and top-k: x_i <- x_i + gamma sum_j W_ij (replica of x_j - replica of x_i), with gamma = --consensus-step.
 
     The replicas of an edge are created when its two peers first exchange. They begin with the first model of each peer.
-
-    Args:
-        wire: A format that replaces `--wire-dtype` on some edges from some round on. Its replicas begin with zeros.
     """
 
-    def __init__(self, state: PeerState, outliers: Outliers, wire: WireFormat | None = None) -> None:
+    def __init__(self, state: PeerState, outliers: Outliers) -> None:
         super().__init__(state, outliers)
         self._gamma = state.consensus_step
-        self._wire = wire or state.wire
-        self._start, self._first_stamp = torch.zeros(1).expand_as(self._x), 0
-        if wire is None:
-            self._start = state.params.to("cpu", copy=True)
-            digest = hashlib.blake2b(self._start.numpy().data, digest_size=STAMP_BYTES).digest()
-            self._first_stamp = int.from_bytes(digest, "little") | 1 << 63  # greater than all stamps after a reset
+        self._start = state.params.to("cpu", copy=True)
+        digest = hashlib.blake2b(self._start.numpy().data, digest_size=STAMP_BYTES).digest()
+        self._first_stamp = int.from_bytes(digest, "little") | 1 << 63  # greater than all stamps after a reset
         self._edges: dict[int, _Edge] = {}
         self._scratch = torch.empty(min(PIECE, state.params.numel()))
 
-    def num_bytes(self, num_elements: int) -> int:
-        return STAMP_BYTES + self._wire.num_bytes(num_elements)
+    def num_bytes(self, span: Span) -> int:
+        return STAMP_BYTES + self._wire.num_bytes(span.size)
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
         for j, (start, stop, _) in spans.items():
@@ -87,7 +81,7 @@ class ReplicaMixing(Mixing):
                 edge = self._edges[j] = self._new_edge()
             edge.payload[:STAMP_BYTES] = _bytes(edge.stamp)
             self._wire.encode(self._x[start:stop], edge.payload[STAMP_BYTES:], minus=edge.own_replica[start:stop])
-        return {j: self._edges[j].payload[: self.num_bytes(span.size)] for j, span in spans.items()}
+        return {j: self._edges[j].payload[: self.num_bytes(span)] for j, span in spans.items()}
 
     def mix_(
         self,
@@ -137,10 +131,6 @@ class ReplicaMixing(Mixing):
             yield pair
         edge.stamp = (edge.stamp + 1) % (1 << 64)
 
-    def discard(self, peer: int) -> None:
-        """Free the replicas of an edge that continues in another format."""
-        self._edges.pop(peer, None)
-
     def edges(self) -> Mapping[Any, Any]:
         return {j: [edge.own_replica, edge.neighbor_replica, edge.stamp] for j, edge in self._edges.items()}
 
@@ -158,7 +148,7 @@ class ReplicaMixing(Mixing):
             edge.stamp = int(stamp)
 
     def _new_edge(self) -> _Edge:
-        payload = torch.empty(self.num_bytes(self._x.numel()), dtype=torch.uint8)
+        payload = torch.empty(self.num_bytes(self._whole), dtype=torch.uint8)
         return _Edge(self._start.clone(), self._start.clone(), payload, self._first_stamp)
 
 
