@@ -40,7 +40,8 @@ from grapevine.gossip.mixing.clipping import Clipping
 from grapevine.gossip.mixing.device_mixing import DeviceMixing
 from grapevine.gossip.mixing.formats import Mixing, PlainMixing, RoundedMixing, agreed_plan
 from grapevine.gossip.mixing.gradient_mixing import GradientMixing
-from grapevine.gossip.mixing.moments import INT8, MomentMixing
+from grapevine.gossip.mixing.moments import MomentMixing
+from grapevine.gossip.mixing.references import ReferenceMixing
 from grapevine.gossip.mixing.replicas import STAMP_BYTES, ReplicaMixing
 from grapevine.gossip.mixing.slice_mixing import SliceMixing
 from grapevine.options.methods import DecentralizedSGD, RobustMixing
@@ -95,6 +96,7 @@ class GossipAlgorithm(Algorithm):
         self._last_mix: MixResult | None = None  # None if exchanges end with their round
         self._gradient_mixing: GradientMixing | None = None
         self._slices: SliceMixing | None = None  # None if all exchanges have whole models
+        self._references: ReferenceMixing | None = None
 
     def _wrapped(self, mixing: Mixing) -> Mixing:
         """Add the copies from and to the device, and the second moments, if this peer needs them."""
@@ -111,8 +113,13 @@ class GossipAlgorithm(Algorithm):
         if self.tolerates_staleness:
             self._last_mix = MixResult({}, {}, frozenset(), frozenset())
         if _mixing_order(self) == "auto" and self._clipping is None:  # clipping needs the distances of whole models
-            changes = ReplicaMixing(self.state, self.outliers, INT8) if self.state.may_quantize else None
-            self._slices = SliceMixing(self.state, self.mixing, changes, self._wrapped)
+            self._references = ReferenceMixing(self.state, self.outliers) if self.state.may_quantize else None
+            self._slices = SliceMixing(self.state, self.mixing, self._references, self._wrapped)
+
+    def continue_with(self, model: Tensor) -> None:
+        super().continue_with(model)
+        if self._references is not None and not self.state.samples_clock:  # scripts copy one peer's initial model
+            self._references.set_origin()
 
     def edges(self) -> Mapping[Any, Any]:
         return self.mixing.edges()

@@ -14,14 +14,10 @@ from grapevine.gossip.core.effects import Accumulated, Effects, GetSeconds, Inbo
 from grapevine.gossip.core.outliers import CORRUPT
 from grapevine.gossip.exchange.slices import PayloadCosts, SlicedEdge, are_equal
 from grapevine.gossip.mixing.formats import Mixing, agreed_plan
-from grapevine.gossip.mixing.replicas import ReplicaMixing
+from grapevine.gossip.mixing.references import WORK, ReferenceMixing
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
-#: The CPU time of an int8 change, relative to an element in fp32.
-INT8_WORK: Final = 4.0
-#: Each edge with int8 changes needs two copies of the model. So a peer with more edges keeps the format of `--wire-dtype`.
-MAX_INT8_EDGES: Final = 4
 #: The usual duration of a step is the median of this many rounds.
 STEP_WINDOW: Final = 8
 
@@ -36,14 +32,14 @@ class SliceMixing:
     """
 
     def __init__(
-        self, state: PeerState, mixing: Mixing, changes: ReplicaMixing | None, wrap: Callable[[Mixing], Mixing]
+        self, state: PeerState, mixing: Mixing, changes: ReferenceMixing | None, wrap: Callable[[Mixing], Mixing]
     ) -> None:
         self._state, self._changes = state, changes
         self._mixings = {False: mixing} if changes is None else {False: mixing, True: wrap(changes)}  # by `is_int8`
         total = state.size_on_wire
-        whole_bytes = mixing.num_bytes(total)
-        int8_bytes = self._mixings.get(True, mixing).num_bytes(total) / whole_bytes
-        self._costs = PayloadCosts(total, whole_bytes, int8_bytes, INT8_WORK)
+        whole_bytes = mixing.num_bytes(Span.whole(total))
+        int8_bytes = self._mixings.get(True, mixing).num_bytes(Span.whole(total)) / whole_bytes
+        self._costs = PayloadCosts(total, whole_bytes, int8_bytes, WORK)
         self._has_model = state.params.numel() > 0  # the task `timing` has only headers
         self._edges: dict[int, SlicedEdge] = {}  # also those of former neighbours, which a random graph brings back
         self._neighbors: Collection[int] | None = None  # None if the graph never loses an edge
@@ -63,16 +59,19 @@ class SliceMixing:
             self._edges[j] = SlicedEdge(self._costs)
         planned = (j for j in plan.neighbors if (whole if self._edges[j].span.is_whole else slices))
         step_seconds = median_high(self._steps or [0.0])
-        allows_int8 = self._changes is not None and len(self._edges) <= MAX_INT8_EDGES
         headers = {
-            j: self._edges[j].header(step_seconds, allows_int8=allows_int8, overlaps_whole=whole and slices)
+            j: self._edges[j].header(
+                step_seconds,
+                allows_int8=self._changes is not None and self._changes.can_add(j),
+                overlaps_whole=whole and slices,
+            )
             for j in sorted(self._last.waiting.union(planned) - self._last.busy)
         }
         send: dict[int, torch.Tensor] = {}
         for is_int8, mixing in self._mixings.items():
             spans = {j: self._edges[j].span for j, each in headers.items() if each.is_int8 == is_int8}
             spans = {j: span for j, span in spans.items() if headers[j].stop > span.start}
-            headers |= {j: headers[j]._replace(num_bytes=mixing.num_bytes(span.size)) for j, span in spans.items()}
+            headers |= {j: headers[j]._replace(num_bytes=mixing.num_bytes(span)) for j, span in spans.items()}
             send |= mixing.encode(spans) if spans and self._has_model else {}
         send |= {j: torch.empty(0) for j in headers if j not in send}
         return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)), headers=headers)
