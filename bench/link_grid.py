@@ -26,12 +26,13 @@ CONDITIONS: Final = [
     (0.05, 0.01, "jitter"),
     *((0.3, 20, variant) for variant in ("jitter", "asymmetric", "changing")),
 ]
-FEW_CONDITIONS: Final = [(0.01, 0.01, ""), (0.3, 50, "jitter"), (1.5, 0.5, ""), (5, 500, "")]
+#: The other graphs have these conditions, and 16 peers have the first two.
+FEW_CONDITIONS: Final = [(0.3, 50, "jitter"), (1.5, 0.5, ""), (0.01, 0.01, ""), (5, 500, "")]
 CELLS: Final = [
     (peers, graph, *conditions)
     for peers in (4, 16)
     for graph in ("ring", "base", "random", "matcha")
-    for conditions in (CONDITIONS if (peers, graph) == (4, "ring") else FEW_CONDITIONS)
+    for conditions in (CONDITIONS if (peers, graph) == (4, "ring") else FEW_CONDITIONS[: 4 if peers == 4 else 2])
 ]
 RUNS: Final = ("default", "mix-first", "simulate")
 COLUMNS: Final = (

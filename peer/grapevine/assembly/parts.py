@@ -27,7 +27,7 @@ from grapevine.gossip.core.algorithm import (
     SecondMoment,
 )
 from grapevine.gossip.interpreter import RoundSettings
-from grapevine.gossip.mixing.gossip_round import enable_gradient_mixing
+from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.mixing.gradient_mixing import TaskGradientMixing
 from grapevine.gossip.round_closing.policies import Backups, ClosingPolicy, make_closing
 from grapevine.members.deadlines import PRESETS
@@ -413,7 +413,7 @@ def make_algorithm(
             state.second_moments = optimizer.second_moments
     algorithm = configured_class(config)(state)
     if plan.mix_gradients and not plan.workload.is_script:
-        enable_gradient_mixing(algorithm, TaskGradientMixing(state))
+        connect_gradients(algorithm, TaskGradientMixing(state))
     return algorithm
 
 

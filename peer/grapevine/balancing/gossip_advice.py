@@ -23,7 +23,7 @@ class SlowEdge(NamedTuple):
 
     Attributes:
         cause: What limits its slices: "link", "cpu" for that of this peer, or "neighbor" for the CPU of the other end. "late" if its
-            exchanges take many rounds each.
+            exchanges take many rounds each, or "latency" if the round trip causes that. "host" if both ends share a host.
     """
 
     peer: int
@@ -44,12 +44,16 @@ def edge_advice(edge: SlowEdge | None, options: Mapping[str, Any]) -> str:
     if edge.cause in ("cpu", "neighbor"):
         cause = f"the CPU of peer {edge.peer if edge.cause == 'cpu' else edge.neighbor}"
         fix = "keep a core free for its daemon"
+    elif edge.cause == "host":
+        cause, fix = "their busy host", "run fewer peers on it"
+    elif edge.cause == "latency":
+        cause, fix = "the latency", "choose a --topology that connects nearby peers"
     elif edge.cause == "late":
         cause = "the link"
         if options.get("mixing_order", "auto") != "auto" and not options.get("clipped_gossip"):
             fix = "leave out --mixing-order to send slices"
     elif options.get("wire_dtype") in ("fp32", "bf16", "fp16"):
-        fix = f"leave out {'--full-precision' if options.get('full_precision') else '--wire-dtype'} to send int8"
+        fix = f"leave out {'--full-precision' if options.get('full_precision') else '--wire-dtype'} to send quantized slices"
     first, second = sorted((edge.peer, edge.neighbor))
     return f"peers {first} and {second} need {edge.rounds:.0f} rounds to exchange a model, limited by {cause}; {fix}"
 

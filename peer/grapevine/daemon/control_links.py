@@ -342,7 +342,7 @@ class ControlLinks:
         kind = self.coordination.receive_payload(peer, round, time.monotonic())
         if kind is not None:
             self._metrics.closed_message(kind)
-        if kind is not None or peer in self.coordination.requests:
+        if kind is not None or peer in self.coordination.requests or self.coordination.is_open:
             self.state_changed.set()
 
     def on_trace(self, peer: int, key: ExchangeKey, traceparent: str) -> None:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.core.effects import Exchange
+from grapevine.gossip.core.link_model import LinkModel
 from grapevine.monitoring.report.totals import Exchanges
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason, Outcome
 from grapevine.wire.slice_header import SliceHeader
@@ -109,6 +110,13 @@ class LinkCarrier:
 
     def offers(self) -> Mapping[int, int]:
         return self._transport.offers()
+
+    def update_link(self, peer: int, link: LinkModel) -> None:
+        if peer in self._transport.linked():
+            traffic = self._transport.traffic()[peer]
+            if not math.isnan(seconds := traffic.min_round_trip_seconds or traffic.round_trip_seconds):
+                link.round_trip = seconds
+            link.is_loopback = not self._transport.uses_network(peer)
 
     def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> LinkExchange | None:
         def on_received() -> None:

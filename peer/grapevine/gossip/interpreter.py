@@ -16,11 +16,11 @@ A round of Non-blocking D-PSGD passes through these methods:
 
 1. `_round` takes the neighbours and their weights from the schedule, and runs the algorithm up to each of its effects (`Advance`).
 2. `_open_batch` starts the trainer (`OpenBatch`).
-3. `_begin_mix` starts to swap slices on the slow edges. If they arrive before the round closes, the algorithm mixes them at once.
+3. `_mix_early` starts to swap slices on the slow edges. Until the round closes, the algorithm mixes each one as it arrives.
 4. `_wait_for_close` calls `Coordination.decide` after each event. That sends a CLOSED message if this peer has finished its batch, and
    applies the closing policy (round_closing/policies.py).
 5. `_close_batch` takes the gradient sum of the finished chunks (`CloseBatch`), and limits it if it is an outlier.
-6. `_finish_mix` waits briefly for the other slices, and carries unfinished exchanges into the next round (exchange/carrying.py).
+6. `_finish_mix` carries unfinished exchanges into the next round (exchange/carrying.py).
 7. The algorithm steps, and yields a `Mix` with the whole model for its fast edges. `_round` then returns a `RoundReport`.
 
 With a barrier, `Exchange` replaces `Mix`, and `_finish_exchanges` waits for each neighbour until its deadline. Only other algorithms need
@@ -75,9 +75,10 @@ from grapevine.gossip.core.effects import (
     Seconds,
     StartTrainer,
 )
+from grapevine.gossip.core.link_model import SHORT_SECONDS, longest_wait, short_seconds
 from grapevine.gossip.core.round import RoundReport, Timing
 from grapevine.gossip.core.sample_clock import SampleClock
-from grapevine.gossip.exchange.carrying import GRACE_FRACTION, GRACE_SECONDS, CarriedExchanges
+from grapevine.gossip.exchange.carrying import CarriedExchanges
 from grapevine.gossip.exchange.exchanges import Carrier, Exchanger, PeerExchange
 from grapevine.gossip.exchange.requests import Requests
 from grapevine.gossip.exchange.waits import Waits
@@ -183,9 +184,7 @@ class RoundInterpreter:
         self.waits = Waits(
             algorithm, self.exchanger, settings.bounds, settings.round_timeout, driver.typical_round_seconds
         )
-        self.carried = CarriedExchanges(self.exchanger, settings.max_staleness)
-        if settings.max_staleness:
-            algorithm.enable_carrying()
+        self.carried = CarriedExchanges(self.exchanger, settings.max_staleness, algorithm.state.size_on_wire)
         self.screening = Screening(algorithm, Witnesses(coordination))
         self.origin = 0.0
         self.views = Views(coordination, algorithm.state_id) if isinstance(algorithm, RingAlgorithm) else None
@@ -300,9 +299,7 @@ class RoundInterpreter:
         total = self.waits.now - self.began
         began = self.began - self.origin
         timing = Timing(began, total, self.computing, self.accumulating, self.waits.seconds, self.mixing)
-        coordination.allowance.observe_wait(plan.round, self.waits.seconds)
-        if "stale" in step.lost.values():
-            coordination.allowance.forfeit()
+        coordination.allowance.observe_wait(self.waits.seconds)
         if self.clock is not None:
             if algorithm.state.samples_clock == clock_before:  # a plug-in may not advance it
                 algorithm.state.end_round(plan.round)
@@ -313,7 +310,7 @@ class RoundInterpreter:
         if self._ring is not None:
             self._ring.end_round()
         report = RoundReport.of(plan, step, coordination, timing, algorithm.state, self.exchanger.completed)
-        return report._replace(is_carrying=True) if self.carried.neighbors else report
+        return report._replace(is_carrying=bool(self.carried.neighbors), links=self.carried.links)
 
     def _execute(self, effect: Effect) -> Actions[Answer | None]:
         """Return the actions for an effect. Their result is the answer for the algorithm."""
@@ -370,8 +367,8 @@ class RoundInterpreter:
             yield OpenBatch(overlaps)
         return batch
 
-    def _wait_for_close(self, batch: _Batch, until: Callable[[], float] = lambda: math.inf) -> Actions[None]:
-        """Wait until the closing policy ends the round, or until the time that `until` returns."""
+    def _wait_for_close(self, batch: _Batch, until: Callable[[], bool] = lambda: False) -> Actions[None]:
+        """Wait until the closing policy ends the round, or `until` returns True."""
         coordination = self._coordination
         while batch.reason is None:
             self.waits.check_stop()
@@ -382,9 +379,9 @@ class RoundInterpreter:
             if own_done is not False and self.waits.current is None:
                 self.waits.current = self.waits.now, coordination.silent
             batch.reason, again_at = coordination.decide(own_done, self.waits.now)
-            if batch.reason is not None or self.waits.now >= (limit := until()):
+            if batch.reason is not None or until():
                 return
-            yield WaitForChange(min(again_at, limit))
+            yield WaitForChange(again_at)
 
     def _accumulate(self, effect: Accumulate, *, has_sent: bool = False) -> Actions[Accumulated]:
         """Let the trainer compute gradients until the closing policy ends the round, and return their sum.
@@ -481,13 +478,9 @@ class RoundInterpreter:
             finish = self._requests.gather(effect.exchange)
         else:
             finish = self._finish_exchanges(self.exchanger.open(effect.exchange, self._plan))
-        opened_at = self.waits.now
         has_sent = not (effect.delays_others or isinstance(effect.exchange, Gather))
         done = yield from self._accumulate(effect.accumulate, has_sent=has_sent)
-        closed_at, received = self.waits.now, (yield from finish)
-        if isinstance(effect.exchange, Exchange):
-            self._coordination.allowance.observe_overlap(closed_at - opened_at, self.waits.now - closed_at)
-        return done, received
+        return done, (yield from finish)
 
     def _accumulate_or_gather(self, effect: Gather) -> Actions[EitherAnswer]:
         """Let the trainer compute gradients until the batch is finished or enough requests have arrived, whichever is first."""
@@ -528,14 +521,24 @@ class RoundInterpreter:
         self.carried.open(effect, round, num_links, self.waits.now)
 
     def _mix_early(self, effect: Mix, batch: _Batch) -> Actions[MixResult]:
-        """Open the exchanges of a `Mix`, and return their results if they can be mixed while the trainer still computes."""
+        """Open the exchanges of a `Mix`, and return as soon as the algorithm has something to do while the trainer computes."""
         self._open_mix(effect)
         self.exchanger.is_watching = True
-        yield from self._wait_for_close(batch, self.carried.mixable_at)
+        # In the last round, the neighbour might not answer a further exchange.
+        yield from self._wait_for_close(
+            batch, lambda: self.carried.has_changed(self._plan.round) and not self._is_last_round()
+        )
         self.exchanger.is_watching = False
         if batch.reason is not None:
-            return MixResult({}, {}, frozenset(self.carried.neighbors), frozenset())
+            return MixResult({}, {}, frozenset(), frozenset(), has_closed=True)
+        yield from self._copy_sent()
         return self.carried.collect(self._plan.round, self.waits.deadlines.observe)
+
+    def _copy_sent(self) -> Actions[None]:
+        """Let the open exchanges continue with copies, so that the algorithm may change its model."""
+        while (copy := self.carried.next_copy()) is not None:
+            yield Compute(partial(copy[1].copy_, copy[0]))
+            self.carried.use_copy(*copy)
 
     def _finish_mix(self, effect: Mix) -> Actions[MixResult]:
         """Return the exchanges that have ended after a short wait, and carry the others into the next round."""
@@ -543,10 +546,8 @@ class RoundInterpreter:
         if not effect.only_collects:
             has_waited = effect.keeps_in_step and (yield from self._wait_for_answers())
             # A transfer that begins only now gets the time that it would have had during the computation.
-            yield from self._wait_for_models(self.accumulating / (GRACE_FRACTION if has_waited else 1.0))
-            while (copy := carried.next_copy()) is not None:
-                yield Compute(partial(copy[1].copy_, copy[0]))
-                carried.use_copy(*copy)
+            yield from self._wait_for_models(extra=has_waited * self.accumulating)
+            yield from self._copy_sent()
             carried.carry(self._plan.round)
         return carried.collect(self._plan.round, self.waits.deadlines.observe)
 
@@ -556,24 +557,20 @@ class RoundInterpreter:
         until = started + max(self.settings.bounds.shortest, 2 * self._driver.typical_round_seconds())
         while self.carried.has_unanswered() and self.waits.now < until and self._coordination.neighbors_ahead() < 1:
             self.waits.check_stop()
-            yield WaitForChange(self.waits.now + GRACE_SECONDS / 2)
+            yield WaitForChange(self.waits.now + SHORT_SECONDS)
         self.waits.count(-1, started)
         return self.waits.now > started
 
-    def _wait_for_models(self, seconds: float) -> Actions[None]:
-        """Wait briefly for the edges that are usually on time, and then for the exchanges that can't be carried.
-
-        Args:
-            seconds: The duration of the computation. The brief wait is a fraction of it.
-        """
+    def _wait_for_models(self, extra: float) -> Actions[None]:
+        """Wait for the short exchanges, which may take `extra` more seconds, and then for those that can't be carried."""
         carried, pending, started = self.carried, self.exchanger.pending, self.waits.now
-        awaited, due_at = carried.close_round(started, seconds)
+        awaited = carried.close_round(started, extra + short_seconds(self.accumulating))
+        due_at = started + extra + longest_wait(self.accumulating)
         if self._coordination.neighbors_ahead() < 1:  # otherwise this peer has to catch up
             pending.update({exchange.peer: exchange for exchange in awaited})
         while not (self.waits.is_stopping or (yield WaitForExchanges(due_at)) or self.waits.now >= due_at):
             pass
         pending.clear()
-        carried.save_grace(due_at - self.waits.now)
         self.waits.check_stop()
         carried.cancel_stalled(self.waits.now, self.waits.deadline)
         if overdue := carried.overdue(is_last_round=self._is_last_round()):

@@ -25,6 +25,7 @@ class SimCarriedExchange:
         snapshot: Returns a copy of `sent` for the neighbour.
         other: The neighbour's end, once it is opened.
         arrives_at: When `sent` arrives at the neighbour. Infinite if it is lost.
+        is_announced: Whether the neighbour knows that this end waits for it.
     """
 
     peer: int
@@ -44,6 +45,7 @@ class SimCarriedExchange:
     vector: Tensor | None = None
     lost: str = ""
     ended_at: float = math.inf
+    is_announced: bool = False
     _has_arrived: bool = False
     _has_vote: bool = False
 
@@ -60,7 +62,7 @@ class SimCarriedExchange:
         """Join the end that the neighbour has opened before."""
         self.other, self.remote_round, other.other, other.remote_round = other, other.round, self, self.round
         self.remote_header, other.remote_header = other.header, self.header
-        self.began_at = other.began_at = self.events.now
+        self.began_at, other.began_at = self.events.now, self.events.now + self.latency
         if other._has_arrived:
             other.deliver()
 

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from torch import Tensor
 
 from grapevine.gossip.core.effects import Exchange
+from grapevine.gossip.core.link_model import LinkModel
 from grapevine.gossip.exchange.exchanges import PeerExchange
 from grapevine.sim.carried import SimCarriedExchange
 from grapevine.sim.event_queue import EventQueue
@@ -39,6 +40,8 @@ class Endpoint(Protocol):
     bytes_sent: int
 
     def exchange_changed(self, exchange: PeerExchange) -> None: ...
+
+    def offer_arrives(self) -> None: ...
 
     def vector_arrives(self, sender: int, round: int, num_bytes: int) -> None: ...
 
@@ -184,6 +187,7 @@ class SimCarrier:
             end.pair(offer)
         else:
             remote._offers[own] = end
+            self.events.call_at(self.events.now + latency, remote._receive_offer, end)
         return end
 
     def _transmit_carried(self) -> None:
@@ -198,7 +202,10 @@ class SimCarrier:
             self.events.call_at(end.arrives_at, self._peers[end.peer].carrier._receive_carried, own, end, num_bytes)
 
     def offers(self) -> dict[int, int]:
-        return {peer: offer.round for peer, offer in self._offers.items() if offer.is_open}
+        return {peer: offer.round for peer, offer in self._offers.items() if offer.is_open and offer.is_announced}
+
+    def update_link(self, peer: int, link: LinkModel) -> None:
+        link.round_trip = self._network.round_trip(self._owner.peer, peer)
 
     def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> SimExchange:
         missing = VECTOR | REPLY | VOTE if atomic else VECTOR | REPLY
@@ -281,6 +288,11 @@ class SimCarrier:
             self._early[sender, key] = vector
         else:
             self.refuse(sender, key, "stale")
+
+    def _receive_offer(self, remote_end: SimCarriedExchange) -> None:
+        remote_end.is_announced = True
+        if remote_end.is_open and remote_end.other is None:
+            self._owner.offer_arrives()
 
     def _receive_carried(self, sender: int, remote_end: SimCarriedExchange, num_bytes: int) -> None:
         if sender not in self._linked:

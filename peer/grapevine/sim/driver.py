@@ -440,6 +440,10 @@ class SimPeer:
         if why in MAY_END_ROUND and self.coordination.is_open:
             self._wake()
 
+    def offer_arrives(self) -> None:
+        if self.interpreter.exchanger.is_watching:
+            self._wake()
+
     def vector_arrives(self, sender: int, round: int, num_bytes: int) -> None:
         """Handle the arrival of a vector, before its exchange gets it. It can close the round of this peer, or be a new request."""
         self.bytes_received += num_bytes

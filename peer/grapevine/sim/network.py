@@ -68,7 +68,7 @@ class NetworkModel:
             return now + self._network.latency
         rate, sent = self._network.bandwidth, now
         if loss := self._network.loss:
-            rtt = max(self._round_trip(sender, receiver), 1e-6)
+            rtt = max(self.round_trip(sender, receiver), 1e-6)
             rate = min(rate, SEGMENT_BYTES / (rtt * math.sqrt(2 * loss / 3)))
         if rate < math.inf:
             sent = self._uplink_free[sender] = max(now, self._uplink_free[sender]) + num_bytes / rate
@@ -95,7 +95,7 @@ class NetworkModel:
                 noticed.append((at + KEEPALIVE_SECONDS, until + RECONNECT_SECONDS, pairs))
         return noticed
 
-    def _round_trip(self, sender: int, receiver: int) -> float:
+    def round_trip(self, sender: int, receiver: int) -> float:
         return self.latency(sender, receiver) + self.latency(receiver, sender)
 
     def _arrive(self, sender: int, receiver: int, now: float, transmitted: float, *, is_control: bool) -> float:
@@ -109,7 +109,7 @@ class NetworkModel:
         if self._network.jitter:
             arrived += self._rng.exponential(self._network.jitter)
         if self._network.loss and self._rng.random() < self._network.loss:
-            arrived += max(RETRANSMIT_SECONDS, 2 * self._round_trip(sender, receiver))
+            arrived += max(RETRANSMIT_SECONDS, 2 * self.round_trip(sender, receiver))
         for inside, at, until in self._partitions:
             if (sender in inside) != (receiver in inside) and now < until and arrived > at:
                 if until - at > KEEPALIVE_SECONDS:

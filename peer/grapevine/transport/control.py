@@ -27,6 +27,9 @@ MAX_QUEUED: Final = 1024
 PING_SECONDS: Final = 5.0
 """The pause between two measurements of the round-trip time. The remote peer has as much time to answer."""
 
+FIRST_PINGS: Final = 3
+"""A new link sends this many pings without a pause, because its first exchanges need the round-trip time."""
+
 NUM_PINGS: Final = 60
 """The unloaded round-trip time is the minimum of this many recent pings. Slower ones may have waited behind vectors, or for a CPU."""
 
@@ -134,7 +137,8 @@ class ControlSender:
             if answered:
                 recent.append(self._traffic.round_trip_seconds)
                 self._traffic.min_round_trip_seconds = min(recent) if len(recent) > 1 else 0.0
-            await asyncio.sleep(PING_SECONDS)
+            if not (answered and len(recent) < FIRST_PINGS):
+                await asyncio.sleep(PING_SECONDS)
 
     # goodbye
 

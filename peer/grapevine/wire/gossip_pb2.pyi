@@ -528,43 +528,47 @@ class Slice(_message.Message):
 
     START_FIELD_NUMBER: _builtins.int
     STOP_FIELD_NUMBER: _builtins.int
-    IS_INT8_FIELD_NUMBER: _builtins.int
+    IS_QUANTIZED_FIELD_NUMBER: _builtins.int
     NUM_BYTES_FIELD_NUMBER: _builtins.int
     MAX_BYTES_FIELD_NUMBER: _builtins.int
     LINK_SIZE_FIELD_NUMBER: _builtins.int
     CPU_SIZE_FIELD_NUMBER: _builtins.int
-    ALLOWS_INT8_FIELD_NUMBER: _builtins.int
+    ALLOWS_QUANTIZED_FIELD_NUMBER: _builtins.int
+    IS_SHORT_FIELD_NUMBER: _builtins.int
     start: _builtins.int
     """Index of the first element."""
     stop: _builtins.int
     """Index after the last element. If it equals `start`, the sender sends no vector."""
-    is_int8: _builtins.bool
-    """Whether the vector has int8 changes, instead of the format of --wire-dtype."""
+    is_quantized: _builtins.bool
+    """Whether the vector is quantized against the edge's reference, instead of in the format of --wire-dtype."""
     num_bytes: _builtins.int
     """Size of the vector."""
     max_bytes: _builtins.int
     """Size of the whole model. No vector is larger."""
     link_size: _builtins.int
-    """Number of elements that the link can carry in the next exchange, in the format of --wire-dtype. 0 means unknown."""
+    """Number of elements that the link can carry in the next exchange, in the format of --wire-dtype."""
     cpu_size: _builtins.int
     """Number of elements that the sender's CPU can mix, likewise. It can be greater than the model."""
-    allows_int8: _builtins.bool
-    """Whether the next exchange may have int8 changes."""
+    allows_quantized: _builtins.bool
+    """Whether the next exchange may be quantized."""
+    is_short: _builtins.bool
+    """Whether the link exchanges the whole model fast enough for the round to wait for it."""
     def __init__(
         self,
         *,
         start: _builtins.int = ...,
         stop: _builtins.int = ...,
-        is_int8: _builtins.bool = ...,
+        is_quantized: _builtins.bool = ...,
         num_bytes: _builtins.int = ...,
         max_bytes: _builtins.int = ...,
         link_size: _builtins.int = ...,
         cpu_size: _builtins.int = ...,
-        allows_int8: _builtins.bool = ...,
+        allows_quantized: _builtins.bool = ...,
+        is_short: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_int8", b"allows_int8", "cpu_size", b"cpu_size", "is_int8", b"is_int8", "link_size", b"link_size", "max_bytes", b"max_bytes", "num_bytes", b"num_bytes", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_quantized", b"allows_quantized", "cpu_size", b"cpu_size", "is_quantized", b"is_quantized", "is_short", b"is_short", "link_size", b"link_size", "max_bytes", b"max_bytes", "num_bytes", b"num_bytes", "start", b"start", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,9 +36,10 @@ class SliceHeader(NamedTuple):
 
     start: int
     stop: int
-    is_int8: bool
+    is_quantized: bool
     num_bytes: int
     max_bytes: int
     link_size: int
     cpu_size: int
-    allows_int8: bool
+    allows_quantized: bool
+    is_short: bool = False

@@ -14,7 +14,7 @@ step on its own copy of the model, so the round adds its displacement.
 from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator
-from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, decentralized_round
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
 from grapevine_topology import RoundPlan
 
 
@@ -24,4 +24,4 @@ class DPSGD(GossipAlgorithm):
     supports_varying_topology = True
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        return decentralized_round(self, plan)
+        return run_round(self, plan)

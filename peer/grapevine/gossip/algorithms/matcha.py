@@ -14,7 +14,7 @@ its own step and sends nothing.
 from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator, ScheduleOptions
-from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, decentralized_round
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
 from grapevine.options import methods
 from grapevine_topology import MatchaSchedule, RoundPlan, Schedule
 
@@ -30,4 +30,4 @@ class Matcha(GossipAlgorithm):
         return MatchaSchedule(options.topology, options.own.budget, options.seed)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
-        return decentralized_round(self, plan)
+        return run_round(self, plan)

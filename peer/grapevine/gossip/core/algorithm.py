@@ -465,9 +465,6 @@ class Algorithm(ABC):
             peers: The peers with which this peer can still exchange.
         """
 
-    def enable_carrying(self) -> None:  # noqa: B027, most algorithms can't
-        """Allow exchanges to continue in later rounds. Grapevine calls this before the first round, unless the options forbid it."""
-
     def free_memory(self) -> None:  # noqa: B027, most algorithms need none
         """Free memory that received broadcast messages take, without a change of the model. It is never called while `round` runs."""
 

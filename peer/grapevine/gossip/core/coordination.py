@@ -195,7 +195,6 @@ class Coordination:
         if not self._sent_closed and reason is not CloseReason.PEER_CLOSED and self._has_rounds:
             self._send_own_closed(now)
         self.is_open = False
-        self.allowance.end_round(now, is_done=own_done)
         first = self.closed.first(self.round)
         self.closed_by = self.peer if first is None or self._was_first else first
         self.waited_for = last_awaited if has_waited else ()

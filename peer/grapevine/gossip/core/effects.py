@@ -22,11 +22,12 @@ from __future__ import annotations
 from collections.abc import Collection, Generator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
 
+from grapevine.gossip.core.link_model import LinkModel
 from grapevine.wire.slice_header import SliceHeader
 from grapevine_topology import RoundPlan
 
@@ -170,8 +171,8 @@ class Mix(NamedTuple):
 
     The answer has the exchanges that have completed, also those of earlier rounds.
 
-    Between `StartTrainer` and `Accumulate`, it comes as soon as all new exchanges have ended, or is empty if the round closes before.
-    Another `Mix` must then follow the computation.
+    Between `StartTrainer` and `Accumulate`, it comes as soon as any exchange has ended, another neighbour waits, or the round has closed.
+    `FINISH_MIX` must then follow the computation.
 
     Attributes:
         send: The encoded model for each neighbour. It must not change until the answer.
@@ -179,6 +180,7 @@ class Mix(NamedTuple):
         only_collects: Whether to send nothing and answer at once.
         keeps_in_step: Whether to wait for a neighbour that has not begun its end yet, so that only a slow link makes an exchange late.
         headers: For each neighbour that gets a slice of the model, its description (gossip/exchange/slices.py).
+        overlapped: The neighbours for whose exchange the round never waits.
     """
 
     send: Mapping[int, Tensor]
@@ -186,6 +188,11 @@ class Mix(NamedTuple):
     only_collects: bool = False
     keeps_in_step: bool = False
     headers: Mapping[int, SliceHeader] = MappingProxyType({})
+    overlapped: frozenset[int] = frozenset()
+
+
+#: Effect: open no exchange, and end the wait of this round for the open ones.
+FINISH_MIX: Final = Mix({}, {})
 
 
 class Gather(NamedTuple):
@@ -371,7 +378,8 @@ class ModelPair(NamedTuple):
         weight: The mixing weight on which both ends agree.
         staleness: In rounds.
         own: This peer's header, if the vectors are slices. `remote` is that of the neighbour.
-        seconds: How long the exchange took after this peer had opened it.
+        link: The model of the link, which includes this exchange.
+        is_copy: Whether `sent` is a copy, because the model may have changed since.
     """
 
     sent: Tensor
@@ -380,7 +388,8 @@ class ModelPair(NamedTuple):
     staleness: int
     own: SliceHeader | None = None
     remote: SliceHeader | None = None
-    seconds: float = 0.0
+    link: LinkModel | None = None
+    is_copy: bool = False
 
 
 class MixResult(NamedTuple):
@@ -391,12 +400,14 @@ class MixResult(NamedTuple):
         lost: The neighbours whose exchange was dropped, with the reasons.
         busy: The neighbours that the next `Mix` must leave out.
         waiting: The neighbours that the next `Mix` must include, because they have started an exchange.
+        has_closed: Whether the round has closed after `StartTrainer`. The rest of this answer is then empty.
     """
 
     pairs: Mapping[int, ModelPair]
     lost: Mapping[int, str]
     busy: frozenset[int]
     waiting: frozenset[int]
+    has_closed: bool = False
 
 
 class Seconds(NamedTuple):

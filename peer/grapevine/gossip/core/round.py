@@ -10,6 +10,7 @@ from typing import NamedTuple
 from grapevine.gossip.core.algorithm import Bottleneck, PeerState, RoundGenerator, Update
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import Answer, Effect
+from grapevine.gossip.core.link_model import LinkModel
 from grapevine_topology import RoundPlan
 
 
@@ -44,6 +45,7 @@ class RoundReport(NamedTuple):
         mixed: For each neighbour whose vector this round used, the staleness of the exchange in rounds.
         is_carrying: Whether an unfinished exchange continues in the next round.
         bottleneck: None if all edges exchange whole models.
+        links: The current model of the link to each neighbour with non-blocking exchanges.
     """
 
     peer: int
@@ -65,6 +67,7 @@ class RoundReport(NamedTuple):
     mixed: Mapping[int, int] = MappingProxyType({})
     is_carrying: bool = False
     bottleneck: Bottleneck | None = None
+    links: Mapping[int, LinkModel] = MappingProxyType({})
 
     @classmethod
     def of(

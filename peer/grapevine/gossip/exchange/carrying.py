@@ -3,8 +3,8 @@
 When it completes, both ends add w (x_j - x_i) of the models that they sent, which preserves the mean of all models. An edge has at most one
 open exchange, so each edge runs at its own rate.
 
-In each round, the interpreter calls `open` before the computation, and `close_round` after it. It waits for a short grace time, and then
-calls `carry` for the unfinished exchanges and `collect` for the others.
+In each round, the interpreter calls `open` before the computation, and `close_round` after it. It waits briefly (core/link_model.py), and
+then calls `carry` for the unfinished exchanges and `collect` for the others.
 
 **Failures.** An exchange counts once each end has the other's model and its confirmation, called a vote. Otherwise it is dropped, and the
 weight of its edge goes to the peer's own model.
@@ -12,8 +12,7 @@ weight of its edge goes to the peer's own model.
 **Pairing.** The two ends may notice the end of an exchange in different rounds. So exchanges are numbered per link, not by round. A peer
 also answers an exchange that only its neighbour has planned.
 
-**Weights.** With full weights, delayed corrections overshoot, and the models can diverge. So the weight of a late edge is halved
-(`late_weight`). Each end proposes a weight in the vote that confirms the exchange, and both use the smaller one.
+**Weights.** Each end proposes a weight (weights.py) in the vote that confirms the exchange, and both use the smaller one.
 
 **Bounds.** A peer waits for an exchange that has reached `--max-staleness`. Each open exchange needs a receive buffer, and a late one also
 a copy of the sent vector. A peer with L links starts an exchange only while fewer than L are open, and answers up to L more.
@@ -22,6 +21,7 @@ a copy of the sent vector. A peer with L links starts an exchange only while few
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final
@@ -30,26 +30,13 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.core.effects import Mix, MixResult, ModelPair
+from grapevine.gossip.core.link_model import LinkModel
 from grapevine.gossip.exchange.exchanges import CarriedExchange, Exchanger, PeerExchange
+from grapevine.gossip.exchange.weights import late_weight, slice_weight
 from grapevine.wire.slice_header import SliceHeader
 
-#: After its computation, a round waits for the edges that are usually on time: for this fraction of the computation's duration, but at
-#: least for this many seconds. So peers on a fast network run the synchronous algorithm, also with very short rounds.
-GRACE_FRACTION: Final = 0.2
-GRACE_SECONDS: Final = 0.05
-#: Up to this much unused grace time is saved for later rounds, so that jitter does not make a fast edge late.
-RESERVE_SECONDS: Final = 0.5
 #: A healthy neighbour answers an exchange that it has not planned within this many of its rounds.
 ANSWER_ROUNDS: Final = 3
-
-
-def late_weight(weight: float, num_links: int) -> float:
-    """Return the weight that a peer proposes for a late edge.
-
-    MATCHA and time-varying graphs have large weights because few edges are active in a round. But late exchanges can be open on all links
-    at once. So the weight is first limited to the Metropolis weight of all links.
-    """
-    return min(weight, 1 / (1 + num_links)) / 2
 
 
 @dataclass(slots=True, eq=False)
@@ -61,8 +48,7 @@ class _Transfer:
         memory: The buffers that hold the received vector and that copy.
         opened_after: The number of rounds in which this peer had trained before.
         closed_at: When the computation of the exchange's first round ended.
-        due_at: The end of that round's grace period.
-        seconds: For how long the peer computed in that round.
+        is_overlapped: Whether the round never waits for it.
         times_carried: In how many rounds a `Mix` effect has ended without it. `carried_in` is the last of them.
     """
 
@@ -73,9 +59,9 @@ class _Transfer:
     late_weight: float
     opened_after: int
     opened_at: float
+    is_overlapped: bool
+    weight: float
     closed_at: float = math.inf
-    due_at: float = math.inf
-    seconds: float = 0.0
     times_carried: int = 0
     carried_in: int = -1
 
@@ -84,18 +70,8 @@ class _Transfer:
         return self.exchange.ended_at == math.inf
 
     @property
-    def was_slow(self) -> bool:
-        """Whether waiting for the next exchange on this edge would be in vain.
-
-        If the neighbour has only begun a slice late, a wait brings the two into step. Otherwise all its slices would stay late.
-        """
-        exchange, header = self.exchange, self.header
-        if not self.times_carried or exchange.ended_at <= self.due_at:
-            return False
-        if header is None or exchange.lost or not header.num_bytes:
-            return True
-        overlap = self.seconds if header.num_bytes < header.max_bytes else 0.0
-        return exchange.ended_at - exchange.began_at > overlap + self.due_at - self.closed_at
+    def is_copied(self) -> bool:
+        return len(self.memory) > 1 and self.sent.data_ptr() == self.memory[1].data_ptr()
 
 
 class CarriedExchanges:
@@ -104,17 +80,19 @@ class CarriedExchanges:
     Attributes:
         rounds_trained: The clock of staleness. Empty rounds, with which a peer catches up, do not count.
         buffers: The memory for received vectors and copies, as bytes. Later exchanges reuse it.
+        links: The model of the link to each neighbour.
     """
 
-    def __init__(self, exchanger: Exchanger, max_staleness: int) -> None:
+    def __init__(self, exchanger: Exchanger, max_staleness: int, model_size: int) -> None:
+        self.links = defaultdict[int, LinkModel](LinkModel)
         self.rounds_trained = 0
         self.buffers: list[Tensor] = []
         self._exchanger = exchanger
-        self._reserve = RESERVE_SECONDS
+        self._model_size = model_size
         self._max_staleness = max_staleness
         self._transfers: dict[int, _Transfer] = {}
-        self._late: set[int] = set()  # the neighbours whose last exchange was carried beyond its grace period
-        self._carried: set[int] = set()  # those whose last exchange was carried
+        self._carried: set[int] = set()  # the neighbours whose last exchange was carried
+        self._waiting = frozenset[int]()  # those that waited at the last call of `collect`
         # Neighbours whose exchange of this round was paired with an earlier one. Another one would keep the two ends a round apart.
         self._served: dict[int, int] = {}
 
@@ -126,36 +104,54 @@ class CarriedExchanges:
                 continue
             if len(self._transfers) >= num_links * (2 if peer in offers else 1):
                 continue
-            reduced = late_weight(effect.weights.get(peer, 1.0), num_links)
-            weight = reduced if peer in self._carried else effect.weights.get(peer, reduced)
+            weight, reduced = self._weights(effect, peer, num_links)
             buffer, header = self._free_buffer(vector.nbytes), effect.headers.get(peer)
             exchange = self._exchanger.open_carried(peer, vector, _shaped(buffer, vector), weight, header)
             if exchange is not None:
-                self._transfers[peer] = _Transfer(exchange, vector, header, [buffer], reduced, self.rounds_trained, now)
+                self._exchanger.update_link(peer, self.links[peer])
+                self._transfers[peer] = _Transfer(
+                    exchange,
+                    vector,
+                    header,
+                    [buffer],
+                    reduced,
+                    self.rounds_trained,
+                    now,
+                    peer in effect.overlapped,
+                    weight,
+                )
+
+    def _weights(self, effect: Mix, peer: int, num_links: int) -> tuple[float, float]:
+        """Return the weight that this peer proposes for a new exchange, and that for when it becomes late."""
+        planned = effect.weights.get(peer, 1.0)
+        if peer in effect.headers:
+            headers = {**effect.headers, **{j: each.header for j, each in self._transfers.items() if each.header}}
+            reduced = min(planned, slice_weight(headers.pop(peer), headers.values(), self._model_size))
+            is_late = peer in effect.overlapped
+        else:
+            reduced, is_late = late_weight(planned, num_links), peer in self._carried
+        return reduced if is_late or peer not in effect.weights else planned, reduced
 
     def has_unanswered(self) -> bool:
         """Return whether a neighbour has not begun an exchange that this peer opened in this round."""
         new = (each for each in self._transfers.values() if each.is_open and not each.times_carried)
         return any(each.exchange.progress_at == -math.inf for each in new)
 
-    def mixable_at(self) -> float:
-        """Return from when on the algorithm can mix a result, because no open exchange reads its model. Infinity means not yet."""
-        new = [each.exchange.ended_at for each in self._transfers.values() if not each.times_carried]
-        return max(new) if new else min((each.exchange.ended_at for each in self._transfers.values()), default=math.inf)
+    def has_changed(self, round: int) -> bool:
+        """Return whether an exchange has ended, or another neighbour waits, since the last call of `collect`."""
+        return not (all(each.is_open for each in self._transfers.values()) and self._offers(round) <= self._waiting)
 
-    def close_round(self, now: float, seconds: float) -> tuple[list[PeerExchange], float]:
-        """Handle the end of a computation that took `seconds`. Return the exchanges that are worth a short wait, and until when."""
-        due_at = now + max(GRACE_FRACTION * seconds, GRACE_SECONDS)
-        new = {peer: transfer for peer, transfer in self._transfers.items() if not transfer.times_carried}
-        for transfer in new.values():
-            transfer.closed_at, transfer.due_at, transfer.seconds = now, due_at, seconds
-        return [
-            each.exchange for peer, each in new.items() if each.is_open and peer not in self._late
-        ], due_at + self._reserve
-
-    def save_grace(self, seconds: float) -> None:
-        """Record how much of the time that `close_round` has allowed is left."""
-        self._reserve = min(max(seconds, 0.0), RESERVE_SECONDS)
+    def close_round(self, now: float, seconds: float) -> list[PeerExchange]:
+        """Handle the end of a computation. Return the new exchanges that are expected to end within these seconds."""
+        awaited: list[PeerExchange] = []
+        for peer, each in self._transfers.items():
+            if not each.times_carried:
+                each.closed_at = now
+                # The ends of a sliced edge have agreed that its bandwidth suffices.
+                ends_at = each.opened_at + self.links[peer].seconds(0 if each.header else self._num_bytes(each))
+                if each.is_open and not each.is_overlapped and ends_at <= now + seconds:
+                    awaited.append(each.exchange)
+        return awaited
 
     def cancel_stalled(self, now: float, deadline: Callable[[PeerExchange, float], float]) -> None:
         """Cancel the exchanges that make no progress.
@@ -187,13 +183,14 @@ class CarriedExchanges:
         for each in sharing:
             if each.is_open:
                 each.sent, each.memory[1:] = copy, [memory]
-                each.exchange.carry(copy, each.late_weight)
+                each.exchange.carry(copy, each.weight)
 
     def carry(self, round: int) -> None:
         """Carry the open exchanges beyond a `Mix` effect of this round."""
         for each in self._transfers.values():
             if each.is_open and each.carried_in != round:
                 each.times_carried, each.carried_in = each.times_carried + 1, round
+                each.exchange.carry(each.sent, each.late_weight)
 
     def collect(self, round: int, observe: Callable[[int, float], None]) -> MixResult:
         """Remove the exchanges that have ended, and return their results.
@@ -207,18 +204,19 @@ class CarriedExchanges:
         for peer, each in ended.items():
             del self._transfers[peer]
             exchange = each.exchange
-            _set_member(self._late, peer, each.was_slow)
-            _set_member(self._carried, peer, each.times_carried > 0)
+            (self._carried.add if each.times_carried else self._carried.discard)(peer)
             if peer in inbox.vectors:
                 staleness = self._exchanger.completed[peer] = self._staleness(each)
-                weight, seconds = _agreed(*exchange.weights), max(exchange.ended_at - each.opened_at, 0.0)
+                weight, link = _agreed(*exchange.weights), self._measure(peer, each)
                 headers = each.header, exchange.remote_header
-                pairs[peer] = ModelPair(each.sent, inbox.vectors[peer], weight, staleness, *headers, seconds)
+                pairs[peer] = ModelPair(
+                    each.sent, inbox.vectors[peer], weight, staleness, *headers, link, each.is_copied
+                )
                 observe(peer, max(exchange.ended_at - each.closed_at, 0.0))
                 if exchange.remote_round == round + 1:
                     self._served[peer] = round + 1
-        offers = {peer for peer, offered in self._exchanger.offers().items() if offered <= round}
-        return MixResult(pairs, inbox.lost, frozenset(self._transfers), frozenset(offers))
+        self._waiting = self._offers(round)
+        return MixResult(pairs, inbox.lost, frozenset(self._transfers), self._waiting)
 
     def cancel_all(self) -> None:
         """Give up all exchanges, because this peer stops or replaces its model."""
@@ -230,6 +228,22 @@ class CarriedExchanges:
     def neighbors(self) -> Collection[int]:
         """The peers with which an exchange is open, or not yet mixed."""
         return self._transfers.keys()
+
+    def _offers(self, round: int) -> frozenset[int]:
+        return frozenset(peer for peer, offered in self._exchanger.offers().items() if offered <= round)
+
+    def _num_bytes(self, transfer: _Transfer) -> int:
+        if transfer.header is None:
+            return transfer.sent.nbytes or 4 * self._model_size  # the task `timing` has empty vectors
+        return min(transfer.header.num_bytes, (transfer.exchange.remote_header or transfer.header).num_bytes)
+
+    def _measure(self, peer: int, transfer: _Transfer) -> LinkModel:
+        """Add a completed exchange to the model of its link, and return that."""
+        link, exchange, since = self.links[peer], transfer.exchange, transfer.opened_at
+        if transfer.header is None:  # the ends can't compare their estimates, so leave out the wait for the neighbour
+            since = max(since, exchange.began_at - link.round_trip / 2)
+        link.observe(self._num_bytes(transfer), exchange.ended_at - since)
+        return link
 
     def _staleness(self, transfer: _Transfer) -> int:
         return max(self.rounds_trained - transfer.opened_after, 1) if transfer.times_carried else 0
@@ -254,7 +268,3 @@ def _shaped(buffer: Tensor, like: Tensor) -> Tensor:
 def _agreed(own: float, remote: float) -> float:
     """Return the proposed weight that is closer to 0. A faulty neighbour can't make it larger, or change its sign."""
     return sorted((0.0, own, remote))[1]
-
-
-def _set_member(peers: set[int], peer: int, is_member: bool) -> None:
-    (peers.add if is_member else peers.discard)(peer)

@@ -16,6 +16,7 @@ from torch import Tensor
 from grapevine.gossip.core.algorithm import Algorithm
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import Exchange, Gather, Inbox, Reply
+from grapevine.gossip.core.link_model import LinkModel
 from grapevine.wire.slice_header import SliceHeader
 from grapevine_topology import RoundPlan
 
@@ -90,6 +91,9 @@ class Carrier(Protocol):
 
     def offers(self) -> Mapping[int, int]:
         """Return the neighbours that wait for `open_carried`, each with the round in which it has opened its end."""
+
+    def update_link(self, peer: int, link: LinkModel) -> None:
+        """Write what the transport knows about the link to a neighbour into its model."""
 
     def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> Request | None:
         """Open an exchange in which this peer receives a vector [size], the request, and replies later. Return None if the link has had
@@ -193,6 +197,9 @@ class Exchanger:
 
     def offers(self) -> Mapping[int, int]:
         return self._carrier.offers()
+
+    def update_link(self, peer: int, link: LinkModel) -> None:
+        self._carrier.update_link(peer, link)
 
     def results(self, exchanges: Iterable[PeerExchange], *, same_weights: bool = False) -> Inbox:
         """Return the received vectors and the losses of exchanges that have all ended.

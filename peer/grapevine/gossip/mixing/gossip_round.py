@@ -1,16 +1,16 @@
 """The parts of a round of the gossip algorithms: an optimizer step of the peer, and the mixing with its neighbours, in either order.
 
-Start reading at `sliced_round`, the default round of D-PSGD and MATCHA. It is a generator, and gossip/interpreter.py executes the effects
-that it yields. `Accumulate` computes a gradient until the round closes. `Exchange` swaps vectors with the neighbours, and `Mix` does so
-without waiting for slow links. `Both` overlaps the computation with either. formats.py has the arithmetic of the mixing.
+Start reading at `run_round`. It is a generator, and gossip/interpreter.py executes the effects that it yields. `Accumulate` computes a
+gradient until the round closes. `Exchange` swaps vectors with the neighbours, and `Mix` does so without waiting for slow links. `Both`
+overlaps the computation with either. formats.py has the arithmetic of the mixing.
 
-`adapt_then_combine` and `gossip_round` always exchange whole models, after and before the step. Plug-ins can use them too.
+`--mixing-order` only assigns the edges to the two phases of that round: slice_mixing.py for `auto`, and whole_models.py for the others.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Protocol
 
 from torch import Tensor
 
@@ -20,9 +20,6 @@ from grapevine.gossip.core.algorithm import (
     RoundGenerator,
     Update,
     apply_own,
-    check_symmetric,
-    lazy_buffers,
-    zeros,
 )
 from grapevine.gossip.core.effects import (
     Accumulate,
@@ -34,21 +31,32 @@ from grapevine.gossip.core.effects import (
     Inbox,
     Mix,
     MixResult,
-    StartTrainer,
 )
 from grapevine.gossip.mixing.clipping import Clipping
 from grapevine.gossip.mixing.device_mixing import DeviceMixing
-from grapevine.gossip.mixing.formats import Mixing, PlainMixing, RoundedMixing, agreed_plan
+from grapevine.gossip.mixing.formats import Mixing, PlainMixing, RoundedMixing
 from grapevine.gossip.mixing.gradient_mixing import GradientMixing
 from grapevine.gossip.mixing.moments import MomentMixing
 from grapevine.gossip.mixing.references import ReferenceMixing
 from grapevine.gossip.mixing.replicas import STAMP_BYTES, ReplicaMixing
 from grapevine.gossip.mixing.slice_mixing import SliceMixing
-from grapevine.options.methods import DecentralizedSGD, RobustMixing
+from grapevine.gossip.mixing.whole_models import FixedOrder, WholeModels
+from grapevine.options.methods import RobustMixing
 from grapevine.wire.compression import WireFormat
 from grapevine_topology import RoundPlan
 
-NO_WORK: Final = Accumulated(zeros(0), 0, 0, 0.0, (), "")
+
+class Edges(Protocol):
+    """The exchanges of a peer, in the phases of `run_round`."""
+
+    def start_overlapped(self, plan: RoundPlan) -> Effects[Exchange | Mix | None]:
+        """Return the effect that runs until the computation has ended, if any."""
+
+    def finish(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Update]:
+        """Mix the answer to that effect into the model."""
+
+    def mix_after_step(self, plan: RoundPlan, done: Accumulated) -> Effects[Update]:
+        """Exchange and mix the models on the other edges."""
 
 
 def payload_bytes(wire: WireFormat, d: int) -> int:
@@ -92,11 +100,15 @@ class GossipAlgorithm(Algorithm):
         kind = PlainMixing if wire.kind == "fp32" else ReplicaMixing if wire.keeps_replicas else RoundedMixing
         self.mixing = self._wrapped(kind(state, self.outliers))
         num_faulty = state.options.clipped_gossip if isinstance(state.options, RobustMixing) else None
-        self._clipping = Clipping(state, num_faulty) if num_faulty else None
-        self._last_mix: MixResult | None = None  # None if exchanges end with their round
+        clipping, plan = Clipping(state, num_faulty) if num_faulty else None, state.plan
+        self._whole_models = WholeModels(
+            state, self.mixing, clipping, carries=lambda: bool(plan.carried_exchanges) and self.tolerates_staleness
+        )
+        self._references = ReferenceMixing(state, self.outliers) if plan.quantization else None
+        self._planned_edges: Edges = FixedOrder(self._whole_models, overlaps=plan.mixing_order.value != "step-first")
+        if plan.slices:
+            self._planned_edges = SliceMixing(state, self.mixing, self._references, self._wrapped)
         self._gradient_mixing: GradientMixing | None = None
-        self._slices: SliceMixing | None = None  # None if all exchanges have whole models
-        self._references: ReferenceMixing | None = None
 
     def _wrapped(self, mixing: Mixing) -> Mixing:
         """Add the copies from and to the device, and the second moments, if this peer needs them."""
@@ -109,13 +121,6 @@ class GossipAlgorithm(Algorithm):
         gradients = self._gradient_mixing
         return (gradients is not None and gradients.is_patient) or super().waits_whole_round_for(peer)
 
-    def enable_carrying(self) -> None:
-        if self.tolerates_staleness:
-            self._last_mix = MixResult({}, {}, frozenset(), frozenset())
-        if _mixing_order(self) == "auto" and self._clipping is None:  # clipping needs the distances of whole models
-            self._references = ReferenceMixing(self.state, self.outliers) if self.state.may_quantize else None
-            self._slices = SliceMixing(self.state, self.mixing, self._references, self._wrapped)
-
     def continue_with(self, model: Tensor) -> None:
         super().continue_with(model)
         if self._references is not None and not self.state.samples_clock:  # scripts copy one peer's initial model
@@ -126,101 +131,49 @@ class GossipAlgorithm(Algorithm):
 
     def retain_neighbors(self, peers: Collection[int]) -> None:
         self.mixing.retain_neighbors(peers)
-        if self._slices is not None:
-            self._slices.retain_neighbors(peers)
+        if isinstance(self._planned_edges, SliceMixing):
+            self._planned_edges.retain_neighbors(peers)
 
     def restore_edges(self, edges: Mapping[Any, Any]) -> None:
         self.mixing.restore_edges(edges)
 
 
-def _mixing_order(algorithm: Algorithm) -> str:
-    return algorithm.options.mixing_order if isinstance(algorithm.options, DecentralizedSGD) else "mix-first"
+def run_round(algorithm: GossipAlgorithm, plan: RoundPlan, edges: Edges | None = None) -> RoundGenerator:
+    """Run a round of D-PSGD or MATCHA. By default, the training plan assigns the edges to the phases."""
+    edges, gradients = edges or algorithm._planned_edges, algorithm._gradient_mixing
+    overlapped = plan.lazy() if algorithm.state.local_steps > 1 else plan  # see `gossip_round`
 
-
-def decentralized_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
-    """Return the round of D-PSGD or MATCHA that `--mixing-order` and the other options select."""
-    if algorithm._slices is not None:
-        return sliced_round(algorithm, algorithm._slices, plan)
-    if _mixing_order(algorithm) == "mix-first" or algorithm._gradient_mixing is not None:
-        return gossip_round(algorithm, plan)
-    return adapt_then_combine(algorithm, plan)
-
-
-def sliced_round(algorithm: GossipAlgorithm, slices: SliceMixing, plan: RoundPlan) -> RoundGenerator:
-    """Run a round in which slow edges exchange a slice of the model during the computation, and fast ones the whole model after the step.
-
-    With --mix-gradients, fast edges exchange their models during the computation too, and then their gradients. For SGD, that is the same.
-    """
-    state, gradients = algorithm.state, algorithm._gradient_mixing
-    accumulate = gradients.accumulate if gradients else Accumulate()
-    overlapped = plan.lazy() if state.local_steps > 1 else plan  # see `gossip_round`
-
-    # 1. Compute the gradient. Meanwhile, exchange slices, and finish the exchanges of earlier rounds.
-    if overlaps := bool(slices.has_work(plan) or gradients):
-        if is_early := not gradients and (state.has_script or not state.steps_locally):  # see `StartTrainer`
-            yield StartTrainer()
-        exchange = slices.exchange(overlapped, slices=True, whole=gradients is not None)
-        update = Update(NO_WORK)
-        if is_early:  # mix the slices that arrive before the round closes; the next `Mix` only finishes the others
-            update = yield from slices.mix(overlapped, (yield exchange), NO_WORK)
-            exchange = Mix({}, {})
-        exchange = exchange._replace(keeps_in_step=_keeps_in_step(algorithm))
-        done, answer = yield Both(accumulate, exchange, delays_others=True)
-        if gradients:
-            done = yield from gradients.mix(plan, answer, done)
-        update = update.merged((yield from slices.mix(overlapped, answer, done)))
-    else:
-        update = Update(done := (yield accumulate))
-
-    # 2. Take the optimizer step.
+    pending = yield from edges.start_overlapped(overlapped)
+    done, models = yield from _compute_until_closed(algorithm, plan, pending)
+    update = yield from edges.finish(overlapped, models, done)
     local_step(algorithm, plan, done)
-
-    # 3. Exchange whole models on the fast edges.
-    if not gradients and ((exchange := slices.exchange(plan, slices=False, whole=True)).send or not overlaps):
-        update = update.merged((yield from slices.mix(plan, (yield exchange), done)))
-    slices.end_round()
-    state.bottleneck = slices.bottleneck()
+    update = update.merged((yield from edges.mix_after_step(plan, done)))
     return gradients.end_round(update) if gradients else update
 
 
-def _keeps_in_step(algorithm: GossipAlgorithm) -> bool:
-    # Gradients cross only edges that are on time. Unless it waits, a faster peer stays ahead after one late exchange, and gets none.
-    return algorithm._gradient_mixing is not None and algorithm.state.different_data
+def _compute_until_closed(
+    algorithm: GossipAlgorithm, plan: RoundPlan, pending: Exchange | Mix | None
+) -> Effects[tuple[Accumulated, Inbox | MixResult]]:
+    """Return the gradient of the round, and the answer to the pending effect. With mixed gradients, it is the neighbours' mean."""
+    state, gradients = algorithm.state, algorithm._gradient_mixing
+    accumulate = gradients.accumulate if gradients else Accumulate()
+    if gradients and state.different_data and isinstance(pending, Mix):
+        # Gradients cross only edges that are on time. Unless it waits, a faster peer stays ahead after one late exchange, and gets none.
+        pending = pending._replace(keeps_in_step=True)
+    if pending is None:
+        done, models = (yield accumulate), Inbox({})
+    else:
+        done, models = yield Both(accumulate, pending, delays_others=bool(gradients or state.plan.slices))
+    if gradients:
+        done = yield from gradients.mix(plan, models, done)
+    return done, models
 
 
-def enable_gradient_mixing(algorithm: Algorithm, gradients: GradientMixing) -> None:
-    """Make the rounds also average the gradients. Call this before the first round."""
+def connect_gradients(algorithm: Algorithm, gradients: GradientMixing) -> None:
+    """Give the rounds access to the trainer's gradient. A plan with mixed gradients needs this before the first round."""
     assert isinstance(algorithm, GossipAlgorithm)
+    assert algorithm.state.plan.mix_gradients
     algorithm._gradient_mixing = gradients
-
-
-def model_exchange(algorithm: GossipAlgorithm, plan: RoundPlan) -> Exchange | Mix | None:
-    """Return the effect that swaps models in this round, or None if there is nothing to do. Pass its answer to `mix_models`."""
-    check_symmetric(plan)
-    mixing, last = algorithm.mixing, algorithm._last_mix
-    if last is None:
-        return mixing.exchange(plan) if plan.neighbors else None
-    peers = tuple(sorted(last.waiting.union(plan.neighbors) - last.busy))
-    send = mixing.exchange(plan._replace(neighbors=peers)).send if peers else {}
-    return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)), keeps_in_step=_keeps_in_step(algorithm))
-
-
-def mix_models(algorithm: GossipAlgorithm, plan: RoundPlan, answer: Inbox | MixResult, done: Accumulated) -> Update:
-    """Mix the received models into this peer's model, and return an `Update` that reports the work `done`."""
-    if isinstance(answer, Inbox):
-        return _mix(algorithm, plan, answer, done, {})
-    algorithm._last_mix, pairs = answer._replace(pairs={}), answer.pairs.items()
-    plan = agreed_plan(plan, answer)
-    inbox = Inbox({j: pair.received for j, pair in pairs}, answer.lost)
-    return _mix(algorithm, plan, inbox, done, {j: pair.sent for j, pair in pairs if pair.staleness})
-
-
-def _mix(
-    algorithm: GossipAlgorithm, plan: RoundPlan, inbox: Inbox, done: Accumulated, late: Mapping[int, Tensor]
-) -> Update:
-    if algorithm._clipping is not None:
-        plan = algorithm._clipping.clip(plan, inbox.vectors, late)
-    return algorithm.mixing.mix_(plan, inbox, done, late)
 
 
 def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
@@ -236,20 +189,7 @@ def gossip_round(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGenerator:
     Returns:
         A generator for ``yield from``, whose result is the `Update` of the round.
     """
-    if algorithm.state.local_steps > 1:
-        plan = plan.lazy()
-    gradients = algorithm._gradient_mixing  # None without --mix-gradients
-    accumulate = gradients.accumulate if gradients else Accumulate()
-    if (exchange := model_exchange(algorithm, plan)) is None:
-        done, models = (yield accumulate), Inbox({})
-    else:
-        done, models = yield Both(accumulate, exchange, delays_others=gradients is not None)
-    if gradients:
-        done = yield from gradients.mix(plan, models, done)
-    with lazy_buffers(algorithm.state):
-        update = mix_models(algorithm, plan, models, done)
-    local_step(algorithm, plan, done)
-    return gradients.end_round(update) if gradients else update
+    return run_round(algorithm, plan, FixedOrder(algorithm._whole_models, overlaps=True))
 
 
 def accumulate_during(
@@ -280,9 +220,7 @@ def adapt_then_combine(algorithm: GossipAlgorithm, plan: RoundPlan) -> RoundGene
     Returns:
         A generator for ``yield from``, whose result is the `Update` of the round.
     """
-    done: Accumulated = yield Accumulate()
-    local_step(algorithm, plan, done)
-    return (yield from mix_with_neighbors(algorithm, plan, done))
+    return run_round(algorithm, plan, FixedOrder(algorithm._whole_models, overlaps=False))
 
 
 def local_step(algorithm: Algorithm, plan: RoundPlan, done: Accumulated) -> None:
@@ -308,9 +246,4 @@ def mix_with_neighbors(algorithm: GossipAlgorithm, plan: RoundPlan, done: Accumu
     Returns:
         A generator for ``yield from``, whose result is the `Update` of the round.
     """
-    earlier = Update(done)
-    if (last := algorithm._last_mix) is not None and last.busy:
-        # Exchanges have ended during the computation. Mixing them first frees their edges for this round.
-        earlier = mix_models(algorithm, plan, (yield Mix({}, {}, only_collects=True)), done)
-    exchange = model_exchange(algorithm, plan)
-    return earlier.merged(mix_models(algorithm, plan, Inbox({}) if exchange is None else (yield exchange), done))
+    return algorithm._whole_models.exchange_and_mix(plan, done)

@@ -1,7 +1,8 @@
-"""Encodes and mixes the slices that gossip/exchange/slices.py chooses for the edges of a peer."""
+"""The edges of `--mixing-order auto`: encodes and mixes the slices that gossip/exchange/slices.py chooses."""
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Collection
 from statistics import median_high
@@ -9,8 +10,19 @@ from typing import Final
 
 import torch
 
-from grapevine.gossip.core.algorithm import Bottleneck, PeerState, Update, check_symmetric, lazy_buffers
-from grapevine.gossip.core.effects import Accumulated, Effects, GetSeconds, Inbox, Mix, MixResult, Seconds
+from grapevine.gossip.core.algorithm import Bottleneck, PeerState, Update, check_symmetric, lazy_buffers, zeros
+from grapevine.gossip.core.effects import (
+    FINISH_MIX,
+    Accumulated,
+    Effects,
+    GetSeconds,
+    Inbox,
+    Mix,
+    MixResult,
+    Seconds,
+    StartTrainer,
+)
+from grapevine.gossip.core.link_model import WINDOW, Rate, short_seconds
 from grapevine.gossip.core.outliers import CORRUPT
 from grapevine.gossip.exchange.slices import PayloadCosts, SlicedEdge, are_equal
 from grapevine.gossip.mixing.formats import Mixing, agreed_plan
@@ -18,120 +30,179 @@ from grapevine.gossip.mixing.references import WORK, ReferenceMixing
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
-#: The usual duration of a step is the median of this many rounds.
-STEP_WINDOW: Final = 8
+NO_WORK: Final = Accumulated(zeros(0), 0, 0, 0.0, (), "")
+#: Mixing may take as long as a short exchange. Quantized slices get this multiple of it if they are mixed during the computation.
+OVERLAPPED_BUDGET: Final = 3.0
 
 
 class SliceMixing:
-    """The exchanges of one peer with `--mixing-order auto`. Call `exchange`, then `mix` with its answer, and at last `end_round`.
+    """Implements `Edges`: slow edges overlap the computation, and fast ones exchange the whole model after the step.
+
+    With mixed gradients, fast edges exchange their models during the computation too, and then their gradients. For SGD, that is the same.
 
     Args:
         mixing: The format of `--wire-dtype`.
-        changes: The format with int8 changes, or None if the user has chosen a format.
-        wrap: Adds to `changes` whatever `mixing` does besides the format.
+        references: The quantized format, or None if the user has chosen a format.
+        wrap: Adds to `references` whatever `mixing` does besides the format.
     """
 
     def __init__(
-        self, state: PeerState, mixing: Mixing, changes: ReferenceMixing | None, wrap: Callable[[Mixing], Mixing]
+        self, state: PeerState, mixing: Mixing, references: ReferenceMixing | None, wrap: Callable[[Mixing], Mixing]
     ) -> None:
-        self._state, self._changes = state, changes
-        self._mixings = {False: mixing} if changes is None else {False: mixing, True: wrap(changes)}  # by `is_int8`
-        total = state.size_on_wire
-        whole_bytes = mixing.num_bytes(Span.whole(total))
-        int8_bytes = self._mixings.get(True, mixing).num_bytes(Span.whole(total)) / whole_bytes
-        self._costs = PayloadCosts(total, whole_bytes, int8_bytes, WORK)
+        self._state, self._references = state, references
+        self._formats = {False: mixing} if references is None else {False: mixing, True: wrap(references)}
+        whole = Span.whole(state.size_on_wire)
+        whole_bytes = mixing.num_bytes(whole)
+        work = WORK / OVERLAPPED_BUDGET if state.plan.mix_during_computation else WORK
+        quantized_bytes = self._formats.get(True, mixing).num_bytes(whole) / whole_bytes
+        self._costs = PayloadCosts(whole.total, whole_bytes, quantized_bytes, work)
         self._has_model = state.params.numel() > 0  # the task `timing` has only headers
         self._edges: dict[int, SlicedEdge] = {}  # also those of former neighbours, which a random graph brings back
         self._neighbors: Collection[int] | None = None  # None if the graph never loses an edge
-        self._steps: deque[float] = deque(maxlen=STEP_WINDOW)
-        self._step_seconds = 0.0  # of this round
+        self._steps: deque[float] = deque(maxlen=2 * WINDOW)
+        self._cpu, self._shortest_mixing = Rate(), math.inf
         self._last = MixResult({}, {}, frozenset(), frozenset())
+        self._has_overlapped = False  # in this round
+        self._early = Update(NO_WORK)  # what this round has mixed during the computation
 
-    def has_work(self, plan: RoundPlan) -> bool:
-        """Return whether there is anything to exchange during the computation of this round."""
-        has_slices = any(j in self._edges and not self._edges[j].span.is_whole for j in plan.neighbors)
-        return bool(has_slices or self._last.busy or self._last.waiting)
+    # the phases of a round
 
-    def exchange(self, plan: RoundPlan, *, whole: bool, slices: bool) -> Mix:
-        """Return the effect for the planned edges that carry whole models, slices, or both. It also answers waiting neighbours."""
+    def start_overlapped(self, plan: RoundPlan) -> Effects[Mix | None]:
         check_symmetric(plan)
-        for j in self._last.waiting.union(plan.neighbors).difference(self._edges):
-            self._edges[j] = SlicedEdge(self._costs)
-        planned = (j for j in plan.neighbors if (whole if self._edges[j].span.is_whole else slices))
-        step_seconds = median_high(self._steps or [0.0])
+        self._early = Update(NO_WORK)
+        choices, last = self._state.plan, self._last
+        due = last.waiting.union(j for j in plan.neighbors if choices.mix_gradients or not self._edge(j).is_fast)
+        self._has_overlapped = bool(due or last.busy or choices.mix_gradients)
+        if not self._has_overlapped:
+            return None
+        if not choices.mix_during_computation:
+            return self._exchange(plan, due)
+        yield StartTrainer()
+        self._early = yield from self._mix_until_closed(plan, due)
+        return FINISH_MIX
+
+    def _mix_until_closed(self, plan: RoundPlan, due: frozenset[int]) -> Effects[Update]:
+        """Open one exchange on each of these edges as soon as it is free, and mix each result as soon as it has arrived."""
+        update = Update(NO_WORK)
+        while True:
+            effect = self._exchange(plan, due)
+            answer: MixResult = yield effect
+            if answer.has_closed:
+                return update
+            update = update.merged((yield from self._mix(plan, answer, NO_WORK)))
+            growing = (j for j in plan.neighbors if j in answer.pairs and self._edges[j].is_growing)
+            due = due.difference(effect.send).union(answer.waiting, growing)
+            due = frozenset(j for j in due if not self._edge(j).is_fast)
+
+    def finish(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Update]:
+        seconds: Seconds = yield GetSeconds()
+        self._steps.append(seconds.accumulating)
+        if isinstance(models, Inbox):
+            return Update(done)
+        return self._early.merged((yield from self._mix(plan, models, done)))
+
+    def mix_after_step(self, plan: RoundPlan, done: Accumulated) -> Effects[Update]:
+        update = Update(done)
+        if not self._state.plan.mix_gradients:
+            effect = self._exchange(plan, self._last.waiting.union(j for j in plan.neighbors if self._edge(j).is_fast))
+            if effect.send or not self._has_overlapped:  # each round must learn which neighbours wait
+                update = yield from self._mix(plan, (yield effect), done)
+        self._state.bottleneck = self._bottleneck()
+        return update
+
+    # sending
+
+    def _edge(self, neighbor: int) -> SlicedEdge:
+        if neighbor not in self._edges:
+            self._edges[neighbor] = SlicedEdge(self._costs, (self._state.peer, neighbor))
+        return self._edges[neighbor]
+
+    def _exchange(self, plan: RoundPlan, peers: frozenset[int]) -> Mix:
+        """Return the effect that sends its next slice to each of these peers whose edge is free."""
+        edges = {j: self._edge(j) for j in sorted(peers - self._last.busy)}
+        step = median_high(self._steps or [0.0])
+        # Smaller slices would not lower the fixed cost of a mixing.
+        cpu_seconds = max(short_seconds(step) / max(len(plan.neighbors), 1), 2 * self._shortest_mixing)
         headers = {
-            j: self._edges[j].header(
-                step_seconds,
-                allows_int8=self._changes is not None and self._changes.can_add(j),
-                overlaps_whole=whole and slices,
+            j: edge.header(
+                step,
+                cpu_seconds * self._cpu.per_second,
+                allows_quantized=self._references is not None and self._references.can_add(j),
+                lead=step if self._state.plan.mix_gradients else 0.0,
             )
-            for j in sorted(self._last.waiting.union(planned) - self._last.busy)
+            for j, edge in edges.items()
         }
-        send: dict[int, torch.Tensor] = {}
-        for is_int8, mixing in self._mixings.items():
-            spans = {j: self._edges[j].span for j, each in headers.items() if each.is_int8 == is_int8}
+        send = {j: torch.empty(0) for j in edges}
+        for is_quantized, mixing in self._formats.items():
+            spans = {j: edge.span for j, edge in edges.items() if edge.is_quantized == is_quantized}
             spans = {j: span for j, span in spans.items() if headers[j].stop > span.start}
             headers |= {j: headers[j]._replace(num_bytes=mixing.num_bytes(span)) for j, span in spans.items()}
             send |= mixing.encode(spans) if spans and self._has_model else {}
-        send |= {j: torch.empty(0) for j in headers if j not in send}
-        return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)), headers=headers)
+        weights = dict(zip(plan.neighbors, plan.weights, strict=True))
+        # An element of a sliced edge is mixed only once in many rounds, so it gets the weights of these rounds.
+        weights |= {j: weights[j] * (edges[j].span.total / edges[j].span.size) for j in weights.keys() & edges.keys()}
+        slow = frozenset(j for j, edge in edges.items() if not edge.is_fast)
+        return Mix(send, weights, headers=headers, overlapped=slow)
 
-    def mix(self, plan: RoundPlan, answer: MixResult, done: Accumulated) -> Effects[Update]:
+    # receiving
+
+    def _mix(self, plan: RoundPlan, answer: MixResult, done: Accumulated) -> Effects[Update]:
         """Mix the received slices into the model, and choose the next ones. Return an `Update` that reports the work `done`."""
-        update = self._mix_(plan, answer, done)
-        seconds: Seconds = yield GetSeconds()
-        self._step_seconds = seconds.accumulating
-        self._advance(answer, update, seconds.calculating)
+        self._last = answer._replace(pairs={})
+        spans, lost = self._matching_spans(answer)
+        update = Update(done, {**lost, **answer.lost})
+        if spans:
+            update = update.merged(self._mix_(plan, answer, spans, done))
+            seconds: Seconds = yield GetSeconds()
+            work = sum(span.size * (WORK if self._edges[j].is_quantized else 1.0) for j, span in spans.items())
+            self._cpu.observe(work, seconds.calculating)
+            self._shortest_mixing = min(self._shortest_mixing, seconds.calculating)
+        for j, pair in answer.pairs.items():
+            edge = self._edges[j]
+            if pair.own is not None and pair.remote is not None and edge.is_valid(pair.remote):
+                edge.link = pair.link or edge.link
+                edge.advance(pair.own, pair.remote, update.lost.get(j, ""))
+                if self._references is not None and not edge.is_quantized and edge.span.size >= edge.span.total // 2:
+                    self._references.discard(j)
         return update
 
-    def _mix_(self, plan: RoundPlan, answer: MixResult, done: Accumulated) -> Update:
-        update, spans = Update(done, answer.lost), {}
+    def _matching_spans(self, answer: MixResult) -> tuple[dict[int, Span], dict[int, str]]:
+        """Return the elements of the exchanges that can be mixed, and why others can't."""
+        spans, lost = {}, {}
         for j, pair in answer.pairs.items():
             assert pair.own is not None
             if pair.remote is None or not self._edges[j].is_valid(pair.remote):
-                update = update.merged(Update(done, {j: CORRUPT}))
+                lost[j] = CORRUPT
             elif not (pair.own.num_bytes and pair.remote.num_bytes):
                 continue
             elif not are_equal(pair.own, pair.remote):
-                update = update.merged(Update(done, {j: "restarted"}))
+                lost[j] = "restarted"
             elif pair.received.shape != pair.sent.shape:
-                update = update.merged(Update(done, {j: CORRUPT}))
+                lost[j] = CORRUPT
             else:
-                spans[j] = pair.own.is_int8, Span(pair.own.start, pair.own.stop, self._costs.total)
-        if not (self._has_model and spans):
-            return update.merged(Update(done, num_received=len(spans), neighbor_distance=0.0 if spans else None))
-        plan, pairs = agreed_plan(plan, answer), answer.pairs
+                spans[j] = Span(pair.own.start, pair.own.stop, self._costs.total)
+        return spans, lost
+
+    def _mix_(self, plan: RoundPlan, answer: MixResult, spans: dict[int, Span], done: Accumulated) -> Update:
+        if not self._has_model:
+            return Update(done, num_received=len(spans), neighbor_distance=0.0)
+        update, plan, pairs = Update(done), agreed_plan(plan, answer), answer.pairs
         with lazy_buffers(self._state):  # also after the step, because the other end may mix before its own
-            for is_int8, mixing in self._mixings.items():  # fp32 first, because it needs the model as it was sent
-                if chosen := {j: span for j, (each, span) in spans.items() if each == is_int8}:
+            for is_quantized, mixing in self._formats.items():  # fp32 first, because it needs the model as it was sent
+                if chosen := {j: span for j, span in spans.items() if self._edges[j].is_quantized == is_quantized}:
                     inbox = Inbox({j: pairs[j].received for j in chosen})
-                    late = {j: pairs[j].sent for j in chosen if pairs[j].staleness}
+                    late = {j: pairs[j].sent for j in chosen if pairs[j].is_copy}
                     update = update.merged(mixing.mix_(plan, inbox, done, late, chosen))
         return update
 
-    def _advance(self, answer: MixResult, update: Update, seconds: float) -> None:
-        """Choose the next slice of each completed exchange, given the result of `_mix_` and its duration."""
-        self._last = answer._replace(pairs={})
-        for j, pair in answer.pairs.items():
-            edge, own, remote = self._edges[j], pair.own, pair.remote
-            if own is None or remote is None or not edge.is_valid(remote):
-                continue
-            edge.observe(own, remote, pair.seconds, seconds if are_equal(own, remote) else None)
-            edge.advance(own, remote, update.lost.get(j, ""))
-            if self._changes is not None and not edge.is_int8:
-                self._changes.discard(j)
-
-    def end_round(self) -> None:
-        """Record for how long the round has computed."""
-        self._steps.append(self._step_seconds)
-
-    def bottleneck(self) -> Bottleneck | None:
+    def _bottleneck(self) -> Bottleneck | None:
         """Return the edge with the smallest slices, or None if all edges exchange whole models."""
         current = (j for j in self._edges if self._neighbors is None or j in self._neighbors)
-        size, j = min(((self._edges[j].span.size, j) for j in current), default=(self._costs.total, -1))
+        measured = (j for j in current if not self._edges[j].is_growing)
+        size, j = min(((self._edges[j].span.size, j) for j in measured), default=(self._costs.total, -1))
         return None if size == self._costs.total else Bottleneck(j, self._costs.total / size, self._edges[j].cause)
 
     def retain_neighbors(self, peers: Collection[int]) -> None:
         self._neighbors = peers
-        if self._changes is not None:
-            self._changes.retain_neighbors(peers)
+        if self._references is not None:
+            self._references.retain_neighbors(peers)

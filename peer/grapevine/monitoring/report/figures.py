@@ -269,7 +269,8 @@ class PeerSummary:
         "The other end of that edge", lambda of: edge.neighbor if (edge := of.totals.slow_edge(of.peer)) else None
     )
     slow_edge_cause: str | None = figure(
-        "What limits that edge: `link`, `cpu`, `neighbor` for the CPU of the other end, or `late` if each exchange takes that many rounds",
+        "What limits that edge: `link` for its bandwidth, `latency`, `cpu`, `neighbor` for the CPU of the other end, `host` for a busy "
+        "host with both ends, or `late` if each exchange takes that many rounds",
         lambda of: edge.cause if (edge := of.totals.slow_edge(of.peer)) else None,
     )
     gain: float = figure(

@@ -93,6 +93,8 @@ class Totals:
     _causes: deque[tuple[int, str]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     #: The staleness of the recent exchanges, for each neighbour with a late one among them.
     _late: dict[int, deque[int]] = field(default_factory=dict)
+    #: `LinkModel.limit` of each neighbour.
+    _limits: dict[int, str] = field(default_factory=dict)
     #: (number of rounds, the value of `typical_round_seconds` for them).
     _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)
 
@@ -136,6 +138,8 @@ class Totals:
 
     def _add_staleness(self, report: RoundReport) -> None:
         for neighbor, staleness in report.mixed.items():
+            if neighbor in report.links:
+                self._limits[neighbor] = report.links[neighbor].limit
             if staleness or neighbor in self._late:
                 # It begins with one exchange on time, because a single late one may be due to a pause.
                 recent = self._late.setdefault(neighbor, deque([0], RECENT_EXCHANGES))
@@ -146,10 +150,18 @@ class Totals:
             self._late.pop(neighbor, None)
 
     def slow_edge(self, peer: int) -> SlowEdge | None:
-        """Return the edge of this peer with the most slices or the latest exchanges, or None if all get whole models on time."""
-        edges = [SlowEdge(peer, each.neighbor, each.exchanges, each.cause)] if (each := self.bottleneck) else []
-        edges += (SlowEdge(peer, j, 1.0 + median_low(recent), "late") for j, recent in self._late.items())
-        return max((edge for edge in edges if edge.rounds > 1), key=lambda edge: edge.rounds, default=None)
+        """Return the edge of this peer that needs the most rounds for a model, or None if all get whole models on time."""
+        edges = {j: SlowEdge(peer, j, 1.0 + median_low(recent), "late") for j, recent in self._late.items()}
+        if (sliced := self.bottleneck) is not None:
+            rounds = sliced.exchanges * max(median_low(self._late.get(sliced.neighbor, [0])), 1)
+            edges[sliced.neighbor] = SlowEdge(peer, sliced.neighbor, rounds, sliced.cause)
+        edge = max((each for each in edges.values() if each.rounds > 1), key=lambda each: each.rounds, default=None)
+        if edge is None or edge.cause not in ("link", "late"):
+            return edge
+        limit = self._limits.get(edge.neighbor, "bandwidth")
+        return (
+            edge if limit == "bandwidth" or (limit, edge.cause) == ("latency", "link") else edge._replace(cause=limit)
+        )
 
     def count_alone(self, is_alone: bool) -> None:
         """Record whether a peer that shards batches ran the last round alone, because it lost all other peers."""

@@ -20,7 +20,7 @@ from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.peer import Peer
 from grapevine.daemon.peer_parts import Parts, identity
 from grapevine.gossip.allreduce.ring import RingAlgorithm
-from grapevine.gossip.mixing.gossip_round import enable_gradient_mixing
+from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.report.figures import Measured, PeerSummary
@@ -144,7 +144,7 @@ class GossipPeer(Peer):
         if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
             closing = Patient(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
         if isinstance(trainer, NeighborTrainer):
-            enable_gradient_mixing(algorithm, ScriptGradientMixing(algorithm, config, trainer))
+            connect_gradients(algorithm, ScriptGradientMixing(algorithm, config, trainer))
             if config.partition == "own":
                 closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
         mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}

@@ -1,0 +1,86 @@
+"""The model of a link, and the rule for waiting that follows from it.
+
+    seconds of an exchange = round trip + bytes / bandwidth
+
+The round trip comes from the transport's pings, and the bandwidth from the latest exchanges. It is that of one edge, while the peer's
+other edges use the same uplink.
+
+An exchange is *short* if the model expects its end within `short_seconds` after the computation. A round waits only for short exchanges.
+All others overlap the computation of later rounds, as does a short one that jitter or a late neighbour delays beyond `longest_wait`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+#: An exchange is short up to this fraction of a step, or up to these seconds. So tiny steps stay synchronous on a fast network.
+SHORT_FRACTION: Final = 0.08
+SHORT_SECONDS: Final = 0.01
+#: A wait ends after this multiple of that time.
+PATIENCE: Final = 3
+#: A rate is estimated from this many measurements.
+WINDOW: Final = 5
+
+
+def short_seconds(step_seconds: float) -> float:
+    return max(SHORT_FRACTION * step_seconds, SHORT_SECONDS)
+
+
+def longest_wait(step_seconds: float) -> float:
+    return PATIENCE * short_seconds(step_seconds)
+
+
+class Rate:
+    """Estimates how much a link or a CPU handles per second.
+
+    The best recent measurement counts, because a busy host or a late neighbour only adds delays. Much smaller sizes than the latest are
+    ignored, because a rate limiter lets them pass at once.
+    """
+
+    def __init__(self) -> None:
+        self._recent: deque[tuple[float, float]] = deque(maxlen=WINDOW)
+
+    def observe(self, size: float, seconds: float) -> None:
+        if size > 0:
+            self._recent.append((size, size / seconds if seconds > 0 else math.inf))
+
+    @property
+    def per_second(self) -> float:
+        """Infinite before the first measurement."""
+        return max((rate for size, rate in self._recent if 2 * size >= self._recent[-1][0]), default=math.inf)
+
+    @property
+    def largest(self) -> float:
+        """The largest size of the recent measurements, or 0."""
+        return max((size for size, _ in self._recent), default=0.0)
+
+
+class LinkModel:
+    """Predicts the duration of an exchange with one neighbour.
+
+    Attributes:
+        round_trip: The seconds of a ping on the idle link.
+        is_loopback: Whether both peers are on one host, without an emulated network.
+        bandwidth: In bytes.
+    """
+
+    def __init__(self) -> None:
+        self.round_trip = 0.0
+        self.is_loopback = False
+        self.bandwidth = Rate()
+
+    def observe(self, num_bytes: int, seconds: float) -> None:
+        """Record a completed exchange."""
+        self.bandwidth.observe(num_bytes, seconds - self.round_trip)
+
+    def seconds(self, num_bytes: float) -> float:
+        return self.round_trip + num_bytes / self.bandwidth.per_second
+
+    @property
+    def limit(self) -> str:
+        """What takes the most time in the recent exchanges: "bandwidth", "latency", or "host" if there is no network."""
+        if self.is_loopback:
+            return "host"
+        return "latency" if self.seconds(self.bandwidth.largest) < 2 * self.round_trip else "bandwidth"
