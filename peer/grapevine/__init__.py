@@ -1,4 +1,4 @@
-"""Grapevine: fault-tolerant, peer-to-peer data-parallel training for PyTorch on heterogeneous machines.
+"""Grapevine: a peer-to-peer training daemon for PyTorch, which trains tasks and scripts with gossip or all-reduce.
 
 `join` connects a training loop to a cluster. It returns a `Cluster` or raises `ClusterError`. `part` shards a batch that does not come
 from a DataLoader, and `clock` returns the same time on all peers. `register_state` adds an object to the training state.

@@ -49,6 +49,8 @@ GROUPS = {
 DEFAULT = re.compile(r" \(default: ([^)]*)\)")
 #: A boolean option x has a second parameter, which turns it off. The name of this parameter has this prefix: no_x.
 NO = "no_"
+#: The algorithms with which only a script has an option.
+_ONLY_FOR_SCRIPTS = dict.fromkeys(("compress", "compress_ratio"), ("ring-all-reduce",))
 
 
 def switch(name: str, text: str, **shown: Any) -> Any:
@@ -219,8 +221,13 @@ def _removed() -> list[inspect.Parameter]:
     return [_keyword(name, Annotated[kind | None, typer.Option(hidden=True)]) for name, kind in removed.items()]
 
 
-def described(name: str, left_out: Collection[str] = ()) -> str:
-    """Return an option's help text, with its valid values and the algorithms or topologies that it applies to, except `left_out`."""
+def described(name: str, left_out: Collection[str] | None = None) -> str:
+    """Return an option's help text, with its valid values and the algorithms or topologies that it applies to, except `left_out`.
+
+    By default, the text is that for a task.
+    """
+    if left_out is None:
+        left_out = _ONLY_FOR_SCRIPTS.get(name, ())
     text = DEFAULT.sub("", declared(name).description or "")
     names = choices(name)
     if not all(choice in text for choice in names):

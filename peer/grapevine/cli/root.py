@@ -15,7 +15,8 @@ from grapevine.system.version import __version__
 def make_app() -> typer.Typer:
     app = typer.Typer(
         name="grapevine",
-        help="Fault-tolerant, peer-to-peer data-parallel training for PyTorch on heterogeneous machines. Start with `grapevine run -h`.",
+        help="A peer-to-peer training daemon for PyTorch. Peers train a task with gossip or all-reduce, on hosts that differ in speed, "
+        "fail, or have slow links. Start with `grapevine up -h`, or with `grapevine run -h` for an existing script.",
         cls=Commands,
         context_settings={"help_option_names": ["--help", "-h"]},
         no_args_is_help=True,
