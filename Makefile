@@ -107,6 +107,7 @@ docs: $(VENV)/docs-ready
 # Regenerate docs/reference/options.md, after a change of an option
 options: $(VENV)/run-ready
 	$(BIN)/python -m bench.pages.options_page
+	$(BIN)/python -m bench.pages.plan_tables
 
 # Regenerate docs/reference/api.md, after a change of a public docstring or signature
 api: $(VENV)/run-ready

@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from grapevine.options.config import validated
-from grapevine.options.scripts import read_options
 from tests.conftest import Grapevine
 from tests.launch.tasks import held
 from tests.ports import free_address
@@ -203,14 +201,8 @@ def test_make_run_compares_non_blocking_gossip_with_a_barrier(folder: Path) -> N
 
 
 def test_the_table_of_default_algorithms_is_right() -> None:
-    table = (ROOT / "docs/reference/algorithms.md").read_text().split("| a script | a task |")[1].split("\n\n")[0]
-    rows = table.splitlines()[2:]
-    assert rows
-    for row in rows:
-        options, script, task = (cell.strip(" `") for cell in row.strip("|").split("|"))
-        given = {name.replace("-", "_"): value for name, value in re.findall(r"--(\S+) (\w+)", options)}
-        assert read_options(given, counts_peers=True).implied["algorithm"] == script, row
-        assert validated(given).algorithm == task, row
+    tables = runpy.run_path(str(ROOT / "bench/pages/plan_tables.py"))
+    assert tables["PAGE"].read_text() == tables["page"](), "run `make options`"
 
 
 @pytest.mark.slow
