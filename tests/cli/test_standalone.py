@@ -22,6 +22,7 @@ from grapevine.launch.slots.start import Slot
 from grapevine.launch.tasks.results import Results
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import validated
+from grapevine.options.plan import Workload, resolve
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.training.replica import Replica
@@ -44,6 +45,7 @@ class Host:
     """Takes the place of a peer that trains. It ends only after a call of `request_stop`."""
 
     state = "training"
+    parts = SimpleNamespace(algorithm=SimpleNamespace(state=SimpleNamespace(plan=resolve({}, Workload()))))
     has_reached_limit = has_own_limit = False
     newer_peer: int | None = None
     stop_seconds = 60.0

@@ -15,6 +15,7 @@ from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
+from grapevine.assembly.planning import plan_of
 from grapevine.compare.cells import ALONE, Cell, CellResult, matrix, short_name
 from grapevine.compare.report_page import write_comparison
 from grapevine.compare.run import check_cells, config_of, default_algorithms, open_folder, run_cells
@@ -32,7 +33,8 @@ from grapevine.compare.watch import CellWatch
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.live import headline
 from grapevine.monitoring.terminal.table import Screen
-from grapevine.options.config import TIMING, Config, choices
+from grapevine.options.config import ADAPTIVE_RATES, TIMING, Config, choices
+from grapevine.options.plan import Workload
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.suggestion import suggest
@@ -78,6 +80,7 @@ def run_comparison(
         raise ConfigError("the runs of a comparison need a limit: set --target-loss, --max-rounds or --max-seconds")
     cells = matrix(scenarios, [*algorithms, *[ALONE] * alone], closings, seeds, config.lr if tune_lr else None)
     check_cells(cells, config)
+    reporter.warn_about_options(_common_warnings(cells, config))
     open_folder(out, config, simulated=simulated, resume=resume, scenarios=scenarios, cells=cells)
     trials = _run(cells, config, reporter, out, simulated=simulated)
     if not reporter.as_json:
@@ -96,6 +99,13 @@ def run_comparison(
         "report",
         path=str(out / "report.html"),
     )
+
+
+def _common_warnings(cells: Sequence[Cell], base: Config) -> list[str]:
+    """Return the warnings that the plans of all runs have. A task of the user may have an Adam of its own."""
+    workload = Workload(is_adam=base.optimizer in ADAPTIVE_RATES or is_class_spec(base.task))
+    configs = (config_of(cell, base).with_origins(base.origins) for cell in cells if cell.algorithm != ALONE)
+    return sorted(set.intersection(*({*plan_of(config, workload).warnings} for config in configs)))
 
 
 @contextmanager

@@ -29,9 +29,10 @@ def _has_own_optimizer(task: str) -> bool:
     if not is_class_spec(task):
         return False  # this avoids the import of torch
     from grapevine.training.loading import load_task_class
-    from grapevine.training.task import Task
+    from grapevine.training.task import Task, mentions
 
-    return load_task_class(task).optimizer is not Task.optimizer
+    kind = load_task_class(task)
+    return kind.optimizer is not Task.optimizer or mentions(kind, "optimizer")  # an instance may replace the method
 
 
 def _resumed_settings(config: Config) -> Mapping[str, object]:

@@ -16,6 +16,7 @@ from grapevine.monitoring.report.observation import model_of
 from grapevine.monitoring.terminal.console import ProgressLine, Reporter
 from grapevine.monitoring.terminal.live import describe, summary
 from grapevine.options.config import TIMING, Config
+from grapevine.options.plan import TrainingPlan
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -29,8 +30,9 @@ def run_simulation(
 ) -> None:
     """Simulate a run, write its report, and print its summary. The arguments are the options of the command. Raise Fatal or ConfigError."""
 
-    def on_start() -> None:
+    def on_start(plan: TrainingPlan) -> None:
         console.print(describe(config) + ", simulated", style="dim", soft_wrap=True)
+        Reporter(console).show_plan(plan)
         if config.method.shares_batches and config.peers > MANY_PEERS:
             console.print("all peers are connected, so this simulation is slow; with --algorithm dpsgd it is fast")
 

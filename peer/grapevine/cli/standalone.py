@@ -78,7 +78,7 @@ async def run_peer(slot: Slot, reporter: Reporter, on_listening: OnListening = l
         f"peer {report['peer']}: {report['round']} rounds{own}, {report['samples']} samples in {report['seconds']:.1f} s"
         f"{reason}; {loss}idle {report['idle_fraction']:.0%}",
         "summary",
-        **{name: value for name, value in report.items() if name not in ("peer", "timeline")},
+        **{name: value for name, value in report.items() if name not in ("peer", "timeline", "plan")},
     )
     results.announce()
 
@@ -105,6 +105,8 @@ async def _run(
             signals.enter_context(Signals(peer.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             exit_after_sigterm(peer.stop_seconds)
             peer.on_start.append(restarts.note_start)
+            plan = peer.parts.algorithm.state.plan
+            peer.on_start.append(lambda: reporter.show_plan(plan))
             peer.on_start.append(lambda: _announce_training(peer, reporter))
             watching = asyncio.gather(_track(peer, results), _watch_loss(peer, results))
             try:
@@ -125,7 +127,12 @@ async def _run(
             await asyncio.to_thread(_save_model, peer, results, facts)
         if results.fatal is None and (outcome is not None or peer.has_own_limit):
             await _check_final_loss(peer, results, reporter)
-        report = {**summary.as_dict(), "seconds_to_target": results.seconds_to_target, "error": None}
+        report = {
+            **summary.as_dict(),
+            "seconds_to_target": results.seconds_to_target,
+            "error": None,
+            "plan": plan.as_dict(),
+        }
         if results.fatal is not None:
             report["error"] = report["stop_reason"] = results.fatal.message
         # After an interrupted end or a failed write of the model, the same command resumes at the limit, and computes the mean.

@@ -11,6 +11,7 @@ import torch
 from grapevine.assembly.parts import BAD_INPUT
 from grapevine.monitoring.report.report import Run, make_report
 from grapevine.options.config import TIMING, Config
+from grapevine.options.plan import TrainingPlan
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
@@ -20,7 +21,7 @@ def simulate(
     *,
     exact: bool = False,
     num_parameters: int = 50_826,
-    on_start: Callable[[], object] = lambda: None,
+    on_start: Callable[[TrainingPlan], object] = lambda plan: None,
     progress: Callable[[Simulation], None] = lambda simulation: None,
     on_end: Callable[[Simulation], None] = lambda simulation: None,
 ) -> dict[str, Any]:
@@ -30,7 +31,7 @@ def simulate(
         config: The options of the run.
         exact: Whether to use the same micro-batches as a real peer, which is slower but gives bitwise identical gradients.
         num_parameters: The model size to assume for `--task timing`, which has no model.
-        on_start: Called after the options are validated.
+        on_start: Called with the plan, after the options are validated.
         progress: Called after each evaluation.
         on_end: Called after the training.
 
@@ -46,7 +47,7 @@ def simulate(
     try:
         _check(config)
         simulation = Simulation(config, exact=exact, num_parameters=num_parameters, progress=progress)
-        on_start()
+        on_start(simulation.peers[0].algorithm.state.plan)
         simulation.run()
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
@@ -83,5 +84,6 @@ def _report(config: Config, simulation: Simulation) -> dict[str, Any]:
         if simulation.evaluator is not None
         else {},
         lost=dict.fromkeys(simulation.crashed, "crashed"),
+        plan=simulation.peers[0].algorithm.state.plan,
     )
     return make_report(run, simulation.evaluator)

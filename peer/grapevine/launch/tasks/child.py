@@ -95,6 +95,7 @@ def _describe_model(peer: Peer) -> dict[str, object]:
         "file_bytes": num_bytes,
         "fingerprint": peer.parts.fingerprint,
         "lr": peer.replica.lr,
+        "workload": peer.parts.algorithm.state.plan.workload._asdict(),
     }
 
 

@@ -54,7 +54,7 @@ class Child:
     Attributes:
         ready_at: The (monotonic) time at which the peer began to train.
         resumed: A text about the earlier run that the peer continues.
-        model: The sizes, the fingerprint and the learning rate of its model, once it has loaded the task.
+        model: The sizes, the fingerprint, the learning rate and the `Workload` of its model, once it has loaded the task.
         reply: Its answer to the last request (replica_service.py).
         alive_at: The (monotonic) time of its last heartbeat during a request.
         progress: `FlatModel.progress`, its last message about the training.

@@ -27,6 +27,7 @@ from grapevine.assembly.parts import (
     make_wire,
     parameter_server_of,
 )
+from grapevine.assembly.planning import plan_of
 from grapevine.daemon.base_peer import STOP_REQUESTED
 from grapevine.daemon.checkpointing import check_checkpoints
 from grapevine.daemon.task_end import COMPLETE
@@ -44,6 +45,7 @@ from grapevine.monitoring.report.report import Run, make_report, totals, with_da
 from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config, peers_text
+from grapevine.options.plan import TrainingPlan, Workload
 from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -150,12 +152,17 @@ class LocalRun:
                 loading = self._show_wait(self._load(), lambda: f"loading the data of task {config.task}")
                 num_elements = await unless_stopped(self.stop, loading)
                 self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
+                self.view.show_plan(self._plan())
                 self.results.explain_missing_model()
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
                 await self._spawn(only_first=False)
                 return await self._run_started(num_elements, started_at)
             finally:
                 await launcher.stop("the cluster is stopping")
+
+    def _plan(self) -> TrainingPlan:
+        """Return the plan of peer 0, with the sources of the options, which only the launcher has."""
+        return plan_of(self.config, Workload(**self.launcher.children[0].model["workload"]))
 
     async def _spawn(self, *, only_first: bool) -> None:
         spawning = self._background.run(partial(self.launcher.spawn, only_first=only_first))
@@ -196,6 +203,7 @@ class LocalRun:
             lost=launcher.lost(),
             alone=self._curve_alone(),
             final=observer.final,
+            plan=self._plan(),
         )
         await asyncio.to_thread(self._save_model, observer, replica.pack)
         await asyncio.to_thread(self._save_parts, observer, replica)

@@ -17,6 +17,7 @@ from grapevine.assembly.parts import parameter_server_of
 from grapevine.gossip.algorithms import traits_of
 from grapevine.monitoring.report.observation import Observation, compare, consensus_distance, model_of
 from grapevine.options.config import Config
+from grapevine.options.plan import TrainingPlan
 from grapevine.system.logs import plain
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
@@ -42,6 +43,7 @@ class Run:
         lost: The reason for each peer that failed or was killed, by id.
         alone: Loss curve of the single-machine baseline, or empty if it was not measured.
         final: The model [d] on which the peers have agreed. If None, the result is computed from `models`.
+        plan: That of peer 0, or None for the single-machine baseline.
     """
 
     config: Config
@@ -56,6 +58,7 @@ class Run:
     lost: Mapping[int, str] = field(default_factory=dict)
     alone: Sequence[Observation] = ()
     final: Tensor | None = None
+    plan: TrainingPlan | None = None
 
 
 def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
@@ -122,6 +125,7 @@ def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], b
         "curve_alone": [asdict(seen) for seen in run.alone],
         "peers": peers,
         "config": run.config.model_dump(mode="json", exclude={"report", "save", "addresses", "peer", "listen"}),
+        "plan": None if run.plan is None else run.plan.as_dict(),
         "machine": {
             "cpus": os.cpu_count(),
             "python": platform.python_version(),

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, cast
@@ -15,6 +15,7 @@ from typing import IO, Any, Final, cast
 from rich.console import Console
 from rich.text import Text
 
+from grapevine.options.plan import TrainingPlan
 from grapevine.system.event_loop import Interrupted
 from grapevine.system.logs import as_json, event
 from grapevine.system.own_process import print_notice
@@ -99,6 +100,18 @@ class Reporter:
             log.info("%s", message, extra=event(name, **facts))
         else:
             self.console.print(message, style=style, markup=False, soft_wrap=True)
+
+    def show_plan(self, plan: TrainingPlan) -> None:
+        """Print what the run will do, and warn about typed options that have no effect."""
+        self.emit(plan.describe(), "run-plan", style="dim", algorithm=plan.algorithm.value)
+        self.warn_about_options(plan.warnings)
+
+    def warn_about_options(self, messages: Iterable[str]) -> None:
+        for message in messages:
+            if self.as_json:
+                log.warning("%s", message, extra=event("option-without-effect"))
+            else:
+                self.console.print(f"warning: {message}", style="yellow", markup=False, soft_wrap=True)
 
     @contextmanager
     def until_interrupted(self) -> Iterator[None]:

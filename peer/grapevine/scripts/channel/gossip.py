@@ -74,7 +74,7 @@ class PhaseModel(NamedTuple):
         freeze_batch_norm: The value of `--freeze-batch-norm`, if given.
         sources: The name and the hash of each file of the script, for the checkpoint folder. None if another process reports them.
         moments_path: The file for a part of Adam's second moments, if neighbours average them.
-        mix_gradients: This part of the plan depends on the loop's optimizers.
+        mix_gradients: The loop resolves this part of the plan, which depends on its optimizers. The value must be a bool.
         mix_moments: Likewise.
         sizes: The number of elements of each tensor in the vector.
     """

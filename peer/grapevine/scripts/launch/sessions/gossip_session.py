@@ -25,6 +25,7 @@ from grapevine.launch.addresses import page_port
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
 from grapevine.options.config import validated
+from grapevine.options.plan import Origins, TrainingPlan
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import Joined, LeftCluster
@@ -38,7 +39,7 @@ from grapevine.scripts.launch.sessions.early_ends import Absences, Needed, repor
 from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.launch.sessions.session import Session
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
-from grapevine.system.own_process import print_notice
+from grapevine.system.own_process import print_notice, print_warning
 from grapevine.wire.gossip_pb2 import Eviction
 
 #: A loop waits at most this many seconds for the earlier loops of this host. So each gets the same slot and checkpoints in each run.
@@ -72,6 +73,7 @@ class GossipSession(Session):
             request = request._replace(run_seed=seed_for(Path(request.checkpoint)))
         super().__init__(request, stopped)
         self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
+        self._shown: set[TrainingPlan] = set()
         self._absences, self._have_stepped = Absences(request), set[int]()
         self._finals: dict[SendPhase, ModelFile] = {}
 
@@ -161,9 +163,18 @@ class GossipSession(Session):
             loop.script.send(left)
         return left
 
+    def _show(self, plan: TrainingPlan) -> None:
+        """Print each plan once on this host. A later phase has another one only if its optimizers differ."""
+        if plan not in self._shown:
+            self._shown.add(plan)
+            print_notice(plan.describe())
+            for message in plan.warnings:
+                print_warning(message)
+
     async def _train(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
         """Run the peer of a phase, and return how the phase ended."""
-        number, script, config = loop.number, loop.script, slot.config
+        number, script = loop.number, loop.script
+        config = slot.config.with_origins(Origins(self._request.option_sources, self._request.selection))
         until = time.monotonic() + config.start_timeout
         if config.checkpoint is not None:
             config = config.model_copy(update={"checkpoint": folder_of(config.checkpoint, loop.phase)})
@@ -178,6 +189,7 @@ class GossipSession(Session):
                     print_notice(f"waiting until {wanted} processes have reached their first step")
 
             def joined() -> None:
+                self._show(peer.parts.algorithm.state.plan)
                 self._stops.savers[number] = peer.save_soon
                 buffers = {each.member.loop.private for each in peer.control.coordination.members.held.values()}
                 script.send(self._join(number, slot, peer)._replace(has_other_buffers=len(buffers) > 1))
