@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from grapevine.daemon.peer_parts import assemble
 from grapevine.gossip.core import effects
 from grapevine.gossip.core.algorithm import Update
+from grapevine.gossip.core.link_model import LinkModel
 from grapevine.gossip.core.round import advance
 from grapevine.options.config import validated
 from grapevine.training.chunks.trainer import ChunkEvent
@@ -56,7 +57,6 @@ class Pair:
         self._locks = [ModelLock(model.device) for model in self.models]
         self._transfer, self._round = transfer, 0
         for each in self._parts:
-            each.algorithm.enable_carrying()
             each.trainer.start()
 
     def train(self, rounds: int, *, computes: bool = True) -> Counter[str]:
@@ -88,13 +88,14 @@ class Pair:
                 return self._gradient(peer, computes)
             case effects.Mix(), effects.Mix():
                 pairs = {j: self._pair(peer, own, other) for j in own.send}
-                return effects.MixResult(pairs, {}, frozenset(), frozenset())
+                return effects.MixResult(pairs, {}, frozenset(), frozenset(), has_closed=not pairs)
         return effects.Seconds(1.0, 0.0)
 
     def _pair(self, peer: int, own: effects.Mix, other: effects.Mix) -> effects.ModelPair:
         sent, headers = own.send[1 - peer], (own.headers[1 - peer], other.headers[peer])
-        seconds = self._transfer * sent.nbytes / self.models[0].nbytes
-        return effects.ModelPair(sent, other.send[peer].clone(), 0.5, 0, *headers, seconds)
+        link = LinkModel()
+        link.observe(self.models[0].nbytes, self._transfer)
+        return effects.ModelPair(sent, other.send[peer].clone(), 0.5, 0, *headers, link)
 
     def _gradient(self, peer: int, computes: bool) -> effects.Accumulated:
         trainer = self._parts[peer].trainer

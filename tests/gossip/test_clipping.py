@@ -12,7 +12,7 @@ from torch import Tensor
 from grapevine.assembly.parts import make_algorithm, make_schedule
 from grapevine.gossip.core.effects import Inbox, MixResult, ModelPair
 from grapevine.gossip.mixing.clipping import MEMORY
-from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, mix_models
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
 from grapevine.options.config import validated
 from grapevine.options.plan import Workload, resolve_request
 from grapevine.options.scripts import read_options
@@ -48,14 +48,14 @@ def test_mixing_follows_the_paper(wire: str, num_faulty: int, delta_max: float, 
     peer.mixing.exchange(plan)
     sent = {j: peer_with(x, wire_dtype=wire).mixing.exchange(plan).send[1] for j, x in {0: own, **others}.items()}
     late = MixResult({j: ModelPair(sent[0], sent[j], WEIGHTS[j], 2) for j in others}, {}, frozenset(), frozenset())
-    mix_models(peer, plan, late if is_carried else Inbox({j: sent[j] for j in others}), Mock())
+    peer._whole_models.mix(plan, late if is_carried else Inbox({j: sent[j] for j in others}), Mock())
     torch.testing.assert_close(peer.state.params, now + step_of_the_paper(own, others, delta_max))
 
 
 def pull(peer: GossipAlgorithm, neighbor: int, distance: float) -> float:
     """Return how far a round with only this neighbour moves the model."""
     x = peer.state.params.fill_(1.0)
-    mix_models(peer, make_plan(0, 0, {neighbor: 0.25}), Inbox({neighbor: x + distance}), Mock())
+    peer._whole_models.mix(make_plan(0, 0, {neighbor: 0.25}), Inbox({neighbor: x + distance}), Mock())
     return float(x) - 1
 
 

@@ -18,7 +18,8 @@ from grapevine.algorithms import GossipAlgorithm, RoundGenerator, adapt_then_com
 from grapevine.gossip.core.effects import Mix
 from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.exchange import carrying
-from grapevine.gossip.mixing import gossip_round
+from grapevine.gossip.exchange.weights import late_weight
+from grapevine.gossip.mixing import whole_models
 from grapevine.gossip.round_closing.policies import make_closing
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
@@ -92,10 +93,7 @@ def random_delays(seed: int) -> Callable[[int, int], float]:
 
 
 @pytest.mark.parametrize("wire_dtype", ["fp32", "fp16"])
-def test_a_late_exchange_adds_half_the_weighted_difference_of_the_sent_models(
-    wire_dtype: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(carrying, "RESERVE_SECONDS", 0.0)  # so that all peers stay in the same round
+def test_a_late_exchange_adds_half_the_weighted_difference_of_the_sent_models(wire_dtype: str) -> None:
     run = SlowEdges(one_slow_edge, peers=3, max_rounds=5, wire_dtype=wire_dtype, **MIX_FIRST)
     without_edge = torch.tensor([[2.0, 0, 1], [0, 2, 1], [1, 1, 1]]) / 3
     flow = (run.before[1] - run.before[0]) / 6
@@ -229,7 +227,7 @@ def test_late_weights_are_stable_on_dense_bipartite_graphs(graph: networkx.Graph
     x, flows, ends_in = rng.normal(size=len(graph)), np.zeros(len(longest)), rng.integers(0, longest + 1)
     for round in range(600):
         is_free, staleness = ends_in < round, rng.integers(shortest, longest + 1)
-        weights = np.where(staleness, carrying.late_weight(1 / (1 + degree), int(degree)), 1 / (1 + degree))
+        weights = np.where(staleness, late_weight(1 / (1 + degree), int(degree)), 1 / (1 + degree))
         flows[is_free], ends_in[is_free] = (weights * (x @ incidence))[is_free], round + staleness[is_free]
         x -= incidence @ (flows * (ends_in == round))
     assert x.std() < 0.01
@@ -243,7 +241,7 @@ def test_with_keeps_in_step_only_a_slow_link_makes_exchanges_late(monkeypatch: p
     # Like sites, all peers finish their batches.
     monkeypatch.setattr("grapevine.sim.simulator.make_policy", lambda *_: make_closing("none"))
     assert any(staleness())
-    monkeypatch.setattr(gossip_round, "Mix", lambda send, weights, **_: Mix(send, weights, keeps_in_step=True))
+    monkeypatch.setattr(whole_models, "Mix", lambda send, weights, **_: Mix(send, weights, keeps_in_step=True))
     assert staleness() == [0] * 20
     run = SlowEdges(one_slow_edge, peers=3, max_rounds=20, **MIX_FIRST)
     assert set(run.staleness(0, 1)[:-1]) == {3, 4}  # the last round waits

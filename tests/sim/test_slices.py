@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -17,8 +16,7 @@ from torch.utils.data import Dataset, TensorDataset
 from grapevine import Task
 from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.exchange.carrying import CarriedExchanges
-from grapevine.gossip.mixing.gossip_round import NO_WORK
-from grapevine.gossip.mixing.slice_mixing import SliceMixing
+from grapevine.gossip.mixing.slice_mixing import NO_WORK, SliceMixing
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
 
@@ -114,17 +112,17 @@ def test_a_slice_has_the_full_weight() -> None:
 def test_slices_are_mixed_during_the_computation_with_the_same_result(
     wire_dtype: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mixed, mix = Counter[bool](), SliceMixing.mix
+    mixed, mix = Counter[bool](), SliceMixing._mix
 
     def counting(self: SliceMixing, plan: Any, answer: Any, done: Any, **options: Any) -> Any:
         mixed[done is NO_WORK] += len(answer.pairs)
         return mix(self, plan, answer, done, **options)
 
-    monkeypatch.setattr(SliceMixing, "mix", counting)
+    monkeypatch.setattr(SliceMixing, "_mix", counting)
     options: dict[str, Any] = {"peers": 4, "max_rounds": 40, "lr": 0.02, "wire_dtype": wire_dtype}
     early = Links(lambda i, j: 5.0, "Bowl", **options)
     assert mixed[True] > 5 * mixed[False]
-    monkeypatch.setattr(CarriedExchanges, "mixable_at", lambda self: math.inf)
+    monkeypatch.setattr(CarriedExchanges, "has_changed", lambda self, round: False)
     mixed.clear()
     late = Links(lambda i, j: 5.0, "Bowl", **options)
     assert not mixed[True]

@@ -36,7 +36,7 @@ def _difference(peer: Peer, j: int, pair: ModelPair) -> Tensor:
         return difference
     if pair.sent.dtype == torch.float32:
         difference[span] = pair.received - pair.sent
-    elif pair.own.is_int8 and torch.equal(pair.sent[:STAMP_BYTES], pair.received[:STAMP_BYTES]):
+    elif pair.own.is_quantized and torch.equal(pair.sent[:STAMP_BYTES], pair.received[:STAMP_BYTES]):
         edge = peer.parts.algorithm._slices._changes._edges[j]  # type: ignore[attr-defined]
         theirs, mine = (
             INT8.decode(each[STAMP_BYTES:], difference[span].clone()) for each in (pair.received, pair.sent)

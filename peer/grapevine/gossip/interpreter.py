@@ -190,7 +190,7 @@ class RoundInterpreter:
         self.views = Views(coordination, algorithm.state_id) if isinstance(algorithm, RingAlgorithm) else None
         self.clock: SampleClock | None = None
         state = algorithm.state
-        if algorithm.has_rounds and not (self.views or algorithm.has_parameter_server or state.has_script):
+        if algorithm.has_rounds and state.knows_batch_size and not (self.views or algorithm.has_parameter_server):
             self.clock = SampleClock(coordination, state.num_peers, state.batch_size * state.local_steps)
         self.gradients: Accumulated | None = None
         self.began = self.computing = self.accumulating = self.mixing = 0.0

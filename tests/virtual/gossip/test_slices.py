@@ -11,8 +11,7 @@ import torch
 
 from grapevine.daemon import mean_model
 from grapevine.daemon.piece_streams import Stream
-from grapevine.gossip.mixing.gossip_round import NO_WORK
-from grapevine.gossip.mixing.slice_mixing import SliceMixing
+from grapevine.gossip.mixing.slice_mixing import NO_WORK, SliceMixing
 from tests.virtual.gossip.cluster import Fault, Plan, simulate
 from tests.virtual.gossip.oracles import common_model
 from tests.virtual.gossip.script import STEP_SECONDS, Problem
@@ -30,13 +29,13 @@ PROBLEM = Problem(torch.ones(D), lambda peer, step, weights: GRADIENTS[peer], LR
 def test_slices_are_mixed_during_the_steps_and_keep_the_mean(
     options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mixed, mix = Counter[bool](), SliceMixing.mix
+    mixed, mix = Counter[bool](), SliceMixing._mix
 
     def counting(self: SliceMixing, plan: Any, answer: Any, done: Any) -> Any:
         mixed[done is NO_WORK] += len(answer.pairs)
         return mix(self, plan, answer, done)
 
-    monkeypatch.setattr(SliceMixing, "mix", counting)
+    monkeypatch.setattr(SliceMixing, "_mix", counting)
     options = {"algorithm": "dpsgd", "partition": "own", **options}
     faults = [Fault("stall", 1, 30, 2.0)]
     result = simulate(Plan(PROBLEM, options, faults, PEERS, STEPS, bandwidth=4 * D / (8 * STEP_SECONDS), off_loop=True))

@@ -233,9 +233,11 @@ class CarriedExchanges:
         return frozenset(peer for peer, offered in self._exchanger.offers().items() if offered <= round)
 
     def _num_bytes(self, transfer: _Transfer) -> int:
+        """Return the size of each of the two vectors, or 0 if they differ."""
         if transfer.header is None:
             return transfer.sent.nbytes or 4 * self._model_size  # the task `timing` has empty vectors
-        return min(transfer.header.num_bytes, (transfer.exchange.remote_header or transfer.header).num_bytes)
+        own, remote = transfer.header, transfer.exchange.remote_header
+        return own.num_bytes if remote is not None and remote.num_bytes == own.num_bytes else 0
 
     def _measure(self, peer: int, transfer: _Transfer) -> LinkModel:
         """Add a completed exchange to the model of its link, and return that."""

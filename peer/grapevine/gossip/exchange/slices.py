@@ -28,8 +28,8 @@ from grapevine.wire.slice_header import SliceHeader, Span
 
 #: The size of an edge's first exchange.
 FIRST_BYTES: Final = 128 * 1024
-#: A slice that is smaller than a packet would be no faster.
-MIN_BYTES: Final = 1024
+#: In a smaller slice, the headers would dominate.
+MIN_BYTES: Final = 512
 #: A slice is at most this many times as large as the measured ones. If the link is this many times too slow for it, it is not sent.
 GROWTH: Final = 4
 #: An exchange on a slow edge lasts at least this many round trips, because it leaves the link idle for one.
