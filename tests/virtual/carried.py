@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections import defaultdict
 from typing import Any, NamedTuple
@@ -12,8 +13,7 @@ from torch import Tensor
 from grapevine.daemon.peer import Peer
 from grapevine.gossip.core.effects import MixResult, ModelPair
 from grapevine.gossip.exchange.slices import are_equal
-from grapevine.gossip.mixing.moments import INT8
-from grapevine.gossip.mixing.replicas import STAMP_BYTES
+from grapevine.wire.slice_header import Span
 
 
 class End(NamedTuple):
@@ -36,12 +36,10 @@ def _difference(peer: Peer, j: int, pair: ModelPair) -> Tensor:
         return difference
     if pair.sent.dtype == torch.float32:
         difference[span] = pair.received - pair.sent
-    elif pair.own.is_quantized and torch.equal(pair.sent[:STAMP_BYTES], pair.received[:STAMP_BYTES]):
-        edge = peer.parts.algorithm._slices._changes._edges[j]  # type: ignore[attr-defined]
-        theirs, mine = (
-            INT8.decode(each[STAMP_BYTES:], difference[span].clone()) for each in (pair.received, pair.sent)
-        )
-        difference[span] = edge.neighbor_replica[span] + theirs - edge.own_replica[span] - mine
+    elif pair.own.is_quantized:
+        mixing = copy.copy(peer.parts.algorithm._references)  # type: ignore[attr-defined]
+        mixing._x, mixing._edges, mixing._outliers = difference, {}, copy.deepcopy(mixing._outliers)
+        mixing._mix_with(j, pair.sent, pair.received, 1.0, Span(span.start, span.stop, len(difference)))
     return difference
 
 
