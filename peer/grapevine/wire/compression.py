@@ -16,7 +16,8 @@ the encoded pieces one after the other. So the data of each step fit into the pr
 encoded piece contains:
 
 - bf16: the numbers.
-- fp16, int8: a float32 scale for each block of 1024 elements, then the numbers.
+- fp16, int8: a float32 scale for each block of 1024 elements, then the numbers. With `for_tensors`, int8 also begins a block with each
+  tensor.
 - top-k: the indices in the piece, as uint16 in ascending order, then their numbers as bf16.
 
 All numbers are little-endian. Rounding is to nearest even, so equal vectors have equal payloads.
@@ -32,13 +33,16 @@ from __future__ import annotations
 import math
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
 from typing import ClassVar, Final
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
+from grapevine.wire.slice_header import Span
 from grapevine.wire.wire_dtype import WireDtype
 
 PIECE: Final = 1 << 16
@@ -72,6 +76,10 @@ class WireFormat(ABC):
     def num_bytes(self, d: int) -> int:
         whole, rest = divmod(d, PIECE)
         return whole * self.piece_bytes(PIECE) + (self.piece_bytes(rest) if rest else 0)
+
+    def for_tensors(self, bounds: Sequence[int], span: Span) -> WireFormat:
+        """Return the format for a span of a model whose tensors end at these ascending bounds."""
+        return self
 
     def new_payload(self, d: int) -> Tensor:
         return torch.empty(self.num_bytes(d), dtype=torch.uint8)
@@ -220,6 +228,52 @@ class Int8(_Blocks):
     def _round_(self, multiples: Tensor) -> Tensor:
         return multiples.round_().nan_to_num_(0.0)
 
+    def for_tensors(self, bounds: Sequence[int], span: Span) -> WireFormat:
+        cuts = [each - span.start for each in inner_bounds(bounds, span) if (each - span.start) % BLOCK]
+        return _CutInt8(self.name, cuts) if cuts else self
+
+
+class _CutInt8(Int8):
+    """int8 with further blocks that begin at `cuts`. Otherwise large values, such as variances, would round the next tensor to zero."""
+
+    def __init__(self, name: WireDtype, cuts: Sequence[int]) -> None:
+        super().__init__(name)
+        self._cuts = cuts
+
+    def num_bytes(self, d: int) -> int:
+        return super().num_bytes(d) + 4 * bisect_left(self._cuts, d)
+
+    def _code(self, payload: Tensor, start: int, stop: int) -> Tensor:
+        return payload[self.num_bytes(start) : self.num_bytes(stop)]
+
+    def _parts(self, code: Tensor, p: int) -> tuple[Tensor, Tensor]:
+        return code[:-p].view(torch.float32), code[-p:].view(self.number)
+
+    def _block_bounds(self, start: int, stop: int) -> NDArray[np.int64] | None:
+        """Return the bounds of the blocks within a piece, or None if it has no cut."""
+        cuts = self._cuts[bisect_left(self._cuts, start) : bisect_left(self._cuts, stop)]
+        return np.sort([*range(start, stop, BLOCK), *cuts, stop]) - start if cuts else None
+
+    def encode(self, vector: Tensor, payload: Tensor, minus: Tensor | None = None) -> Tensor:
+        for start, stop in pieces(vector.numel()):
+            values = vector[start:stop] if minus is None else vector[start:stop] - minus[start:stop]
+            code = self._code(payload, start, stop)
+            if (bounds := self._block_bounds(start, stop)) is None:
+                self._encode(values, code)
+                continue
+            scales, numbers = self._parts(code, stop - start)
+            scales.copy_(self._scales(torch.from_numpy(np.maximum.reduceat(values.abs().numpy(), bounds[:-1]))))
+            inverse = torch.where(scales > 0, scales.reciprocal(), 0.0).numpy().repeat(np.diff(bounds))
+            numbers.copy_(self._round_(torch.from_numpy(inverse).mul_(values)))
+        return payload
+
+    def decode_piece(self, payload: Tensor, start: int, out: Tensor) -> Tensor:
+        stop = start + out.numel()
+        if (bounds := self._block_bounds(start, stop)) is None:
+            return super().decode_piece(payload, start, out)
+        scales, numbers = self._parts(self._code(payload, start, stop), stop - start)
+        return out.copy_(numbers).mul_(torch.from_numpy(scales.numpy().repeat(np.diff(bounds))))
+
 
 class TopK(WireFormat):
     work = 12
@@ -256,6 +310,11 @@ class TopK(WireFormat):
         where, numbers = self._parts(code, p)
         indices = where.numpy().view("<u2")
         return bool(indices[-1] < p and (indices[1:] > indices[:-1]).all()) and _finite_bfloat16(numbers)
+
+
+def inner_bounds(bounds: Sequence[int], span: Span) -> Sequence[int]:
+    """Return those of the ascending bounds that lie strictly inside a span."""
+    return bounds[bisect_right(bounds, span.start) : bisect_left(bounds, span.stop)]
 
 
 def are_valid(scales: Tensor) -> bool:

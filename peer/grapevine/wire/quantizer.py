@@ -1,8 +1,8 @@
 """Quantizes a model's elements to 2 or 4 bits, in blocks that never span two tensors (see gossip/mixing/references.py).
 
 Each tensor is padded to whole blocks of 64 elements. With b bits, an element decodes to `scale * level`, with an integer level from
--2^(b-1) to 2^(b-1) - 1. A block's signed bfloat16 scale maps its largest element to the lowest level. Zero is a level, so the unused rows
-of an embedding get no noise, and no error is larger than its element.
+-2^(b-1) to 2^(b-1) - 1. A block's signed bfloat16 scale maps its largest element to the lowest level. Zero is a level, so no error is
+larger than its element. That protects the unused rows of an embedding.
 
 The code of n blocks has their scales, and then m = 8 b n bytes. Byte k has the levels of the elements k, k + m, ..., from its lowest bits
 on. So packing needs only vectorized shifts. Decoding is exact in float32, and gives the same bits on every host.
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -69,9 +69,9 @@ class Packing:
                 yield slice(low + shift, high + shift), slice(low - places.start, high - places.start)
 
 
-def packings(sizes: Sequence[int], num_params: int) -> tuple[Packing, Packing]:
-    """Return the packings of (the quantized tensors, the small buffers), given the sizes of all tensors."""
-    tensors = [*pairwise(accumulate(filter(None, sizes), initial=0))]
+def packings(bounds: Sequence[int], num_params: int) -> tuple[Packing, Packing]:
+    """Return the packings of (the quantized tensors, the small buffers), given the bounds of all tensors."""
+    tensors = [*pairwise(bounds)]
     exact = {(start, stop) for start, stop in tensors if start >= num_params and stop - start <= SMALL_BUFFER}
     return Packing((each for each in tensors if each not in exact), BLOCK), Packing(sorted(exact), 1)
 

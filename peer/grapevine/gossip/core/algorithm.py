@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import accumulate
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeAlias
 
@@ -214,9 +215,9 @@ class PeerState:
         return self.params.numel() if self.num_elements is None else self.num_elements
 
     @property
-    def sizes_on_wire(self) -> tuple[int, ...]:
-        """`tensor_sizes`. If they are unknown, the parameters count as one tensor, and so do the buffers."""
-        return self.tensor_sizes or (self.num_parameters, self.size_on_wire - self.num_parameters)
+    def tensor_bounds(self) -> list[int]:
+        """0, and the end of each tensor. Without `tensor_sizes`, the parameters count as one tensor, and so do the buffers."""
+        return sorted({0, *accumulate(self.tensor_sizes), self.num_parameters, self.size_on_wire})
 
 
 class Bottleneck(NamedTuple):

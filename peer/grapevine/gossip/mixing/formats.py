@@ -44,12 +44,15 @@ def agreed_plan(plan: RoundPlan, answer: MixResult) -> RoundPlan:
 class Mixing(ABC):
     """The base class of the formats. It encodes a peer's model for its neighbours, and mixes their payloads into it."""
 
+    #: Whether a byte for each second moment would dominate a payload (moments.py).
+    has_few_bits = False
+
     def __init__(self, state: PeerState, outliers: Outliers) -> None:
         self._x = state.params if state.staging is None else state.staging
         self._wire = state.wire
         self._outliers = outliers
         self._whole = Span.whole(state.params.numel())
-        self._num_params = state.num_parameters
+        self._num_params, self._bounds = state.num_parameters, state.tensor_bounds
 
     def num_bytes(self, span: Span) -> int:
         """Return the size of a payload with these elements."""
@@ -108,7 +111,7 @@ class MixingWrapper(Mixing):
 
     def __init__(self, state: PeerState, outliers: Outliers, inner: Mixing) -> None:
         super().__init__(state, outliers)
-        self._inner = inner
+        self._inner, self.has_few_bits = inner, inner.has_few_bits
 
     def num_bytes(self, span: Span) -> int:
         return self._inner.num_bytes(span)

@@ -42,10 +42,10 @@ from grapevine.wire.quantizer import BLOCK, MAX_SCALE, Bytes, Floats, Quantizer,
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
-#: The bits of a quantized element: 2 or 4.
-BITS: Final = 4
-#: The CPU time to encode and mix an element, relative to fp32.
-WORK: Final = 4.0
+#: The bits of a quantized element: 2 or 4. At equal bytes, 2 bits learn faster (bench/quantized_edges.py).
+BITS: Final = 2
+#: The CPU time to encode and mix an element, relative to a slice in fp32 (the same benchmark, with --cpu).
+WORK: Final = 3.5
 #: A peer keeps at most this many references.
 MAX_EDGES: Final = 16
 
@@ -80,10 +80,12 @@ class _Edge:
 class ReferenceMixing(Mixing):
     """Mixing with quantized differences to one reference for each edge. An edge may have only one open exchange."""
 
+    has_few_bits = True
+
     def __init__(self, state: PeerState, outliers: Outliers) -> None:
         super().__init__(state, outliers)
         self._quantizer, self._params = Quantizer(BITS), state.params
-        self._quantized, self._exact = packings(state.sizes_on_wire, state.num_parameters or state.size_on_wire)
+        self._quantized, self._exact = packings(self._bounds, state.num_parameters or state.size_on_wire)
         self._edges: dict[int, _Edge] = {}  # the least recently used one comes first
         self._sent: dict[int, Tensor] = {}
         self._origin = torch.zeros(self._quantized.size if self._x.numel() else 0, dtype=torch.float16)
@@ -231,6 +233,7 @@ class ReferenceMixing(Mixing):
         squares = (scales * scales * norms).sum(0) - 2 * product * overlap
         noise = np.abs(product) * np.minimum(norms.sum(0), BLOCK)  # the zeros of a sparse block have none
         shrinkage = np.divide(squares, noise, out=np.ones_like(noise), where=squares < noise)
+        shrinkage *= np.where(product < 0, shrinkage, 1.0)  # scales of opposite signs also clip different elements
         total = float((shrinkage * squares).cumsum()[-1]) if np.abs(scales).max() <= MAX_SCALE else math.nan
         return np.array([*scales, shrinkage], np.float32), total
 

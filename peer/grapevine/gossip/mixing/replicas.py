@@ -34,7 +34,7 @@ from grapevine.gossip.core.algorithm import PeerState, Update
 from grapevine.gossip.core.effects import Accumulated, Inbox
 from grapevine.gossip.core.outliers import CORRUPT, Outliers
 from grapevine.gossip.mixing.formats import NOTHING, Mixing
-from grapevine.wire.compression import PIECE, pieces
+from grapevine.wire.compression import PIECE, WireFormat, pieces
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
@@ -72,7 +72,10 @@ class ReplicaMixing(Mixing):
         self._scratch = torch.empty(min(PIECE, state.params.numel()))
 
     def num_bytes(self, span: Span) -> int:
-        return STAMP_BYTES + self._wire.num_bytes(span.size)
+        return STAMP_BYTES + self._format(span).num_bytes(span.size)
+
+    def _format(self, span: Span) -> WireFormat:
+        return self._wire.for_tensors(self._bounds, span)
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
         for j, (start, stop, _) in spans.items():
@@ -80,7 +83,9 @@ class ReplicaMixing(Mixing):
             if edge is None:
                 edge = self._edges[j] = self._new_edge()
             edge.payload[:STAMP_BYTES] = _bytes(edge.stamp)
-            self._wire.encode(self._x[start:stop], edge.payload[STAMP_BYTES:], minus=edge.own_replica[start:stop])
+            self._format(spans[j]).encode(
+                self._x[start:stop], edge.payload[STAMP_BYTES:], minus=edge.own_replica[start:stop]
+            )
         return {j: self._edges[j].payload[: self.num_bytes(span)] for j, span in spans.items()}
 
     def mix_(
@@ -105,14 +110,14 @@ class ReplicaMixing(Mixing):
         """Add both payloads to the replicas, and move the model towards that of neighbour j. Return None, or why it did not move.
 
         After `restarted` and `corrupt`, both ends reset their replicas. After `outlier`, the replicas stay valid."""
-        edge = self._edges[j]
+        edge, wire = self._edges[j], self._format(span)
         x, mine, other = (each[span.start : span.stop] for each in (self._x, edge.own_replica, edge.neighbor_replica))
         if not torch.equal(edge.payload[:STAMP_BYTES], theirs[:STAMP_BYTES]):
             why: str | None = "restarted"
-        elif not self._wire.is_valid(theirs[STAMP_BYTES:], span.size):
+        elif not wire.is_valid(theirs[STAMP_BYTES:], span.size):
             why = CORRUPT
         else:
-            why = self._outliers.refusal_of_pieces(j, self._update(edge, theirs, mine, other), span=span)
+            why = self._outliers.refusal_of_pieces(j, self._update(wire, edge, theirs, mine, other), span=span)
         if why in ("restarted", CORRUPT):
             edge.restart()
             self._outliers.forget(j)  # after a reset, the replicas differ by more than before
@@ -122,12 +127,14 @@ class ReplicaMixing(Mixing):
                 x[start:stop].add_(difference, alpha=weight)
         return why
 
-    def _update(self, edge: _Edge, theirs: Tensor, mine: Tensor, other: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    def _update(
+        self, wire: WireFormat, edge: _Edge, theirs: Tensor, mine: Tensor, other: Tensor
+    ) -> Iterator[tuple[Tensor, Tensor]]:
         """Add both payloads to these parts of the two replicas, piece by piece. Yield each new pair of pieces."""
         for start, stop in pieces(mine.numel()):
             scratch, pair = self._scratch[: stop - start], (mine[start:stop], other[start:stop])
             for replica, payload in zip(pair, (edge.payload, theirs), strict=True):
-                replica.add_(self._wire.decode_piece(payload[STAMP_BYTES:], start, scratch))
+                replica.add_(wire.decode_piece(payload[STAMP_BYTES:], start, scratch))
             yield pair
         edge.stamp = (edge.stamp + 1) % (1 << 64)
 
@@ -148,7 +155,8 @@ class ReplicaMixing(Mixing):
             edge.stamp = int(stamp)
 
     def _new_edge(self) -> _Edge:
-        payload = torch.empty(self.num_bytes(self._whole), dtype=torch.uint8)
+        # A slice can need a scale for each bound that the blocks of the whole model happen to share.
+        payload = torch.empty(self.num_bytes(self._whole) + 4 * len(self._bounds), dtype=torch.uint8)
         return _Edge(self._start.clone(), self._start.clone(), payload, self._first_stamp)
 
 
