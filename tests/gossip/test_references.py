@@ -128,8 +128,8 @@ def test_an_old_reference_does_no_damage_and_catches_up(bits: int, by: float) ->
     before, rounding = peers.spread(), float((peers.x[0] - peers.x[0].half()).norm())
     for _ in range(24 // bits):
         assert not peers.exchange()
-        assert peers.spread() < max(1.5 * before, rounding)
-    assert peers.spread() < 0.7 * before
+        assert peers.spread() < before + 1e-3 * peers.x[0].norm()
+    assert peers.spread() < max(0.2 * before, rounding / 2)
 
 
 def test_a_lost_vote_costs_its_span_and_a_restart_one_exchange() -> None:

@@ -114,7 +114,7 @@ class ReferenceMixing(Mixing):
     def num_bytes(self, span: Span) -> int:
         places = self._quantized.places(span)
         num_blocks = -(-places.stop // BLOCK) - places.start // BLOCK
-        return self._buffers(span).stop + num_blocks * self._quantizer.block_bytes
+        return int(self._buffers(span).stop) + num_blocks * self._quantizer.block_bytes
 
     def _buffers(self, span: Span) -> slice:
         """Return where a payload has the small buffers."""
@@ -136,7 +136,7 @@ class ReferenceMixing(Mixing):
     def _edge(self, j: int) -> _Edge:
         if not self.can_add(j):
             self.discard(next(iter(self._edges)))
-        edge = self._edges[j] = self._edges.pop(j, None) or _Edge(self._origin.clone())
+        edge = self._edges[j] = self._edges.pop(j) if j in self._edges else _Edge(self._origin.clone())
         return edge
 
     def _encode(self, edge: _Edge, span: Span) -> Tensor:
