@@ -43,6 +43,7 @@ class LoopProgress(NamedTuple):
     untrained: int = 0
     keeps_training: bool = False
     wants_mean: int = 0
+    learning_rate: float = 0.0
 
     @property
     def lengths(self) -> Lengths:

@@ -42,6 +42,8 @@ MAX_EPOCH_STEP: Final = 1 << 18
 #: Seconds for which a lost member keeps its slot. After that, a new peer can take the slot.
 SLOT_KEPT_SECONDS: Final = 30.0
 MAX_ADDRESS: Final = 255
+#: The value of `gives_from` while a member is behind.
+NEVER: Final = 1 << 62
 #: A table has this many checksums. Each covers the slots with the same remainder.
 NUM_CHECKSUMS: Final = 32
 
@@ -50,6 +52,7 @@ _urgent_fields = attrgetter(
     *(
         "extra_links",
         "is_copying",
+        "gives_from",
         "stalled_edges",
         "anomaly",
         "screened.is_notable",
@@ -159,6 +162,7 @@ class Member(NamedTuple):
     update_sizes: tuple[float, ...] = ()
     limits: Limits = NO_LIMITS
     outcome: Outcome = NO_OUTCOME
+    gives_from: int = 0
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -173,6 +177,11 @@ class Member(NamedTuple):
     @property
     def is_quarantined(self) -> bool:
         return self.anomaly is not None and self.anomaly.is_quarantined
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether its model is too old to count for others (gossip/core/catching_up.py)."""
+        return self.gives_from >= NEVER
 
     @property
     def is_evicted(self) -> bool:
@@ -417,8 +426,9 @@ class Members:
         return member is not None and member.is_quarantined
 
     def prefer_healthy(self, slots: list[int]) -> list[int]:
-        """Return these sources of a state without the quarantined ones, unless there are no others."""
-        return [slot for slot in slots if not self.is_quarantined(slot)] or slots
+        """Return these sources of a state without those that are quarantined or behind, unless there are no others."""
+        healthy = [slot for slot in slots if not self.is_quarantined(slot)] or slots
+        return [slot for slot in healthy if slot not in self.held or not self.held[slot].member.is_behind] or healthy
 
     def runs(self, slot: int) -> bool:
         """Return whether a process has this slot and forwards messages. This peer may be unable to reach it."""

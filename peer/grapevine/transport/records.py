@@ -28,6 +28,7 @@ _COMMON = (
     "hostname",
     "revision",
     "watch",
+    "gives_from",
 )
 _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
 _STATES = {int(state): state for state in State}

@@ -1250,6 +1250,7 @@ class Member(_message.Message):
     SCREENED_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     OUTCOME_FIELD_NUMBER: _builtins.int
+    GIVES_FROM_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1278,6 +1279,10 @@ class Member(_message.Message):
     """Seconds since the member published this record. Each peer that forwards it adds its own delay, so that no clocks are compared."""
     hostname: _builtins.str
     """The host name, by which a script's peer recognises its slot after a restart. Empty for a task."""
+    gives_from: _builtins.int
+    """The first round in which the member's model counts for its neighbours. It is 2^62 while that model is far behind; see
+    peer/grapevine/gossip/core/catching_up.py.
+    """
     @_builtins.property
     def broken_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Neighbours to which the member should have a link but has none."""
@@ -1365,10 +1370,11 @@ class Member(_message.Message):
         screened: Global___Screened | None = ...,
         limits: _abc.Iterable[_builtins.float] | None = ...,
         outcome: Global___Outcome | None = ...,
+        gives_from: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1533,6 +1539,7 @@ class LoopProgress(_message.Message):
     UNTRAINED_FIELD_NUMBER: _builtins.int
     KEEPS_TRAINING_FIELD_NUMBER: _builtins.int
     WANTS_MEAN_FIELD_NUMBER: _builtins.int
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -1582,6 +1589,8 @@ class LoopProgress(_message.Message):
     """Whether its steps after the end of another site count (--keep-training)."""
     wants_mean: _builtins.int
     """The step after which the script waits for a mean of all models inside its loop; 0: it does not wait."""
+    learning_rate: _builtins.float
+    """With a shared dataset: the script's largest learning rate."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
@@ -1620,10 +1629,11 @@ class LoopProgress(_message.Message):
         untrained: _builtins.int = ...,
         keeps_training: _builtins.bool = ...,
         wants_mean: _builtins.int = ...,
+        learning_rate: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2136,6 +2146,7 @@ class StatusReply(_message.Message):
     FINDINGS_FIELD_NUMBER: _builtins.int
     EVICTIONS_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    IS_BEHIND_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """Id of the peer that answers."""
@@ -2211,6 +2222,8 @@ class StatusReply(_message.Message):
     """The bottleneck, if sharding the batches gives little speedup over a single peer. Otherwise empty."""
     only_forwards: _builtins.bool
     """Whether it is a standalone forwarder. Then only forwarded_peers is set besides this field."""
+    is_behind: _builtins.bool
+    """Whether the peer's model is so far behind that it must not count in a mean."""
     @_builtins.property
     def rounds_by_reason(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Closed rounds by the reason for closing."""
@@ -2295,11 +2308,12 @@ class StatusReply(_message.Message):
         findings: _abc.Iterable[Global___Finding] | None = ...,
         evictions: _abc.Iterable[Global___Eviction] | None = ...,
         problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        is_behind: _builtins.bool = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "head", b"head", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "evictions", b"evictions", "findings", b"findings", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_added", b"num_added", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "problems", b"problems", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "routes", b"routes", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_head", b"_head", "algorithm", b"algorithm", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "chunks_finished", b"chunks_finished", "consensus_distance", b"consensus_distance", "evictions", b"evictions", "findings", b"findings", "fingerprint", b"fingerprint", "finished_fraction", b"finished_fraction", "forwarded_peers", b"forwarded_peers", "further", b"further", "gain_reason", b"gain_reason", "head", b"head", "idle_fraction", b"idle_fraction", "is_behind", b"is_behind", "max_staleness", b"max_staleness", "metrics_port", b"metrics_port", "neighbors", b"neighbors", "num_added", b"num_added", "num_peers", b"num_peers", "only_forwards", b"only_forwards", "peer", b"peer", "pid", b"pid", "problems", b"problems", "process", b"process", "round", b"round", "rounds_alone", b"rounds_alone", "rounds_by_reason", b"rounds_by_reason", "routes", b"routes", "run", b"run", "samples", b"samples", "samples_abandoned", b"samples_abandoned", "samples_clock", b"samples_clock", "samples_nonfinite", b"samples_nonfinite", "samples_redone", b"samples_redone", "samples_started", b"samples_started", "script", b"script", "seconds", b"seconds", "seconds_computing", b"seconds_computing", "seconds_exchanging", b"seconds_exchanging", "seconds_mixing", b"seconds_mixing", "seconds_waiting", b"seconds_waiting", "state", b"state", "task", b"task", "topology", b"topology", "train_loss", b"train_loss", "trainer", b"trainer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__head: _TypeAlias = _typing.Literal["head"]  # noqa: Y015
     _WhichOneofArgType__head: _TypeAlias = _typing.Literal["_head", b"_head"]  # noqa: Y015

@@ -73,6 +73,9 @@ class ALDSGD(Algorithm):
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:
         return AlternatingSchedule(tuple(FixedSchedule(graph) for graph in relabelled_graphs(options)))
 
+    def catch_up_rate(self) -> float:
+        return (1.0 - BEST_FORCE - HUB_FORCE) * (1.0 - BEST_WEIGHT - HUB_WEIGHT)  # if it is its own leader
+
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done: Accumulated = yield Accumulate()
         local_step(self, plan, done)
@@ -93,6 +96,7 @@ class ALDSGD(Algorithm):
         i = plan.peer
         self_weight, weights = mixing_weights(plan, received)
         headers = {j: (float(vector[-2]), float(vector[-1])) for j, vector in {**received, i: self._payload}.items()}
+        headers = {j: each for j, each in headers.items() if j == i or weights[j]}  # an old model has the weight 0
         best = min(headers, key=lambda j: (headers[j][0], j != i, j))
         hub = min(headers, key=lambda j: (-headers[j][1], j != i, j))
         remaining = 1.0 - BEST_FORCE - HUB_FORCE

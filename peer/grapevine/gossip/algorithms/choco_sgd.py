@@ -24,6 +24,7 @@ Each peer sends one payload of the format and 8 bytes to each neighbour per roun
 from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator
+from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, adapt_then_combine
 from grapevine_topology import RoundPlan
 
@@ -33,6 +34,9 @@ class ChocoSGD(GossipAlgorithm):
     sends_after_close = True
     wire_dtypes = ("int8", "top-k")
     supports_varying_topology = True
+
+    def catch_up_rate(self) -> float:
+        return mixing_rate(self.state)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         return adapt_then_combine(self, plan)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
+from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine_topology import RoundPlan
 
 
@@ -22,6 +23,9 @@ class DPSGD(GossipAlgorithm):
     name = "dpsgd"
     sends_after_close = False
     supports_varying_topology = True
+
+    def catch_up_rate(self) -> float:
+        return mixing_rate(self.state)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         return run_round(self, plan)

@@ -43,6 +43,7 @@ from grapevine.gossip.core.algorithm import (
     scaled,
     zeros,
 )
+from grapevine.gossip.core.catching_up import EXACT_RATE
 from grapevine.gossip.core.effects import Accumulated, Exchange, Inbox
 from grapevine.gossip.core.outliers import CHANGES, OUTLIER
 from grapevine.gossip.mixing.gossip_round import accumulate_during
@@ -101,10 +102,15 @@ class GradientTracking(Algorithm):
         for j in [j for j in self._flows if j not in peers]:
             self.tracker.sub_(self._flows.pop(j).z)
 
+    def catch_up_rate(self) -> float:
+        return EXACT_RATE
+
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done, inbox = yield from accumulate_during(self._prepare_exchange(plan))
         received, lost = self._accept(inbox)
-        self._mix_trackers(plan, received, lost)
+        # The weights of an edge to a peer that is behind are not symmetric, so they would violate the conservation law.
+        one_way = dict.fromkeys(received.keys() & self.outliers.exempt, "restarted")
+        self._mix_trackers(plan, {j: received[j] for j in received if j not in one_way}, lost | one_way)
         self_weight, weights = mixing_weights(plan, received)
         d = self._x.numel()
         with lazy_buffers(self.state):

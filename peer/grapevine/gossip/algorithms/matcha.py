@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator, ScheduleOptions
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
+from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.options import methods
 from grapevine_topology import MatchaSchedule, RoundPlan, Schedule
 
@@ -28,6 +29,9 @@ class Matcha(GossipAlgorithm):
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:
         assert isinstance(options.own, methods.MatchaOptions)
         return MatchaSchedule(options.topology, options.own.budget, options.seed)
+
+    def catch_up_rate(self) -> float:
+        return mixing_rate(self.state)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         return run_round(self, plan)

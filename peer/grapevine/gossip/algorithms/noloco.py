@@ -43,6 +43,7 @@ from grapevine.gossip.core.algorithm import (
     mixing_weights,
     zeros,
 )
+from grapevine.gossip.core.catching_up import EXACT_RATE
 from grapevine.gossip.core.effects import Exchange, Inbox
 from grapevine.gossip.core.outliers import CHANGES
 from grapevine.gossip.mixing.gossip_round import accumulate_during
@@ -73,6 +74,9 @@ class NoLoCo(Algorithm):
             )
         return RandomPairsSchedule(n, options.seed)
 
+    def catch_up_rate(self) -> float:
+        return EXACT_RATE * (1 - abs(1 - self.options.consensus_step))
+
     def round(self, plan: RoundPlan) -> RoundGenerator:
         x = self.state.params
         done, inbox = yield from accumulate_during(Exchange.swap(plan.neighbors, x) if plan.neighbors else None)
@@ -86,6 +90,8 @@ class NoLoCo(Algorithm):
             received, second_lost = self.outliers.filter_inbox(own_displacement, second_inbox, CHANGES)
             lost |= second_lost
         self._step(plan, own_displacement, received)
+        if self.state.is_behind:  # the momentum would repeat the jump to the other model
+            self._delta.zero_()
         self.state.end_round(plan.round)
         return Update(done, lost, len(plan.neighbors) - len(lost), self.outliers.distance())
 

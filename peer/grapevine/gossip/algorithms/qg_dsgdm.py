@@ -21,6 +21,7 @@ Memory in addition to D-PSGD: m_i [p].
 from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import PeerState, RoundGenerator, scaled, zeros
+from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.core.effects import Accumulate, Accumulated
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, mix_with_neighbors
 from grapevine_topology import RoundPlan
@@ -42,6 +43,9 @@ class QGDSGDm(GossipAlgorithm):
         super().__init__(state)
         self.momentum = zeros(state.num_parameters)
 
+    def catch_up_rate(self) -> float:
+        return mixing_rate(self.state)
+
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done: Accumulated = yield Accumulate()
         state, momentum = self.state, self.momentum
@@ -59,4 +63,6 @@ class QGDSGDm(GossipAlgorithm):
             state.optimizer.step(direction, state.samples_clock)
         update = yield from mix_with_neighbors(self, plan, done)
         momentum.add_(params, alpha=-scale)
+        if state.is_behind:  # the jump to a neighbour's model is no direction of descent
+            momentum.zero_()
         return update

@@ -113,6 +113,7 @@ class PeerState:
         plan: The features of this run, such as ``plan.mix_moments``. The default is D-PSGD that waits for whole models, in the mixing
             order of `options`.
         tensor_sizes: The number of elements of each tensor in `params`. Empty if they are unknown.
+        is_behind: Whether the mixing replaces this peer's model, because it is far behind. Always False for a plug-in.
     """
 
     peer: int
@@ -144,6 +145,7 @@ class PeerState:
     staging: Tensor | None = None
     plan: TrainingPlan = _PLAIN_PLAN
     tensor_sizes: tuple[int, ...] = ()
+    is_behind: bool = False
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
 
@@ -466,6 +468,10 @@ class Algorithm(ABC):
             peers: The peers with which this peer can still exchange.
         """
 
+    def catch_up_rate(self) -> float:
+        """Return the fraction of the difference to a neighbour that the mixing weight 1 removes, or 0 if weights must be symmetric."""
+        return 0.0
+
     def free_memory(self) -> None:  # noqa: B027, most algorithms need none
         """Free memory that received broadcast messages take, without a change of the model. It is never called while `round` runs."""
 
@@ -558,9 +564,8 @@ def lazy_buffers(state: PeerState) -> Iterator[None]:
     Use it if the round's update is added after the mixing. A forward pass can overwrite a buffer, as spectral normalization does. That
     already removes the difference between the peers, and a negative eigenvalue of W would amplify it in each round.
     """
-    if (
-        state.local_steps > 1 or state.num_parameters >= state.params.numel()
-    ):  # with local steps, the whole plan is lazy
+    # With local steps, the whole plan is lazy.
+    if state.local_steps > 1 or state.is_behind or state.num_parameters >= state.params.numel():
         yield
         return
     buffers = state.params[state.num_parameters :]

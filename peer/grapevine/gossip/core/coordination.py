@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, InitVar, dataclass, field
 from typing import Any, Final, Literal, Protocol
 
+from grapevine.gossip.core.catching_up import CatchingUp
 from grapevine.gossip.core.healer import Healer
 from grapevine.gossip.round_closing.allowance import Allowance
 from grapevine.gossip.round_closing.policies import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
@@ -72,6 +73,7 @@ class Coordination:
         process: The id of this peer's process.
         all_train: Whether peers without a record count as training, which simulations assume.
         healer: Keeps the graph in line with the live members. None if the graph is fixed.
+        catching_up: Gets the rounds of the other peers, and decides whether this one is behind.
         on_view_change: Called after a change of the records or links. The driver must then call `heal` soon.
         on_tally: The driver calls it with each received tally, and the neighbour that sent it.
         num_changes: Counts the changes of members and links after which a peer may lack a tally.
@@ -97,6 +99,7 @@ class Coordination:
     dissemination: Dissemination = field(init=False)
     closed: ClosedRounds = field(init=False)
     healer: Healer | None = None
+    catching_up: CatchingUp | None = None
     on_view_change: Callable[[], None] = lambda: None
     on_tally: Callable[[int, Tally], None] = lambda sender, tally: None
     num_changes: int = 0
@@ -177,7 +180,9 @@ class Coordination:
         if own_done and not has_waited and self.closing.closed_sent_at == "batch":
             self._send_own_closed(now)
         reason = self.closing.decide(self, now)
-        if reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and self.closing.grants_allowance:
+        # A peer that is far behind has to skip rounds, even if its suspension has counted as a wait.
+        may_extend = self.closing.grants_allowance and not self.members.own.is_behind
+        if reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and may_extend:
             until = self.allowance.extend(self.round, self.opened_at, now)
             if now < until:
                 wake_at = self.closing.wake_at(self)
@@ -328,6 +333,16 @@ class Coordination:
         """Publish how much of this peer's updates was withheld, if that has changed."""
         if screened != self.members.own.screened:
             self._publish(self.members.own._replace(screened=screened), now)
+
+    def publish_giving(self, now: float) -> None:
+        """Publish that this peer has fallen behind or has caught up, if that is new."""
+        if self.catching_up is not None and self.catching_up.gives_from != self.members.own.gives_from:
+            self._publish(self.members.own._replace(gives_from=self.catching_up.gives_from), now)
+
+    def _see_round(self, peer: int, round: int, now: float) -> None:
+        if self.catching_up is not None:
+            self.catching_up.see(peer, round)
+            self.publish_giving(now)
 
     def publish_sizes(self, sizes: tuple[float, ...], now: float, *, is_urgent: bool) -> None:
         own = self.members.own
@@ -537,12 +552,16 @@ class Coordination:
             if before is not None and before.process != after.process:
                 self.closed.forget(after.slot)
                 self.suspects.mark_alive(after.slot)
+                if self.catching_up is not None:
+                    self.catching_up.forget(after.slot)
         if urgent:
             self.num_changes += 1
             self._view_changed()
             self._update_links(now)
         self.dissemination.forward(sender, members, changes, now)
         for before, after in changes:
+            if after.state is State.FINISHED:
+                self._see_round(after.slot, after.round, now)
             if after.state is not State.TRAINING or not self._has_rounds:
                 continue
             self._record_closed(Closed(after.slot, after.round - 1), sender, now, is_message=False)
@@ -571,6 +590,7 @@ class Coordination:
 
     def _record_closed(self, closed: Closed, sender: int, now: float, *, is_message: bool = True) -> str:
         peer, round, seconds = closed
+        self._see_round(peer, round + 1, now)
         self.allowance.observe_batch(round, seconds)
         is_new, why = self.closed.record(peer, round, self.round)
         if not is_new:

@@ -383,6 +383,7 @@ class ScriptLink:
             num_left=self._num_left,
             rounds=self._is_site * trainer.steps // self._peer.config.local_steps,
             speed=self._pacing.speed,
+            learning_rate=0.0 if self._is_site else max(self.last.rates, default=before.learning_rate),
             is_skipping=self.is_skipping,
             num_ended=self._num_left if trainer.is_open and not trainer.has_steps else before.num_ended,
             **changes,
