@@ -86,9 +86,14 @@ class _History:
 
 
 class Outliers:
-    """Decides whether a received vector may be averaged with the vector of this peer (`mine`)."""
+    """Decides whether a received vector may be averaged with the vector of this peer (`mine`).
+
+    Attributes:
+        exempt: The neighbours whose vectors only have to be finite, because one end of the edge is behind (catching_up.py).
+    """
 
     def __init__(self) -> None:
+        self.exempt: set[int] = set()
         self._histories: dict[int, dict[int, _History]] = {}  # by neighbour and kind
         self._accepted: list[float] = []
         self._refusals: Counter[int] = Counter()  # by neighbour, since any model was accepted
@@ -145,6 +150,9 @@ class Outliers:
         distance = between.root()
         if not math.isfinite(distance):
             return CORRUPT
+        if peer in self.exempt:
+            self.forget(peer)
+            return None
         if span is not None and is_slice:
             return self.refusal_of_slice(peer, distance, min(each.root() for each in sizes), span)
         if measures_sizes:
