@@ -52,6 +52,7 @@ from grapevine.gossip.allreduce.agreement import RingAgreement
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.allreduce.views import Views
 from grapevine.gossip.core.algorithm import Algorithm, Update, zeros
+from grapevine.gossip.core.catching_up import CatchingUp
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import (
     Accumulate,
@@ -82,6 +83,7 @@ from grapevine.gossip.exchange.carrying import CarriedExchanges
 from grapevine.gossip.exchange.exchanges import Carrier, Exchanger, PeerExchange
 from grapevine.gossip.exchange.requests import Requests
 from grapevine.gossip.exchange.waits import Waits
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
 from grapevine.gossip.robustness.screening import Screening, Witnesses
 from grapevine.gossip.round_closing.grace import Grace
 from grapevine.gossip.round_closing.policies import CloseReason
@@ -192,6 +194,15 @@ class RoundInterpreter:
         state = algorithm.state
         if algorithm.has_rounds and state.knows_batch_size and not (self.views or algorithm.has_parameter_server):
             self.clock = SampleClock(coordination, state.num_peers, state.batch_size * state.local_steps)
+        self.catching_up = coordination.catching_up = CatchingUp(
+            coordination.members,
+            coordination.connected,
+            algorithm.outliers,
+            size=state.size_on_wire,
+            rate=algorithm.catch_up_rate(),
+            local_steps=state.local_steps,
+            drift=state.num_peers * coordination.closing.needs_neighbors,
+        )
         self.gradients: Accumulated | None = None
         self.began = self.computing = self.accumulating = self.mixing = 0.0
         self._algorithm = algorithm
@@ -263,7 +274,7 @@ class RoundInterpreter:
         algorithm, coordination = self._algorithm, self._coordination
         if self._ring is not None:
             yield from self._ring.begin_round()
-        plan = self._plan = self._schedule.plan(coordination.round, coordination.peer)
+        plan = self._plan = self._plan_round()
         if coordination.healer is not None:
             algorithm.retain_neighbors({*coordination.healer.schedule.partners, *self.carried.neighbors})
         self._driver.round_begins(plan.round)
@@ -306,11 +317,23 @@ class RoundInterpreter:
             self.clock.end_round(step.accumulated.num_samples)
             if algorithm.state.samples_clock >= self.settings.max_samples:
                 self.clock.finish(algorithm.state.samples_clock)
+        self.catching_up.end_round(self.exchanger.completed, step.lost, total if step.accumulated.num_samples else None)
         coordination.round += 1
+        coordination.publish_giving(self.waits.now)
         if self._ring is not None:
             self._ring.end_round()
         report = RoundReport.of(plan, step, coordination, timing, algorithm.state, self.exchanger.completed)
         return report._replace(is_carrying=bool(self.carried.neighbors), links=self.carried.links)
+
+    def _plan_round(self) -> RoundPlan:
+        """Return the neighbours and weights of the round that begins. Carried exchanges get their one-way weights when they end."""
+        algorithm, coordination, catching_up = self._algorithm, self._coordination, self.catching_up
+        plan = self._schedule.plan(coordination.round, coordination.peer)
+        catching_up.begin_round(plan.round)
+        coordination.publish_giving(self.waits.now)
+        algorithm.state.is_behind = plan.round < catching_up.gives_from
+        can_carry = isinstance(algorithm, GossipAlgorithm) and algorithm.tolerates_staleness
+        return plan if can_carry and self.settings.max_staleness else catching_up.plan(plan)
 
     def _execute(self, effect: Effect) -> Actions[Answer | None]:
         """Return the actions for an effect. Their result is the answer for the algorithm."""

@@ -208,6 +208,7 @@ class CarriedExchanges:
             if peer in inbox.vectors:
                 staleness = self._exchanger.completed[peer] = self._staleness(each)
                 weight, link = _agreed(*exchange.weights), self._measure(peer, each)
+                weight = self._exchanger.own_weight(exchange, weight, each.header)
                 headers = each.header, exchange.remote_header
                 pairs[peer] = ModelPair(
                     each.sent, inbox.vectors[peer], weight, staleness, *headers, link, each.is_copied

@@ -201,6 +201,13 @@ class Exchanger:
     def update_link(self, peer: int, link: LinkModel) -> None:
         self._carrier.update_link(peer, link)
 
+    def own_weight(self, exchange: CarriedExchange, agreed: float, header: SliceHeader | None) -> float:
+        """Return this peer's weight for a completed exchange: the agreed one, unless an end is behind (core/catching_up.py)."""
+        catching_up, remote = self._coordination.catching_up, exchange.remote_header
+        if catching_up is None or any(each is not None and not each.num_bytes for each in (header, remote)):
+            return agreed
+        return catching_up.weight(exchange.peer, agreed, exchange.round, exchange.remote_round, header)
+
     def results(self, exchanges: Iterable[PeerExchange], *, same_weights: bool = False) -> Inbox:
         """Return the received vectors and the losses of exchanges that have all ended.
 

@@ -47,6 +47,7 @@ class GradientMixing(ABC):
         edges = dict(zip(plan.neighbors, plan.weights, strict=True))
         if isinstance(models, MixResult):
             self._arrived, on_time = set(models.pairs), {j for j, pair in models.pairs.items() if _is_fast(pair)}
+            edges |= {j: 0.0 for j, pair in models.pairs.items() if j in edges and not pair.weight}  # it may be behind
         else:
             self._arrived = on_time = set(models.vectors)
         inbox = yield self._gradients.exchange(plan.round, on_time.intersection(edges))
