@@ -78,6 +78,10 @@ class Snapshot:
     def is_quarantined(self) -> bool:
         return bool(self.settings.get("quarantined"))
 
+    @property
+    def is_behind(self) -> bool:
+        return bool(self.settings.get("behind"))
+
     def pack(self) -> Tensor:
         """Return a copy of this state as the bytes [n] of a file. Raises BadSnapshot if the format does not support a value."""
         tensors: dict[str, Tensor] = {}

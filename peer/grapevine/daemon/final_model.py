@@ -20,7 +20,7 @@ from grapevine.daemon.piece_streams import PREFIX
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.gossip.ending import Ending
 from grapevine.members.loop_progress import LoopProgress
-from grapevine.members.records import Member
+from grapevine.members.records import Member, State
 
 
 class FinalModel(ABC):
@@ -80,6 +80,14 @@ class FinalModel(ABC):
 
     def _excluded(self) -> set[int]:
         """Return the peers that receive the mean, but do not contribute to it."""
+        held, unusable = self._members.held, self._unusable()
+        usable = {self._control.peer, *self._control.coordination.connected()} - unusable
+        behind = {j for j in usable if held[j].member.is_behind}
+        has_current = any(held[j].member.state >= State.TRAINING for j in usable - behind)
+        return unusable | behind if has_current else unusable
+
+    def _unusable(self) -> set[int]:
+        """Return the peers whose models must not count, even if all others are behind."""
         return {slot for slot, held in self._members.held.items() if held.member.is_quarantined}
 
     async def _advance(self, number: int, others: Mapping[int, LoopProgress]) -> None:

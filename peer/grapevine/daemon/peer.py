@@ -106,7 +106,7 @@ class Peer(BasePeer):
         self.on_finished: Callable[[], object] = lambda: None
         self.newer_peer: int | None = None
         self.split: Split | None = None
-        self._trainer_stopped = self._had_extra_round = self._was_overtaken = False
+        self._trainer_stopped = self._had_extra_round = self._was_overtaken = self._was_behind = False
         self._fates: Counter[str] = Counter()  # chunks by what happened to them; only the trainer's thread writes it
         self._time_limit: asyncio.TimerHandle | None = None
         self._last_round: asyncio.TimerHandle | None = None  # cancels the current round after a request to stop
@@ -301,6 +301,7 @@ class Peer(BasePeer):
             self.metrics.round(report)
             self.monitor.round(report)
             self._log_refused(report)
+            self._log_behind(report.round)
             self.partitions.add(report)
             if self._task_steps is not None:
                 await self._task_steps.round_ended()
@@ -345,6 +346,14 @@ class Peer(BasePeer):
             if why := _REFUSED.get(reason):
                 refused = event("vector-refused", neighbor=neighbor, round=report.round, reason=reason)
                 log.warning("peer %d did not mix with peer %d: %s", self.peer, neighbor, why, extra=refused)
+
+    def _log_behind(self, round: int) -> None:
+        was_behind, self._was_behind = self._was_behind, self.runner.interpreter.catching_up.is_behind
+        if self._was_behind and not was_behind:
+            message = "peer %d is far behind; its model does not count until it has caught up with its neighbours"
+            log.info(message, self.peer, extra=event("behind", round=round))
+        elif was_behind and not self._was_behind:
+            log.info("the model of peer %d counts again", self.peer, extra=event("behind-ended", round=round))
 
     async def _has_left_in_order(self, lost: int) -> bool:
         """Return whether a lost peer announces its exit within GOODBYE_SECONDS, or this peer itself has to stop."""
@@ -509,6 +518,7 @@ class Peer(BasePeer):
     def status(self) -> StatusReply:
         status = super().status()
         status.samples_clock = self.parts.algorithm.state.samples_clock
+        status.is_behind = self.runner.interpreter.catching_up.is_behind
         return status
 
     def _end_of_training(self) -> PeerEnd | None:

@@ -145,6 +145,8 @@ class Snapshots:
         settings = {name: getattr(self._config, name) for name in SETTINGS}
         if self._control.coordination.members.own.is_quarantined:
             settings["quarantined"] = True
+        if self._runner.interpreter.catching_up.is_behind:
+            settings["behind"] = True
         if any(sizes := self._runner.interpreter.screening.history):
             settings["update sizes"] = sizes
         if (clock := self._runner.interpreter.clock) is not None and not with_edges:  # a resumed run counts anew
@@ -286,6 +288,8 @@ class Snapshots:
             self._runner.interpreter.screening.inherit(old.get("update sizes"))
         if (clock := self._runner.interpreter.clock) is not None:
             clock.inherit(old.get("sample counts"))
+        if snapshot.is_behind:
+            self._runner.interpreter.catching_up.fall_behind()
         self.seconds_before = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 

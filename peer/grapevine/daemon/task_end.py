@@ -285,9 +285,9 @@ class TaskEnd(FinalModel):
         found = holders(self._peers().values())
         return () if self._control.peer in found else found
 
-    def _excluded(self) -> set[int]:
+    def _unusable(self) -> set[int]:
         unusable = (j for j, each in self._peers().items() if each.loop.is_skipping or each.state < State.TRAINING)
-        return super()._excluded().union(unusable)
+        return super()._unusable().union(unusable)
 
     async def _complete(self, source: Member | None) -> bool:
         if source is not None:

@@ -123,7 +123,9 @@ class TaskEnding(Ending):
     def leader(self, peers: Iterable[Member], now: float) -> int | None:
         """Return the peer that supplies the final model."""
         able = [each for each in peers if each.loop.num_ended and self._can_lead(each)]
-        able.sort(key=lambda each: (each.is_quarantined, -each.loop.round * self._has_one_model, each.slot))
+        able.sort(
+            key=lambda each: (each.is_quarantined, each.is_behind, -each.loop.round * self._has_one_model, each.slot)
+        )
         turn = max(self._idle_periods(now) - 1, 0)
         return able[min(turn, len(able) - 1)].slot if able else None
 
