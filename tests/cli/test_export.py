@@ -77,11 +77,11 @@ def test_a_peer_with_only_old_checkpoints_is_not_in_the_mean(tmp_path: Path) -> 
     torch.testing.assert_close(exported, torch.stack(models[::2]).mean(dim=0)[: exported.numel()])
 
 
-@pytest.mark.parametrize("faulty", [0, 1])
-def test_a_quarantined_peer_is_not_in_the_mean(tmp_path: Path, faulty: int) -> None:
+@pytest.mark.parametrize(("faulty", "flag"), [(0, "quarantined"), (1, "quarantined"), (0, "behind")])
+def test_a_quarantined_or_old_model_is_not_in_the_mean(tmp_path: Path, faulty: int, flag: str) -> None:
     _, models = train(**settings(tmp_path, task=TASK))
     saved = read(file := files_of(tmp_path, faulty)[-1])
-    saved = replace(saved, settings={**saved.settings, "quarantined": True}, model=saved.model + 100)
+    saved = replace(saved, settings={**saved.settings, flag: True}, model=saved.model + 100)
     file.write_bytes(saved.pack().numpy().tobytes())
     export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
     exported = load_file(tmp_path / "model")["0.weight"].flatten()

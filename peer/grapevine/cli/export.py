@@ -37,8 +37,8 @@ SILENCE_SECONDS = 600.0
 class Mean:
     """Averages the models of several peers. Only the running mean and one model are in memory at a time.
 
-    With `shared-batch`, the result is the newest model instead, because older ones belong to idle or lagging peers. Quarantined peers are
-    left out, unless there are no others. A task's local state is that of the most trained peer.
+    With `shared-batch`, the result is the newest model instead, because older ones belong to idle or lagging peers. Peers that are
+    quarantined or far behind are left out, unless there are no others. A task's local state is that of the most trained peer.
 
     Args:
         task: The task whose code the user allows to run on this host (--task).
@@ -51,8 +51,8 @@ class Mean:
 
     def add(self, snapshot: Snapshot) -> None:
         """Add the model of a peer. Raise ConfigError if its parameters differ in name or shape, or if the user has not allowed its task."""
-        if self.first is not None and snapshot.is_quarantined != self.first.is_quarantined:
-            if snapshot.is_quarantined:
+        if self.first is not None and _defects(snapshot) != _defects(self.first):
+            if _defects(snapshot) > _defects(self.first):
                 return
             self.first, self.peers = None, []
         self.peers.append(snapshot.peer)
@@ -100,6 +100,10 @@ class Mean:
         reporter.model(path, is_state_dict=packed.is_state_dict)
         if packed.error:
             raise Fatal(ExitCode.TASK, packed.error)
+
+
+def _defects(snapshot: Snapshot) -> tuple[bool, bool]:
+    return snapshot.is_quarantined, snapshot.is_behind
 
 
 def _shares_batches(snapshot: Snapshot) -> bool:

@@ -389,9 +389,10 @@ class Simulation:
         return [peer.peer for peer in self.peers if peer.peer not in self.crashed]
 
     def scored(self) -> list[int]:
-        """Return the peers to which the rows of `models` belong: the healthy survivors, or else all survivors."""
+        """Return the peers to which the rows of `models` belong: the survivors, if possible without those that are faulty or behind."""
         alive, faulty = self.alive(), self.scenario.faulty_peers
-        return [i for i in alive if i not in faulty] or alive
+        healthy = [i for i in alive if i not in faulty] or alive
+        return [i for i in healthy if not self.peers[i].interpreter.catching_up.is_behind] or healthy
 
     def models(self) -> Tensor:
         """Return the models [n, d] of the `scored` peers.

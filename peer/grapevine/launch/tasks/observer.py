@@ -82,7 +82,9 @@ class Observer:
         if unexpected or not rounds:
             raise (unexpected or failures)[0]
         faulty = {each.peer for each in findings_in(self.statuses) if each.verdict in ("quarantined", "evicted")}
-        for excluded in ({i for i in rounds if not is_finite(self.models[i])}, faulty):  # as in daemon/task_end.py
+        damaged = {i for i in rounds if not is_finite(self.models[i])}
+        behind = {i for i, status in enumerate(self.statuses) if status is not None and status.is_behind}
+        for excluded in (damaged, faulty, behind):  # as in daemon/task_end.py
             rounds = {i: rounds[i] for i in rounds if i not in excluded or i == self.parameter_server} or rounds
         self._reached = list(rounds)
         if self.shares_batches:
