@@ -132,7 +132,7 @@ def test_late_overlapping_slices_replace_each_element_and_never_overshoot(seed: 
         for j, (start, size, delay) in edges.items():
             stop = min(start + size, SIZE)
             edges[j] = stop % SIZE, size, delay
-            header = empty._replace(start=start, stop=stop, is_int8=quantizes)
+            header = empty._replace(start=start, stop=stop, is_quantized=quantizes)
             arrivals.setdefault(rig.round + delay, []).append((j, rig.round, header, difference[start:stop].copy()))
         for j, round, header, sent in arrivals.pop(rig.round, ()):
             weight = rig.rule.weight(j, AGREED, round, round, header)

@@ -244,5 +244,5 @@ def test_with_keeps_in_step_only_a_slow_link_makes_exchanges_late(monkeypatch: p
     monkeypatch.setattr(whole_models, "Mix", lambda send, weights, **_: Mix(send, weights, keeps_in_step=True))
     assert staleness() == [0] * 20
     run = SlowEdges(one_slow_edge, peers=3, max_rounds=20, **MIX_FIRST)
-    assert set(run.staleness(0, 1)[:-1]) == {3, 4}  # the last round waits
+    assert set(run.staleness(0, 1)[:-1]) == {4}  # the last round waits
     assert run.reports[0][-1].timing.began < 20.5

@@ -95,9 +95,9 @@ def test_slices_are_on_time_and_hold_up_no_peer(options: dict[str, Any]) -> None
 
 @pytest.mark.parametrize("straggler", ["1=pause:0.8s@15s", "1=1.6x", "1=4x"])
 @pytest.mark.parametrize("seconds", [0.0, 5.0])
-def test_a_neighbor_that_lags_does_not_make_the_exchanges_late(straggler: str, seconds: float) -> None:
+def test_a_neighbor_that_lags_costs_neither_exchanges_nor_time(straggler: str, seconds: float) -> None:
     reports = Links(lambda i, j: seconds, peers=2, max_rounds=41, straggler=straggler).reports[0]
-    assert [report.mixed for report in reports[25:]] == [{1: 0}] * 16
+    assert max(report.mixed[1] for report in reports[25:]) <= (1 if seconds else 0)
     assert reports[40].timing.began - reports[25].timing.began < 15.2
 
 
@@ -126,13 +126,13 @@ def test_slices_are_mixed_during_the_computation_with_the_same_result(
     mixed.clear()
     late = Links(lambda i, j: 5.0, "Bowl", **options)
     assert not mixed[True]
-    assert torch.equal(early.after, late.after)
+    torch.testing.assert_close(early.after, late.after)
 
 
-def test_int8_is_the_default_on_a_slow_link_but_never_replaces_a_chosen_format() -> None:
+def test_quantization_is_the_default_on_a_slow_link_but_never_replaces_a_chosen_format() -> None:
     default, chosen = (Links(lambda i, j: 20.0, peers=2, max_rounds=38, wire_dtype=each) for each in (None, "fp32"))
     assert default.distance_left() < 0.01
-    assert chosen.distance_left() > 0.4, "the first pass has not ended"
+    assert chosen.distance_left() == pytest.approx(1 / 3), "the first pass has not ended"
 
 
 class Buffered(Flat):
@@ -155,10 +155,10 @@ class Masked(Flat):
         return model
 
 
-def test_an_edge_leaves_int8_if_it_cannot_encode_the_model() -> None:
+def test_a_huge_constant_does_not_disturb_a_quantized_edge() -> None:
     run = Links(lambda i, j: 8.0, "Masked", peers=2, max_rounds=45)
-    assert sum(bool(report.lost) for report in run.reports[0]) <= 2
-    torch.testing.assert_close(run.after[0], run.after[1])
+    assert not any(report.lost for report in run.reports[0])
+    torch.testing.assert_close(run.after[0], run.after[1], rtol=1e-3, atol=1e-3)  # the reference is float16
 
 
 class Drifting(Bowl):

@@ -327,6 +327,10 @@ class VirtualCluster:
 
     async def _mix(self) -> int:
         """Switch the training off, and check that the models converge. Return the first round in which no peer trained."""
+        controls = [daemon.peer.control for daemon in self.current.values()]
+        async with asyncio.timeout(MIXING_SECONDS):  # a peer that catches up changes the mean
+            while any(each.round < each.coordination.members.own.gives_from for each in controls):
+                await self._until_all_advance(5, MIXING_SECONDS)
         SwitchableTask.trains = False
         # Rounds that have begun may still apply a gradient.
         first = max(daemon.peer.runner.totals.round for daemon in self.current.values()) + 2
@@ -458,6 +462,10 @@ class VirtualCluster:
             for other in others:
                 if first.weight == other.weight:
                     continue
+                giver, taker = sorted((first, other), key=lambda end: end.weight)
+                records = (d.peer.control.coordination.members.own for d in self.daemons if d.peer.peer == taker.peer)
+                if (giver.weight, taker.weight) == (0, 1) and any(each.gives_from for each in records):
+                    continue  # it was behind
                 begin, end = min(first.opened_at, other.opened_at), max(first.ended_at, other.ended_at)
                 ends = {first.peer, other.peer}
                 faults = [(at, until) for pair, at, until in self.faults if set(pair) == ends]

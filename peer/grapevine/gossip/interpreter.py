@@ -333,7 +333,7 @@ class RoundInterpreter:
         coordination.publish_giving(self.waits.now)
         algorithm.state.is_behind = plan.round < catching_up.gives_from
         can_carry = isinstance(algorithm, GossipAlgorithm) and algorithm.tolerates_staleness
-        return plan if can_carry and self.settings.max_staleness else catching_up.plan(plan)
+        return plan if can_carry and algorithm.state.plan.carried_exchanges else catching_up.plan(plan)
 
     def _execute(self, effect: Effect) -> Actions[Answer | None]:
         """Return the actions for an effect. Their result is the answer for the algorithm."""

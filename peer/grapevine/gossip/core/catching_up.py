@@ -156,7 +156,7 @@ class CatchingUp:
             return 0.0
         if header is None:
             return self._take(peer, round, 0, self._size, self._rate)
-        rate = min(self._rate, QUANTIZED_RATE) if header.is_int8 else self._rate
+        rate = min(self._rate, QUANTIZED_RATE) if header.is_quantized else self._rate
         return self._take(peer, round, header.start, header.stop, rate)
 
     def plan(self, plan: RoundPlan) -> RoundPlan:

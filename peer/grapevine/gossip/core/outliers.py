@@ -171,6 +171,9 @@ class Outliers:
         """Return why two slices may not be averaged, or None if they may, given their distance and the smaller of their norms."""
         if not math.isfinite(distance):
             return CORRUPT
+        if peer in self.exempt:
+            self.forget(peer)
+            return None
         history = self._histories.setdefault(peer, {}).setdefault(MODELS, _History())
         history.was_refused = distance > _slice_limit(history, size, span)
         if history.was_refused:

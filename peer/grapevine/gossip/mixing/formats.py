@@ -87,12 +87,17 @@ class Mixing(ABC):
     def _add_difference_(self, start: int, sent: Tensor, theirs: Tensor, weight: float) -> None:
         """Add `weight * (theirs - sent)` to the elements from `start` on.
 
-        A running variance may have shrunk since it was sent. So a buffer that is positive in all three models skips a change of its sign.
+        A running variance may have shrunk since it was sent. So if a buffer has no negative element in any of the three models, it
+        skips the changes that would give it one. These elements do not keep the mean.
         """
         x, difference = self._x[start : start + len(sent)], theirs - sent
         if (first := max(self._num_params - start, 0)) < len(x):
-            is_positive = x[first:].minimum(sent[first:]).minimum(theirs[first:]) > 0
-            difference[first:].masked_fill_(is_positive & (x[first:].add(difference[first:], alpha=weight) <= 0), 0.0)
+            inner = (bound - start for bound in self._bounds if first < bound - start < len(x))
+            is_negative = (x[first:].add(difference[first:], alpha=weight) < 0).numpy()
+            was_negative = (x[first:].minimum(sent[first:]).minimum(theirs[first:]) < 0).numpy()
+            for low, high in itertools.pairwise((first, *inner, len(x))):
+                if not was_negative[part := slice(low - first, high - first)].any():
+                    difference.numpy()[low:high][is_negative[part]] = 0.0
         x.add_(difference, alpha=weight)
 
     def edges(self) -> Mapping[Any, Any]:
