@@ -158,8 +158,12 @@ def test_a_cluster_without_common_rounds_continues_with_its_newest_model(algorit
     first, _ = train(**values)
     saved = [int(file.stem) for peer in range(3) for file in files_of(tmp_path, peer)]
     second, _ = train(**values)
-    assert min(peer.status().samples_clock for peer in second.peers) >= max(saved) > 0
-    assert "from the checkpoint of peer" in second.peers[1].resumed
+    for peer in second.peers:
+        newest = int(files_of(tmp_path, peer.peer)[-1].stem) if algorithm == "ad-psgd" else max(saved)
+        assert peer.status().samples_clock >= newest > 0
+    assert max(peer.status().samples_clock for peer in second.peers) >= max(saved)
+    source = "its own checkpoint" if algorithm == "ad-psgd" else "the checkpoint of peer"
+    assert f"from {source}" in second.peers[1].resumed
     assert first.peers[1].resumed == ""
 
 

@@ -24,6 +24,7 @@ from tests.virtual.trainer import run_peers
 Fault = Callable[[VirtualCluster], Awaitable[None]]
 OPTIONS = {"peers": 5, "chunks": 1, "chunk_seconds": 1.0, "max_rounds": None, "max_seconds": 16.0}
 REDRAWN = {"topology": "random-regular", "degree": 2, "random_graph_every": 1}
+SLOW = "has finished in the second half of the training"
 TWO_PARTS = {0: (0, 1), 1: (0, 1), 2: (2, 3), 3: (2, 3)}
 
 
@@ -79,6 +80,14 @@ def throttle(seconds: float, one: tuple[int, ...] = (0, 1), other: tuple[int, ..
     return fault
 
 
+def damage(one: tuple[int, ...] = (0, 1), other: tuple[int, ...] = (2, 3)) -> Fault:
+    async def fault(cluster: VirtualCluster) -> None:
+        edges = {*product(one, other), *product(other, one)}
+        cluster.wiring.is_damaged = lambda here, there, key, offset: (here, there) in edges  # type: ignore[method-assign]
+
+    return fault
+
+
 @pytest.mark.parametrize("is_killed", [True, False])
 @pytest.mark.slow
 def test_both_parts_fail_without_the_peer_between_them(line: str, is_killed: bool) -> None:
@@ -117,24 +126,41 @@ def test_only_a_majority_succeeds_behind_a_network_cut(algorithm: str) -> None:
 @pytest.mark.parametrize("options", [{}, {"closing": "barrier"}, {"max_staleness": 2}, {"algorithm": "matcha"}])
 @pytest.mark.slow
 def test_groups_that_cannot_mix_fail(options: dict[str, object]) -> None:
-    found = splits(throttle(1000), peers=4, max_seconds=40.0, **options)
+    found = splits(damage(), peers=4, max_seconds=40.0, **options)
     assert parts(found) == TWO_PARTS
     assert "peers 0, 1 could not mix with peers 2, 3" in found[0].message
+    assert "common model" not in found[0].message
 
 
-def test_peers_fail_that_still_wait_for_their_first_random_partners() -> None:
-    found = splits(throttle(1000, (0, 1, 2), (1, 2, 3)), peers=4, algorithm="noloco", local_steps=1, max_seconds=30.0)
-    assert parts(found) == {i: (i,) for i in range(4)}
+@pytest.mark.parametrize("options", [{}, {"algorithm": "noloco", "local_steps": 1}])
+def test_slow_transfers_cause_only_a_warning(options: dict[str, object], caplog: pytest.LogCaptureFixture) -> None:
+    assert not splits(throttle(1000, (0,), (1,)), peers=2, max_seconds=30.0, **options)
+    assert caplog.text.count(SLOW) == 2
+    assert "will fail" not in caplog.text
+
+
+def test_a_peer_that_has_slept_predicts_no_failure(caplog: pytest.LogCaptureFixture) -> None:
+    async def fault(cluster: VirtualCluster) -> None:
+        await asyncio.gather(cluster._cut(2, (0, 1), 32), pause(cluster))  # its network returns later
+
+    async def pause(cluster: VirtualCluster) -> None:
+        cluster.current[2].process.is_paused = True
+        await asyncio.sleep(25)
+        cluster.loop.resume(cluster.current[2].process)
+
+    assert not splits(fault, peers=3, max_seconds=40.0)
+    assert "will fail" not in caplog.text
+    assert SLOW not in caplog.text
 
 
 @pytest.mark.slow
 def test_a_short_run_a_slow_link_and_a_redundant_edge_cause_no_failure() -> None:
-    assert not splits(throttle(1000), peers=4)
+    assert not splits(damage(), peers=4)
     assert not splits(throttle(25), peers=4, max_seconds=51.0)
-    assert not splits(throttle(1000, (1,), (2,)), peers=4, max_seconds=30.0)
+    assert not splits(damage((1,), (2,)), peers=4, max_seconds=30.0)
 
 
-def test_the_simulator_fails_in_the_same_cases(line: str, tmp_path: Path) -> None:
+def test_the_simulator_fails_in_the_same_cases(line: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def error(scenario: str, **options: object) -> Any:
         (path := tmp_path / "scenario.toml").write_text(scenario)
         report = simulate(config(**{**OPTIONS, "task": "timing", "scenario": str(path), **options}))
@@ -148,20 +174,21 @@ def test_the_simulator_fails_in_the_same_cases(line: str, tmp_path: Path) -> Non
     assert not error(apart(9))
     thin = '[network]\nbandwidth = "0.01Mbit/s"'
     assert not error(thin)
-    assert "could not mix" in error(thin, max_seconds=30.0)
-    assert "could not mix" in error(thin, max_seconds=30.0, closing="barrier")
-    assert "could not mix" in error(thin, max_seconds=30.0, peers=16, **REDRAWN)
+    assert not error(thin, max_seconds=30.0)
+    assert not error(thin, max_seconds=30.0, closing="barrier")
+    assert not error(thin, max_seconds=30.0, peers=16, **REDRAWN)
+    assert caplog.text.count(SLOW) == 3
 
 
 @pytest.mark.parametrize(("joins_at", "fails"), [(1, True), (35, False)])
 @pytest.mark.slow
-def test_an_added_peer_on_a_slow_link_counts_the_training_of_the_whole_run(joins_at: float, fails: bool) -> None:
+def test_an_added_peer_on_a_broken_link_counts_the_training_of_the_whole_run(joins_at: float, fails: bool) -> None:
     async def fault(cluster: VirtualCluster) -> None:
         await asyncio.sleep(joins_at)
         added = cluster.start(2)
         while added.peer.state != "training":
             await asyncio.sleep(0.1)
-        await throttle(1000, (0, 1), (2,))(cluster)
+        await damage((0, 1), (2,))(cluster)
 
     assert bool(splits(fault, peers=2, max_seconds=68.0)) == fails
 

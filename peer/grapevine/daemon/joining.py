@@ -1,7 +1,9 @@
 """Brings a peer from its start to its first round: it connects to the other peers, and gets the state with which it starts to train.
 
 If the other peers train already, the peer copies the state of one of them. Otherwise all start together, with a new model or from their
-checkpoints (`choose_start`), as soon as enough peers are ready with the same state."""
+checkpoints (`choose_start`), as soon as enough peers are ready with the same state.
+
+A copy takes minutes on a slow link. The replicas of gossip differ anyway, so such a peer can use its own checkpoint if that is recent."""
 
 from __future__ import annotations
 
@@ -10,6 +12,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -20,7 +23,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.healing import heal
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
-from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, State, choose_start
+from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, StartState, State, choose_start
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.scripts import has_open_size
 from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
@@ -49,6 +52,10 @@ LEAVE_SECONDS: Final = 10.0
 REFUSAL_SECONDS: Final = 3.0
 #: A peer logs why it has not started after it has waited this many seconds for a checkpoint or for a neighbour's state.
 NOTICE_SECONDS: Final = 10.0
+#: A checkpoint is recent if it lacks at most this many seconds of the training, and at most a third of it.
+RECENT_SECONDS: Final = 60.0
+#: A late peer with a recent checkpoint gives the copy of a neighbour's newer state this much time.
+QUICK_COPY_SECONDS: Final = 5.0
 #: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
 TEMPORARY: Final = ("secret", "duplicate", "revoked", "evicted", "peer", "data")
 
@@ -376,6 +383,8 @@ class JoiningWithState(Joining):
         self._checkpoints = checkpoints
         self._snapshots = snapshots
         self._own_state = Checkpoint(0, 0)  # identifies the current state of this peer
+        self._copied: tuple[Checkpoint, ...] = ()  # the same, if it is the checkpoint of another peer
+        self._outdated: set[Checkpoint] = set()
         self._has_named_absent = False
 
     async def _agree(self) -> None:
@@ -401,27 +410,54 @@ class JoiningWithState(Joining):
             return
         if not start.samples_clock and start_clock != self.first_model and not await self._copy_first_model(first):
             return
-        if start[:2] != self._own_state:
-            has_own = self._algorithm.has_rounds and Checkpoint(*start[:2]) in self._checkpoints.found
-            owner = None if has_own or start.owner == self._peer else start.owner
-            try:
-                snapshot = await (self._checkpoints.read(start.round) if owner is None else self._receive(owner))
-                if snapshot is None or (owner is not None and snapshot.round != start.round):
-                    return  # the owner has not loaded it yet
-                await self._snapshots.restore(snapshot)
-                if owner is not None:
-                    await self._restore_site(is_late=False)
-            except BadSnapshot as error:
-                message = f"peer {self._peer}: the checkpoint of round {start.round} {error}"
-                raise Fatal(ExitCode.CONFIG, message) from None
-            self._own_state, self._copied_at = Checkpoint(*start[:2]), self._loop.time()
-            message = "its own checkpoint" if owner is None else f"the checkpoint of peer {owner}"
-            self.resumed = f"round {start.round}, from {message}"
-            if (before := snapshot.settings.get("algorithm")) != self._config.algorithm:
-                self.resumed += f"; it was trained with {before}, and continues with {self._config.algorithm}"
-            log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=start.round))
-        offer = tuple(dict.fromkeys((*self._checkpoints.found, self._own_state))) if self.resumed else ()
+        try:
+            if start[:2] != self._own_state and not await self._resume(start):
+                return
+        except BadSnapshot as error:
+            raise Fatal(ExitCode.CONFIG, f"peer {self._peer}: the checkpoint of round {start.round} {error}") from None
+        offer = tuple(dict.fromkeys((*self._checkpoints.found, *self._copied))) if self.resumed else ()
         self._control.announce(State.READY, start_clock=start_clock, checkpoints=offer[-MAX_CHECKPOINTS:])
+
+    async def _resume(self, start: StartState) -> bool:
+        """Load the checkpoint that the peers have chosen, or a recent own one. Return whether that succeeded. Raises BadSnapshot."""
+        chosen, has_rounds, source = Checkpoint(*start[:2]), self._algorithm.has_rounds, "its own checkpoint"
+        copied: tuple[Checkpoint, ...] = ()
+        if start.owner is None or start.owner == self._peer or (has_rounds and chosen in self._checkpoints.found):
+            snapshot = await self._checkpoints.read(start.round)
+        elif own := await self._recent(lambda own: own.seconds * start.samples_clock / max(own.samples_clock, 1)):
+            snapshot, source = own, f"{source} of round {own.round}"
+            if has_rounds:  # it skips the rounds in between, like a straggler
+                snapshot = replace(own, round=start.round, samples_clock=start.samples_clock)
+        elif (other := await self._receive(start.owner)) and other.round == start.round:
+            snapshot, source, copied = other, f"the checkpoint of peer {start.owner}", (chosen,)
+        else:
+            return False  # the owner has not loaded it yet
+        await self._snapshots.restore(snapshot)
+        if copied:
+            await self._restore_site(is_late=False)
+        self._own_state, self._copied, self._copied_at = chosen, copied, self._loop.time()
+        self.resumed = f"round {snapshot.round}, from {source}"
+        if (before := snapshot.settings.get("algorithm")) != self._config.algorithm:
+            self.resumed += f"; it was trained with {before}, and continues with {self._config.algorithm}"
+        log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=snapshot.round))
+        return True
+
+    async def _recent(self, run_seconds: Callable[[Snapshot], float]) -> Snapshot | None:
+        """Return the newest checkpoint of this peer if it can replace a copy. It has no state of the edges, whose other ends have moved on.
+
+        Args:
+            run_seconds: Given that checkpoint, returns how long the run has trained.
+        """
+        found = self._checkpoints.found
+        if not (found and self._snapshots.states_may_differ) or found[-1] in self._outdated:
+            return None
+        with suppress(BadSnapshot):
+            own = await self._checkpoints.read(found[-1].round)
+            is_usable = own.settings.get("algorithm") == self._config.algorithm and not own.is_quarantined
+            if is_usable and 0 <= round(run_seconds(own) - own.seconds, 3) <= min(RECENT_SECONDS, own.seconds / 2):
+                return replace(own, edges={})
+        self._outdated.add(found[-1])  # so that the next attempt does not read it again
+        return None
 
     def _name_absent(self, present: list[int], expected: int) -> None:
         """Log once that this peer waits for the checkpoints of absent peers, although `--min-peers` peers are present."""
@@ -488,26 +524,38 @@ class JoiningWithState(Joining):
             notice.cancel()
 
     async def _catch_up(self) -> bool:
-        """Copy the state of a peer that already trains. Return whether that succeeded."""
+        """Copy the state of a peer that already trains, or load a recent checkpoint if the copy is slow. Return whether that succeeded."""
         # Sorted by the distance from this peer, so that joining peers copy from different ones.
         for j in sorted(self._coordination.sources(), key=lambda j: (j - self._peer) % self._config.peers):
             record = self._coordination.members.get(j)
             if record is None or not await self._get_frozen(record):
                 continue
+            own = await self._recent(lambda own: self._snapshots.clock.of_others())
             try:
-                if (snapshot := await self._receive(j)) is None:
+                snapshot = own
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(QUICK_COPY_SECONDS if own else None):
+                        snapshot = await self._receive(j)
+                if snapshot is None:
                     continue
                 await self._snapshots.restore(snapshot)
             except BadSnapshot as error:
                 self._refusal = f"the state of peer {j} {error}"
+                if snapshot is own:
+                    self._outdated.update(self._checkpoints.found)
                 continue
-            if all(each.samples_clock <= snapshot.samples_clock for each in self._checkpoints.found):
+            is_newest = all(each.samples_clock <= snapshot.samples_clock for each in self._checkpoints.found)
+            if is_newest and snapshot is not own:
                 with suppress(BadSnapshot):  # it can join without its history
                     await self._restore_site(is_late=True)
             self._control.announce(State.READY, start_clock=record.start_clock)
             self.is_late = True
-            self.resumed = f"round {snapshot.round} with the model of peer {j}"
-            resumed = event("resumed", neighbor=j, round=snapshot.round)
+            if snapshot is own:
+                self.resumed = f"round {snapshot.round}, from its own checkpoint"
+                resumed = event("resumed", round=snapshot.round)
+            else:
+                self.resumed = f"round {snapshot.round} with the model of peer {j}"
+                resumed = event("resumed", neighbor=j, round=snapshot.round)
             log.warning("peer %d continues in %s", self._peer, self.resumed, extra=resumed)
             return True
         return False

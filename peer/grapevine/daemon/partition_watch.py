@@ -16,9 +16,18 @@ from typing import Final, Literal
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.interpreter import RoundInterpreter
-from grapevine.gossip.partitions import Split, StalledEdges, one_way, partitioned, unmixed
+from grapevine.gossip.partitions import (
+    STALLED_SECONDS,
+    Split,
+    StalledEdges,
+    one_way,
+    partitioned,
+    slow_warning,
+    unmixed,
+)
 from grapevine.members.records import MAX_BROKEN_LINKS, State
 from grapevine.system.logs import event
+from grapevine.system.own_process import print_notice
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
@@ -46,9 +55,13 @@ class PartitionWatch:
     """Tracks whether this peer shares a model with all others that train.
 
     When a peer has the final model and is complete, the graph is about to fall apart. So later losses are ignored.
+
+    Args:
+        prints: Whether to also print the warning about slow edges, because scripts hide the log.
     """
 
-    def __init__(self, control: ControlLinks, interpreter: RoundInterpreter) -> None:
+    def __init__(self, control: ControlLinks, interpreter: RoundInterpreter, *, prints: bool) -> None:
+        self._prints, self._has_warned = prints, False
         self._control, self._coordination, self._members = control, control.coordination, control.coordination.members
         self._now = asyncio.get_running_loop().time
         self._stalled = StalledEdges(control.peer, interpreter)
@@ -65,15 +78,19 @@ class PartitionWatch:
             seconds_before: For how long the run had trained when this peer joined it.
         """
         self._stalled.seconds_before = seconds_before
-        self._is_running, before = True, None
+        self._is_running, is_logged = True, False
         while True:
+            asleep_at = self._now()
             await asyncio.sleep(CHECK_SECONDS)
+            if self._now() - asleep_at > STALLED_SECONDS / 2:
+                self._stalled.wake(time.monotonic())
             self._stalled.see_wait(time.monotonic())
             self._publish()
-            if (split := self.split()) and not before:
+            self._warn_if_slow()
+            if (split := self.split()) and not is_logged and (is_logged := self.is_settled()):
                 message = "peer %d: the run will fail if it ends like this: %s"
                 log.warning(message, self._control.peer, split.cause, extra=event("split", members=[*split.part]))
-            before, now = split, self._now()
+            is_logged, now = is_logged and bool(split), self._now()
             for each in self._losses.values():
                 if each.finding == "silent" and not split and now >= each.since + OUTLIVED_SECONDS:
                     each.finding = "ended"
@@ -82,6 +99,14 @@ class PartitionWatch:
             ]
             due.sort(key=lambda each: (each[0] < self._control.peer, each[0]))  # so that not all ask the same peer
             await asyncio.gather(*(self._ask(*each) for each in due[: max(MAX_ASKED // len(self._part), 1)]))
+
+    def _warn_if_slow(self) -> None:
+        slow = [j for j in self._stalled.slow if self._is_live(j)]
+        if slow and not self._has_warned:
+            self._has_warned, text = True, slow_warning(self._control.peer, slow)
+            log.warning("%s", text, extra=event("slow-mixing", members=sorted(slow)))
+            if self._prints:
+                print_notice(text)
 
     def add(self, report: RoundReport) -> None:
         """Count a round, and publish the stalled edges if they have changed."""

@@ -20,6 +20,7 @@ from grapevine.daemon.joining import JoiningWithState
 from grapevine.daemon.partition_watch import PartitionWatch
 from grapevine.daemon.peer_parts import Parts, assemble
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.run_clock import FOLLOW_SECONDS, RUN_SECONDS
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.task_end import COMPLETE, TaskEnd
 from grapevine.daemon.task_steps import TaskSteps
@@ -137,7 +138,7 @@ class Peer(BasePeer):
         self.after_round: Callable[[], Awaitable[None]] = self.snapshots.copy_if_behind
         self._joining = JoiningWithState(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
         self.fault_watch.keep_checkpoints = self._keep_checkpoints
-        self.partitions = PartitionWatch(control, self.runner.interpreter)
+        self.partitions = PartitionWatch(control, self.runner.interpreter, prints=parts.task is None)
         self._task_steps: TaskSteps | None = None
         if parts.algorithm.shares_batches and parts.task is not None:
             self._task_steps = self.runner.task_steps = TaskSteps(
@@ -244,12 +245,12 @@ class Peer(BasePeer):
             begin()
         trainer.start()
         self._evaluation.start()
+        self.snapshots.clock.follow()
         if has_replicas(self.config):
-            seconds_before = self.snapshots.seconds_before if self._joining.is_late else 0.0
+            seconds_before = self.snapshots.clock.missed if self._joining.is_late else 0.0
             self._background.append(asyncio.create_task(self.partitions.run(seconds_before)))
-        if self.config.max_seconds is not None:
-            seconds = max(self.config.max_seconds - self.snapshots.seconds_before, 0.0)
-            self._time_limit = self._loop.call_later(seconds, self._reach_time_limit)
+        self._set_time_limit()
+        following = asyncio.create_task(self._follow_clock())
         try:
             if task_steps is not None:
                 await task_steps.begin(len(control.coordination.ready()), is_late=self._joining.is_late)
@@ -275,7 +276,7 @@ class Peer(BasePeer):
             self._ended_at = self._loop.time()
             if task_steps is not None:
                 self.newer_peer = task_steps.newer_peer()
-            for running in (self._time_limit, self._last_round):
+            for running in (following, self._time_limit, self._last_round):
                 if running is not None:
                     running.cancel()
             if self.stop_reason and self._fatal is None:
@@ -370,6 +371,20 @@ class Peer(BasePeer):
     def _check_samples(self) -> None:
         if self.parts.algorithm.state.samples_clock >= (self.config.max_samples or math.inf):
             self._reach_limit(f"{self.config.max_samples:,} samples are done", "max_samples")
+
+    async def _follow_clock(self) -> None:
+        """Keep the time limit on the run's clock. Never returns."""
+        while True:
+            await asyncio.sleep(FOLLOW_SECONDS)
+            if not self.stop_reason and self.snapshots.clock.follow():
+                self._set_time_limit()
+
+    def _set_time_limit(self) -> None:
+        if self._time_limit is not None:
+            self._time_limit.cancel()
+        if self.config.max_seconds is not None:
+            seconds = max(self.config.max_seconds - self.snapshots.clock.seconds(), 0.0)
+            self._time_limit = self._loop.call_later(seconds, self._reach_time_limit)
 
     def _reach_time_limit(self) -> None:
         """Handle `--max-seconds`.
@@ -526,7 +541,9 @@ class Peer(BasePeer):
         return PeerEnd("failed", error) if error else super()._end_of_training()
 
     def _digest(self) -> Digest:
-        return super()._digest()._replace(**self.runner.awaited_peers())
+        digest = super()._digest()
+        further = {**digest.further, RUN_SECONDS: self.snapshots.clock.seconds()}
+        return digest._replace(further=further, **self.runner.awaited_peers())
 
     def _work(self) -> tuple[Samples, float, float]:
         return self.parts.trainer.samples, *self.parts.trainer.seconds

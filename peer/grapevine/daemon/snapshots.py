@@ -5,6 +5,7 @@ Most algorithms change their vectors at any time within a round, so their snapsh
 A restarted peer continues with its own complete snapshot. A joining peer uses the snapshot of a neighbour, but not all parts of it:
 
 - State of the optimizer and of the algorithm: used, because it fits better than zeros, and some of it must be equal on all peers.
+  If each peer has its own optimizer, large moments are only approximated (checkpoints/compact_moments.py).
 - Position in the data: not used. The peer begins at the position that it would have after the same number of full rounds.
 - State of the links (`Algorithm.edges`): not used, because it belongs to the links of the other peer."""
 
@@ -21,6 +22,8 @@ from typing import Any, Final, cast
 from torch import Tensor
 from torch.nn.functional import pad
 
+from grapevine.assembly.parts import has_replicas
+from grapevine.checkpoints.compact_moments import compact, expand
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, pack_tree, unpack, unpack_tree
 from grapevine.daemon.checkpointing import Checkpointing
@@ -28,6 +31,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.run_clock import RunClock
 from grapevine.gossip.actions import CatchUp
 from grapevine.gossip.core.algorithm import is_finite
 from grapevine.members.records import State
@@ -46,6 +50,8 @@ log = logging.getLogger("grapevine.peer")
 SETTINGS: Final = ("run", "task", "algorithm", "optimizer", "peers", "seed")
 #: The room for a script's variables or a task's local state, whose size does not depend on the trained model. A site sends only its model.
 VARIABLE_BYTES: Final = 16 << 30
+#: A joining peer gets the exact moments of a smaller model, because they take only seconds on a slow link.
+COMPACT_BYTES: Final = 1 << 20
 
 
 class Snapshots:
@@ -55,7 +61,7 @@ class Snapshots:
         seconds: Returns how long this process has trained.
 
     Attributes:
-        seconds_before: The duration of the training before this process started.
+        clock: The training time of the run, which snapshots save and restore.
         max_bytes: The maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
         optimizer_state: For a script, supplies the part of a snapshot that holds the script's state.
         has_common_optimizer: Whether the optimizers of all peers have the same state.
@@ -64,7 +70,7 @@ class Snapshots:
     def __init__(
         self, config: Config, parts: Parts, control: ControlLinks, runner: RoundRunner, seconds: Callable[[], float]
     ) -> None:
-        self.seconds_before = 0.0
+        self.clock = RunClock(control.coordination, seconds)
         self.max_bytes = 16 * runner.master.params.nbytes + parts.model_bytes + (64 << 20)
         if config.partition != "own":
             self.max_bytes += VARIABLE_BYTES
@@ -75,10 +81,16 @@ class Snapshots:
         self._parts = parts
         self._control = control
         self._runner = runner
-        self._seconds = seconds
         self._requests: list[asyncio.Future[Tensor | None]] = []
         self._has_ended = False
         self._optimizer: Any = parts.trainer.local_optimizer or parts.algorithm.state.optimizer
+
+    @property
+    def states_may_differ(self) -> bool:
+        """Whether this peer may begin with a state that is only close to those of the others, because gossip evens that out."""
+        algorithm = self._parts.algorithm
+        is_exact = algorithm.sums_gradients or self._config.closing == "barrier"
+        return has_replicas(self._config) and not (is_exact or self._runner.interpreter.views or algorithm.broadcast)
 
     # snapshots of this peer
 
@@ -115,7 +127,7 @@ class Snapshots:
                 self._answer(await self.take())
             except BadSnapshot:
                 self._answer(None)
-        if checkpoints.is_due(round, round_seconds, self.seconds_before + self._seconds(), is_last=is_last):
+        if checkpoints.is_due(round, round_seconds, self.clock.seconds(), is_last=is_last):
             try:
                 packed = await self.take(with_edges=True, position=position)
             except BadSnapshot as error:
@@ -151,23 +163,26 @@ class Snapshots:
             settings["update sizes"] = sizes
         if (clock := self._runner.interpreter.clock) is not None and not with_edges:  # a resumed run counts anew
             settings["sample counts"] = clock.to_share()
+        if not with_edges and self.states_may_differ and self._runner.master.params.nbytes >= COMPACT_BYTES:
+            settings["compact"] = True
 
         def pack(task_state: Mapping[str, Any]) -> Tensor:
             with self._runner.master.lock:
                 model = algorithm.model_to_share()
                 if not is_finite(model):
                     raise BadSnapshot("holds a model with NaN or infinite values")
+                optimizer = (of_script or self._optimizer.state_dict)()
                 return Snapshot(
                     settings=settings,
                     fingerprint=self._parts.fingerprint,
                     peer=self._peer,
                     round=self._runner.master.rounds,
                     samples_clock=algorithm.state.samples_clock,
-                    seconds=self.seconds_before + self._seconds(),
+                    seconds=self.clock.seconds(),
                     position=self._parts.trainer.position if position is None else position,
                     model=model,
                     integers=self._parts.integers,
-                    optimizer=(of_script or self._optimizer.state_dict)(),
+                    optimizer=compact(optimizer) if "compact" in settings else optimizer,
                     algorithm={name: getattr(algorithm, name) for name in algorithm.saved_attributes},
                     edges=algorithm.edges() if with_edges else {},
                     task_state=task_state,
@@ -194,7 +209,10 @@ class Snapshots:
         """Copy the snapshot of another peer. Raises PeerUnreachable, or BadSnapshot if it is invalid."""
         async with copying_from(self._control, peer, on_progress) as donor:
             packed = await donor.complete_snapshot(self.max_bytes, timeout=self._config.round_timeout)
-        return await asyncio.to_thread(unpack, packed)
+        snapshot = await asyncio.to_thread(unpack, packed)
+        if "compact" not in snapshot.settings:
+            return snapshot
+        return replace(snapshot, optimizer=await asyncio.to_thread(expand, snapshot.optimizer, self.max_bytes))
 
     async def catch_up(self, action: CatchUp) -> bool:
         """Bring this peer up to date with the other members of the ring. Return whether that succeeded. Raises Fatal on a stall."""
@@ -290,7 +308,7 @@ class Snapshots:
             clock.inherit(old.get("sample counts"))
         if snapshot.is_behind:
             self._runner.interpreter.catching_up.fall_behind()
-        self.seconds_before = snapshot.seconds
+        self.clock.missed = snapshot.seconds
         await self._runner.resume(snapshot.round, (snapshot.samples_clock, snapshot.model))
 
     def _with_offsets(self, snapshot: Snapshot) -> Snapshot:

@@ -1,4 +1,4 @@
-"""Decides whether a gossip run ends without a common model, because its peers are partitioned or could not mix.
+"""Decides whether a gossip run fails, because its peers are partitioned or could not mix. A slow transfer is no failure.
 
 docs/reference/exit-codes.md lists the cases. The daemon (daemon/partition_watch.py) and the simulator collect the evidence.
 """
@@ -15,32 +15,34 @@ from grapevine.gossip.interpreter import RoundInterpreter
 from grapevine_topology import Schedule
 from grapevine_topology.directed import DirectedSchedule, missing_path
 
-#: An edge is stalled if no exchange completed on it for this many seconds, this many attempted rounds, and half of the training so far.
+#: An edge is stalled if no exchange completed on it for this many seconds and half of the training so far, and this many were dropped.
 STALLED_SECONDS: Final = 20.0
-STALLED_ROUNDS: Final = 3
+STALLED_DROPS: Final = 3
 #: A message names at most this many peers of a part.
 MAX_NAMED: Final = 8
 
-_SLOW: Final = "the transfers did not finish; train for longer, or send less with --wire-dtype int8"
 _CAUSES: Final = {
-    "open": _SLOW,
     "outlier": "their models differ too much; check the data and the learning rate",
     "corrupt": "a model was damaged or not finite",
 }
 
 
 class Split(NamedTuple):
-    """Why the peers have no common model.
+    """Why a run fails.
 
     Attributes:
         part: The peers that have mixed with this one, including itself.
+        is_averaged: Whether the final mean reaches all peers nevertheless.
     """
 
     part: tuple[int, ...]
     cause: str
+    is_averaged: bool = False
 
     @property
     def message(self) -> str:
+        if self.is_averaged:
+            return f"the final model is the mean of models that trained apart: {self.cause}"
         return f"the run ended without a common model: {self.cause}"
 
 
@@ -100,7 +102,7 @@ def unmixed(
         return None
     why = next((_CAUSES.get(each, f"the exchanges were dropped ({each}); check their links") for each in reasons), "")
     cause = f"{_names(part)} could not mix with {_names(others)} in the second half of the training"
-    return Split((*sorted(part),), f"{cause}: {why or 'no exchange between them completed; check their links'}")
+    return Split((*sorted(part),), f"{cause}: {why or 'no exchange between them completed; check their links'}", True)
 
 
 def one_way(schedule: Schedule, peers: Iterable[int], stalled: Callable[[int], Collection[int]]) -> Split | None:
@@ -114,20 +116,28 @@ def one_way(schedule: Schedule, peers: Iterable[int], stalled: Callable[[int], C
     if (pair := missing_path(len(ids), working)) is None:
         return None
     cause = f"no directed path is left from peer {ids[pair[0]]} to peer {ids[pair[1]]}"
-    return Split((*ids,), f"{cause}; restore the lost peers and links, or use a topology with more edges")
+    return Split((*ids,), f"{cause}; restore the lost peers and links, or use a topology with more edges", True)
+
+
+def slow_warning(peer: int, neighbors: Collection[int]) -> str:
+    """Return the warning for `StalledEdges.slow`."""
+    what = f"no exchange with {_names(neighbors)} has finished in the second half of the training so far"
+    return f"peer {peer}: {what}; train for longer, or use a faster link"
 
 
 @dataclass(slots=True)
 class _Failures:
     since: float
-    rounds: int = 0
+    drops: int = 0
+    reason: str = ""
 
 
 class StalledEdges:
     """Finds the edges of one peer on which exchanges are attempted, but none completes.
 
     Attributes:
-        reasons: For the neighbour at each stalled edge, why the last exchange failed; "open" if it is still in progress.
+        reasons: For the neighbour at each stalled edge, why the last exchange failed.
+        slow: The neighbours with which no exchange has completed for as long, although hardly any was dropped.
         seconds_before: For how long the run had trained when this peer joined it.
     """
 
@@ -136,6 +146,7 @@ class StalledEdges:
         self.seconds_before = 0.0
         self._mixed_at = self._seen_at = 0.0
         self.reasons: dict[int, str] = {}
+        self.slow: set[int] = set()
         self._failures: dict[int, _Failures] = {}
         self._awaited: set[int] = set()  # these exchanges may only send, so that `RoundReport.mixed` omits them
 
@@ -154,11 +165,13 @@ class StalledEdges:
     def add(self, report: RoundReport, is_live: Callable[[int], bool]) -> None:
         """Count a round that has ended."""
         now = self._seen_at = report.timing.began + report.timing.total
-        for j, reason in {**dict.fromkeys(self._interpreter.carried.neighbors, "open"), **report.lost}.items():
-            failures = self._failures.setdefault(j, _Failures(now))
-            failures.rounds += 1
-            if failures.rounds >= STALLED_ROUNDS and self._is_long(failures.since, now):
-                self.reasons[j] = reason
+        for j in (*self._interpreter.carried.neighbors, *report.lost):
+            self._failures.setdefault(j, _Failures(now))
+        for j, reason in report.lost.items():
+            self._failures[j].drops += 1
+            self._failures[j].reason = reason
+        for j in (*self._interpreter.carried.neighbors, *report.lost):
+            self._judge(j, now)
         done = {*report.mixed, *self._awaited.difference(report.lost, self._interpreter.carried.neighbors)}
         self._awaited.clear()
         if done:
@@ -166,6 +179,23 @@ class StalledEdges:
         for j in [j for j in self._failures if j in done or report.lost.get(j) == "absent" or not is_live(j)]:
             del self._failures[j]
             self.reasons.pop(j, None)
+            self.slow.discard(j)
+
+    def _judge(self, neighbor: int, now: float) -> None:
+        failures = self._failures[neighbor]
+        if self._is_long(failures.since, now):
+            if failures.drops >= STALLED_DROPS:
+                self.reasons[neighbor] = failures.reason
+                self.slow.discard(neighbor)
+            else:
+                self.slow.add(neighbor)
+
+    def wake(self, now: float) -> None:
+        """Count from now on, because this process was suspended. That time says nothing about its edges."""
+        self._mixed_at = now - self._interpreter.origin
+        self._failures = {j: _Failures(self._mixed_at) for j in (*self._failures, *self._interpreter.exchanger.pending)}
+        self.reasons.clear()
+        self.slow.clear()
 
     def see_wait(self, now: float) -> None:
         """Count the transfers for which the current round waits, because it may not end before the run does."""
@@ -174,5 +204,5 @@ class StalledEdges:
             if j in peers and exchange.progress_at > -math.inf:
                 self._awaited.add(j)
                 self._seen_at = trained
-                if self._is_long(self._failures.setdefault(j, _Failures(trained - seconds)).since, trained):
-                    self.reasons[j] = "open"
+                self._failures.setdefault(j, _Failures(trained - seconds))
+                self._judge(j, trained)

@@ -1,0 +1,57 @@
+"""The training time of the whole run, which `--max-seconds` limits.
+
+A peer's own clock misses the time in which it copied a state, was down, or its host was suspended. So each peer publishes its clock, and
+sets it forward to the latest one of the others. This needs no synchronized wall clocks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from grapevine.gossip.core.coordination import Coordination
+from grapevine.members.digest import MAX_COUNT
+from grapevine.members.records import State
+
+#: The key of the clock in `Digest.further`.
+RUN_SECONDS: Final = "run_seconds"
+#: The pause between two comparisons, and the lag that a peer tolerates. Without a tolerance, errors would push all clocks forward.
+FOLLOW_SECONDS: Final = 1.0
+
+
+class RunClock:
+    """One peer's copy of the run's clock.
+
+    Args:
+        trained: Returns how long this process has trained.
+
+    Attributes:
+        missed: How long the run has trained without this process.
+    """
+
+    def __init__(self, coordination: Coordination, trained: Callable[[], float]) -> None:
+        self.missed = 0.0
+        self._coordination, self._trained = coordination, trained
+
+    def seconds(self) -> float:
+        return self.missed + self._trained()
+
+    def of_others(self) -> float:
+        """Return the latest clock of the reachable peers, or 0 if none has published one."""
+        members, now, latest = self._coordination.members, asyncio.get_running_loop().time(), 0.0
+        for slot in self._coordination.connected() - {members.slot}:
+            member, published_at = members.held[slot]
+            if not 0 < (seconds := member.digest.further.get(RUN_SECONDS, 0.0)) <= MAX_COUNT:
+                continue
+            if member.state is State.TRAINING:
+                latest = max(latest, seconds + now - published_at)
+            elif member.is_complete and member.limits == members.own.limits:
+                latest = max(latest, seconds)
+        return latest
+
+    def follow(self) -> bool:
+        """Set this clock forward if it lags. Return whether it did."""
+        if (lag := self.of_others() - self.seconds()) > FOLLOW_SECONDS:
+            self.missed += lag
+        return lag > FOLLOW_SECONDS
