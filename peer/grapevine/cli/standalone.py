@@ -170,7 +170,8 @@ def _advise(peer: Peer, reporter: Reporter) -> None:
 def _describe_model(peer: Peer, report: Mapping[str, Any], reporter: Reporter) -> dict[str, object]:
     """Print which model this peer has, and return the metadata of its file."""
     if (outcome := peer.outcome) is not None:
-        kind, owner = ("part", "its part of the run") if peer.split else ("final", "the run")
+        kind = "part" if peer.split else "final"
+        owner = "its part of the run" if peer.split and not peer.split.is_averaged else "the run"
         peers = f"{outcome.num_peers} peer{'s' * (outcome.num_peers != 1)}"
         reporter.emit(f"peer {peer.peer} has the final model of {owner}, from {peers}", "said", style="dim")
         totals = {"contributors": outcome.num_peers, "rounds": outcome.rounds, "samples": outcome.samples}

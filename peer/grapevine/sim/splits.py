@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 
-from grapevine.gossip.partitions import Split, component, one_way, partitioned, unmixed
+from grapevine.gossip.partitions import Split, component, one_way, partitioned, slow_warning, unmixed
 from grapevine.sim.driver import SimPeer
+from grapevine.system.logs import event
+
+log = logging.getLogger("grapevine.peer")
 
 
 def find_split(peers: Mapping[int, SimPeer], usable: Callable[[int], Iterable[int]], now: float) -> Split | None:
@@ -15,6 +19,9 @@ def find_split(peers: Mapping[int, SimPeer], usable: Callable[[int], Iterable[in
         return split
     for peer in peers.values():
         peer.stalled.see_wait(now)
+    if slow := next((peer for peer in peers.values() if peer.stalled.slow), None):
+        members = sorted(slow.stalled.slow)
+        log.warning("%s", slow_warning(slow.peer, members), extra=event("slow-mixing", members=members))
     if split := one_way(peers[first].schedule, peers, lambda i: peers[i].stalled.ends):
         return split
     if not (reasons := [reason for peer in peers.values() for reason in peer.stalled.reasons.values()]):

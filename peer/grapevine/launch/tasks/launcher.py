@@ -80,7 +80,7 @@ class Child:
     reply: dict[str, Any] = field(default_factory=dict)
     alive_at: float = 0.0
     progress: Sequence[int] = ()
-    split: tuple[Sequence[int], str] | None = None
+    split: tuple[Sequence[int], str, bool] | None = None
     has_final_model: bool | None = None
     missing_sites: str = ""
     fatal: Fatal | None = None
@@ -183,7 +183,7 @@ class Launcher:
     @property
     def splits(self) -> list[Split]:
         """The reports of the peers that ended without a common model."""
-        return [Split((*child.split[0],), child.split[1]) for child in self.children if child.split]
+        return [Split((*child.split[0],), *child.split[1:]) for child in self.children if child.split]
 
     def holders(self) -> list[int]:
         """Return the peers that have the final model. A partitioned run has none."""
