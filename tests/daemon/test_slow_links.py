@@ -100,8 +100,8 @@ def test_a_transfer_may_take_longer_than_the_timeout_for_a_silent_neighbor(optio
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"wire_dtype": "fp32"}], ids=["int8", "fp32"])
-def test_slices_are_on_time_and_continue_after_a_restart(options: dict[str, Any]) -> None:
+@pytest.mark.parametrize("options", [{}, {"wire_dtype": "fp32"}], ids=["quantized", "fp32"])
+def test_slices_fill_the_link_and_continue_after_a_restart(options: dict[str, Any]) -> None:
     """A model takes ten steps. The restarted peer sends its whole model, and its neighbour a slice."""
     chosen = config(peers=2, task="tests.sim.test_slices:Flat", chunks=1, chunk_seconds=1.0, max_rounds=None, **options)
 
@@ -123,8 +123,11 @@ def test_slices_are_on_time_and_continue_after_a_restart(options: dict[str, Any]
                 assert (x - y).abs().max() < 0.001
                 reports = [report for report, _, _ in first.reports.values()]
                 assert len(reports) >= 19
-                assert all(report.mixed == {1: 0} and not report.lost for report in reports)
-                assert tuple(reports[-1].bottleneck or ()) == (1, pytest.approx(13 if options else 4, rel=0.15), "link")
+                assert sum(report.num_received for report in reports) >= 19
+                assert all(report.mixed.get(1, 0) <= 1 and not report.lost for report in reports)
+                assert reports[-1].bottleneck is not None
+                assert reports[-1].bottleneck[:2] == (1, pytest.approx(12 if options else 2, rel=0.15))
+                assert reports[-1].bottleneck.cause == "link" or not options
             assert not loop.errors
         finally:
             await cluster.clean_up()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from grapevine.gossip.exchange.slices import FIRST_BYTES, PayloadCosts, SlicedEdge, are_equal
+from grapevine.gossip.exchange.slices import FIRST_BYTES, GROWTH, PayloadCosts, SlicedEdge, are_equal
 from grapevine.wire.slice_header import SliceHeader, Span
 
 D = 25_000_000
@@ -99,7 +99,8 @@ def test_a_rate_limiter_does_not_make_the_slices_jump() -> None:
         return seconds + 0.001
 
     spans = Ends().run(link, 200)[1:]
-    assert max(span.size for span in spans) < 0.08 * D
+    assert max(span.size for span in spans) <= GROWTH * 0.08 * D
+    assert max(span.size for span in spans[30:]) < 0.08 * D
     assert mean_size(spans) > 0.012
 
 

@@ -97,7 +97,9 @@ def test_slices_are_on_time_and_hold_up_no_peer(options: dict[str, Any]) -> None
 @pytest.mark.parametrize("seconds", [0.0, 5.0])
 def test_a_neighbor_that_lags_costs_neither_exchanges_nor_time(straggler: str, seconds: float) -> None:
     reports = Links(lambda i, j: seconds, peers=2, max_rounds=41, straggler=straggler).reports[0]
-    assert max(report.mixed[1] for report in reports[25:]) <= (1 if seconds else 0)
+    staleness = [report.mixed[1] for report in reports[25:] if report.mixed]
+    assert len(staleness) >= (15 if seconds else 16)
+    assert max(staleness) <= (1 if seconds else 0)
     assert reports[40].timing.began - reports[25].timing.began < 15.2
 
 

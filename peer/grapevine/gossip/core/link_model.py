@@ -35,7 +35,7 @@ def longest_wait(step_seconds: float) -> float:
 class Rate:
     """Estimates how much a link or a CPU handles per second.
 
-    The best recent measurement counts, because a busy host or a late neighbour only adds delays. Much smaller sizes than the latest are
+    The best recent measurement counts, because a busy host or a late neighbour only adds delays. Much smaller sizes than the largest are
     ignored, because a rate limiter lets them pass at once.
     """
 
@@ -49,7 +49,8 @@ class Rate:
     @property
     def per_second(self) -> float:
         """Infinite before the first measurement."""
-        return max((rate for size, rate in self._recent if 2 * size >= self._recent[-1][0]), default=math.inf)
+        largest = self.largest
+        return max((rate for size, rate in self._recent if 2 * size >= largest), default=math.inf)
 
     @property
     def largest(self) -> float:
