@@ -27,7 +27,7 @@ def timed(folder: Path, network: str, **options: Any) -> dict[str, Any]:
     ("network", "options", "rounds", "ending"),
     [
         (THIN, {}, 13, "the bandwidth; use a faster link"),
-        (THIN, {"wire_dtype": "fp32"}, 50, "the bandwidth; leave out --wire-dtype to send int8"),
+        (THIN, {"wire_dtype": "fp32"}, 50, "the bandwidth; leave out --wire-dtype to send quantized slices"),
         (THIN, {"mixing_order": "mix-first"}, 40, "the link; leave out --mixing-order to send slices"),
         ("latency = 5", {}, 10, "the link; use a faster link"),
     ],

@@ -85,9 +85,7 @@ MinBatchNorm = Annotated[
 ]
 FullPrecision = Annotated[
     bool | None,
-    switch(
-        "--full-precision", "Never quantize gradients or models to int8, even on slow links", rich_help_panel=SHARING
-    ),
+    switch("--full-precision", "Never quantize gradients or models, even on slow links", rich_help_panel=SHARING),
 ]
 TrustedNetwork = Annotated[
     bool | None,

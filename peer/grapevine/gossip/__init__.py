@@ -2,9 +2,9 @@
 
 This package has no clock, socket, thread or log. Time is an argument. The daemon and the simulator drive it, for tasks and for scripts.
 
-docs/guides/non-blocking-dpsgd.md has a round of Non-blocking D-PSGD as pseudocode. Five files implement it. Read them in this order:
+docs/guides/non-blocking-dpsgd.md describes a round of Non-blocking D-PSGD. Five files implement it. Read them in this order:
 
-1. mixing/gossip_round.py: `sliced_round` is the algorithm. It requests a gradient, applies it, and averages the model with those of the
+1. mixing/gossip_round.py: `run_round` is the algorithm. It requests a gradient, applies it, and averages the model with those of the
    neighbours. A slow edge instead averages a slice of the model during each computation.
 2. interpreter.py executes these requests. It starts the exchanges and the computation, and waits until the round closes.
 3. grapevine/training/chunks/accumulator.py sums the gradients of the batch's chunks, so that a straggler contributes those that it has
@@ -37,8 +37,9 @@ Besides the terms of docs/reference/glossary.md, its modules use these:
 - CLOSED message: reports that a peer has finished its batch of a round, or has closed the round (core/coordination.py).
 - Quota: the number of chunks in a full round.
 - Carry: to continue in the next round. This applies to an unfinished chunk (--in-flight), and to an unfinished exchange (--max-staleness).
-- Slice: the part of the model that a slow edge exchanges in one round (exchange/slices.py).
-- Grace: a short wait after a round has closed, either for a batch (round_closing/grace.py) or for models (exchange/carrying.py).
+- Slice: the part of the model that a slow edge exchanges at a time (exchange/slices.py).
+- Grace: the time to finish a batch after its round has closed (round_closing/grace.py).
+- Short exchange: one that a round waits for (core/link_model.py).
 - Suspect: a peer that sent nothing before a deadline (grapevine/members/deadlines.py).
 - View: the agreed set of peers that participate in a ring all-reduce (allreduce/views.py).
 - Origin: the random id of a process in a broadcast (core/broadcast.py).

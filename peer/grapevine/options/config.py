@@ -141,7 +141,7 @@ class Config(BaseModel):
     wire_dtype: Alike[str | None] = Field(
         None,
         description="Format in which peers send models and gradients: fp32, bf16, fp16, int8, or top-k:R, which sends the fraction R of "
-        "the values (default: fp32; int8 for choco-sgd, and on a slow link for shared-batch and for the slices of "
+        "the values (default: fp32; int8 for choco-sgd; on a slow link, int8 for shared-batch and 2 bits for the slices of "
         "--mixing-order auto)",
     )
 

@@ -145,7 +145,7 @@ class ScriptOptions:
             if is_open and _has_only_local_steps(given, options["algorithm"]) and not given.get("full_precision"):
                 options.setdefault("wire_dtype", "int8")
             if given.get("full_precision") and options["algorithm"] in MIXING_GRADIENTS:
-                options.setdefault("wire_dtype", "fp32")  # otherwise their slices could be int8
+                options.setdefault("wire_dtype", "fp32")  # otherwise their slices could be quantized
             config = validated(options)
             _check_graph(config)
             options |= {"local_steps": config.local_steps} if isinstance(config.method, LocalStepsOptions) else {}

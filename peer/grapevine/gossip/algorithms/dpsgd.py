@@ -7,15 +7,15 @@ its model with those of its neighbours.
 The first order is stable with the learning rates of one machine, so fast edges use it. Slow edges use the second one, for a slice of the
 model in each round. The graph is fixed, a new random one every R rounds, or a topology whose edges change in every round.
 
-Tasks and scripts run the same round, which MATCHA shares (`sliced_round` in gossip/mixing/gossip_round.py). A script takes the optimizer
+Tasks and scripts run the same round, which MATCHA shares (`run_round` in gossip/mixing/gossip_round.py). A script takes the optimizer
 step on its own copy of the model, so the round adds its displacement.
 """
 
 from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator
-from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
 from grapevine.gossip.core.catching_up import mixing_rate
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
 from grapevine_topology import RoundPlan
 
 

@@ -159,9 +159,7 @@ class Totals:
         if edge is None or edge.cause not in ("link", "late"):
             return edge
         limit = self._limits.get(edge.neighbor, "bandwidth")
-        return (
-            edge if limit == "bandwidth" or (limit, edge.cause) == ("latency", "link") else edge._replace(cause=limit)
-        )
+        return edge if limit == "bandwidth" else edge._replace(cause=limit)
 
     def count_alone(self, is_alone: bool) -> None:
         """Record whether a peer that shards batches ran the last round alone, because it lost all other peers."""
