@@ -42,6 +42,7 @@ NAVIGATION = {
         "faulty-peers",
         "docker",
         "monitoring",
+        "troubleshooting",
         "non-blocking-dpsgd",
         "comparing",
         "paper",

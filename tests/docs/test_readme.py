@@ -30,7 +30,7 @@ COMMANDS = [
 PAGES = [
     *("getting-started.md", "guides/own-task.md", "guides/standalone-peers.md", "guides/comparing.md"),
     *("reference/algorithms.md", "reference/results.md", "reference/limits.md", "guides/speed.md"),
-    *("guides/restarts.md", "guides/security.md"),
+    *("guides/restarts.md", "guides/security.md", "guides/troubleshooting.md"),
 ]
 MOST_WORDS = 900
 #: The time limit of an example in seconds. Most examples need only a few seconds, but a busy machine can be much slower.
