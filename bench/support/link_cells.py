@@ -126,7 +126,7 @@ class Uplink(SlowNetwork):
 
 
 @contextmanager
-def _scaled_limits() -> Iterator[None]:
+def scaled_limits() -> Iterator[None]:
     with ExitStack() as stack:
         for name in ("FIRST_BYTES", "MIN_BYTES"):
             if hasattr(slices, name):  # the checkout of --reference may have none
@@ -135,7 +135,7 @@ def _scaled_limits() -> Iterator[None]:
 
 
 @torch.no_grad()
-def _loss(vector: Tensor) -> float:
+def loss_of(vector: Tensor) -> float:
     task = Clusters()
     with torch.random.fork_rng():
         model, (inputs, targets) = task.model(), task.test_data().tensors
@@ -161,7 +161,7 @@ def run_daemons(cell: Cell, seed: int = 0, **options: Any) -> dict[str, float]:
             before, losses = sum(each.totals.samples for each in peers), []
             for fraction in (0.8, 0.05, 0.05, 0.05, 0.05):
                 await asyncio.sleep(fraction * cell.seconds)
-                losses.append(_loss(torch.stack([each.runner.master.params for each in peers]).mean(0)))
+                losses.append(loss_of(torch.stack([each.runner.master.params for each in peers]).mean(0)))
             for daemon in cluster.daemons:
                 assert daemon.running is not None
                 assert not daemon.running.done(), daemon.running.result()
@@ -174,7 +174,7 @@ def run_daemons(cell: Cell, seed: int = 0, **options: Any) -> dict[str, float]:
         finally:
             await cluster.clean_up()
 
-    with _scaled_limits():
+    with scaled_limits():
         return run_peers(main, seed)
 
 
@@ -191,7 +191,7 @@ def run_simulator(cell: Cell, seed: int = 0, **options: Any) -> dict[str, float]
         path = Path(folder) / "links.toml"
         path.write_text(f'[network]\nlatency = "{cell.latency}s"\njitter = "{cell.jitter}s"\nbandwidth = "1MB/s"\n')
         config = cell.config(seed=seed, scenario=str(path), max_seconds=cell.seconds, **options)
-        with _scaled_limits():
+        with scaled_limits():
             simulation = Simulation(config)
             simulation.run()
     return {"utilization": sum(each.totals.samples for each in simulation.peers) / (cell.peers * cell.steps * BATCH)}
