@@ -326,13 +326,12 @@ def main() -> None:
     file = ResultFile(given.out, settings)
     if given.scripts:
         measure(file, given)
-    texts = {"public scripts": "\n\n".join(filter(None, (table(file.runs, name) for name in SCRIPTS)))}
-    if tables := [long_table(method.title, file.runs[key]) for key, method in LONG_METHODS.items() if key in file.runs]:
-        texts["public scripts, long run"] = "\n\n".join(tables)
-    for marker, text in texts.items():
-        print(f"\n{text}")
-        if given.insert:
-            insert(marker, text)
+    print(text := "\n\n".join(filter(None, (table(file.runs, name) for name in SCRIPTS))))
+    if given.insert:
+        insert("public scripts", text)
+    for key, method in LONG_METHODS.items():
+        if key in file.runs:
+            print(f"\n{long_table(method.title, file.runs[key])}")
 
 
 if __name__ == "__main__":

@@ -219,13 +219,12 @@ def cells(row: Row, saved: Mapping[str, Result]) -> list[str]:
     """Return the means of all stored seeds."""
     if not (found := [each for key, each in saved.items() if key.startswith(row.key(""))]):
         return [row.name]
-    accuracy, sent, whole = (statistics.mean(each[name] for each in found) for name in ("accuracy", "bytes", "whole"))
+    accuracy, sent = (statistics.mean(each[name] for each in found) for name in ("accuracy", "bytes"))
     seeds = f" ({', '.join(format(100 * each['accuracy'], '.1f') for each in found)})" if len(found) > 1 else ""
     return [
         row.name,
         f"{100 * accuracy:.1f} %{seeds}",
         f"{sent / 1e6:.1f} MB",
-        f"{whole:.0f} s",
         str(found[0]["lines"]),
     ]
 
@@ -255,7 +254,6 @@ def main() -> None:
         "4 sites, sizes of 1 to 10, one 4x slower",
         "accuracy (seeds)",
         "a site sends",
-        "whole command",
         "changed lines",
     ]
     print(text := table(head, [cells(row, file.runs) for row in ROWS]))

@@ -1,7 +1,6 @@
 """Measure the device utilization of four D-PSGD peers with a large model on slow links, in real time.
 
     python bench/slow_gossip.py            # execute the runs that the result file lacks, then print the table; a minute per row
-    python bench/slow_gossip.py --insert   # also write the table into the docs
 
 Each standalone peer has its own emulated host with a link of 100 Mbit/s, and an emulated device that needs 0.3 s for a step. The model has
 10M parameters and a cheap forward pass. It is a task, or a script under `grapevine run`. The peers' metrics are read after a
@@ -31,7 +30,6 @@ from statistics import fmean
 from prometheus_client.parser import text_string_to_metric_families
 from support import slow_links
 from support.result_file import ResultFile
-from support.results_page import insert
 from support.runs import HERE, MBIT, ROOT, Result, Run, started
 
 from grapevine.security.secret import read_token
@@ -177,7 +175,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--mbit", type=int, default=MBIT)
     parser.add_argument("--warm-up", type=float, default=15.0, help="seconds from the first step to the measurement")
     parser.add_argument("--seconds", type=float, default=35.0, help="the duration of the measurement")
-    parser.add_argument("--insert", action="store_true")
     given = parser.parse_args(arguments)
     file = ResultFile(given.out, {name: getattr(given, name) for name in ("parameters", "mbit", "warm_up", "seconds")})
     for name in given.only:
@@ -186,9 +183,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 raise SystemExit("this benchmark needs root and the Debian package iproute2")
             file.add(name, measure(name, given))
             print(f"{name}: {file.runs[name]}", flush=True)
-    print(text := table(file.runs))
-    if given.insert:
-        insert("slow gossip", text)
+    print(table(file.runs))
 
 
 if __name__ == "__main__":

@@ -55,11 +55,18 @@ MODELS: dict[str, dict[str, Any]] = {
     "transformer": {"task": "support.learning_tasks:Transformer", "optimizer": "adamw", "batch_size": 16, "lr": 0.012},
 }
 NON_IID = {"partition": "dirichlet", "alpha": 0.1}
-ORACLE, OLD, DEFAULTS, MATCHA, GRADIENTS, NO_MOMENTS = "oracle", "0.4", "defaults", "matcha", "gradients", "no-moments"
+ORACLE, PLAIN, DEFAULTS, MATCHA, GRADIENTS, NO_MOMENTS = (
+    "oracle",
+    "plain",
+    "defaults",
+    "matcha",
+    "gradients",
+    "no-moments",
+)
 #: The heading and the options of each column.
 COLUMNS: dict[str, tuple[str, dict[str, Any]]] = {
     ORACLE: ("oracle", {}),
-    OLD: ("D-PSGD as in 0.4", {"mixing_order": "mix-first", "weighting": "peers"}),
+    PLAIN: ("plain D-PSGD", {"mixing_order": "mix-first", "weighting": "peers"}),
     DEFAULTS: ("D-PSGD", {}),
     MATCHA: ("MATCHA", {"algorithm": "matcha"}),
     GRADIENTS: ("D-PSGD, mixed gradients", {"mix_gradients": True, "mix_moments": False}),
@@ -74,7 +81,7 @@ class Row:
     Attributes:
         steps: The number of rounds. A round is one step of the fastest peer.
         transfer: How many steps it takes to send the fp32 model to both neighbours.
-        more: The columns that the row has besides the oracle, 0.4 and the defaults.
+        more: The columns that the row has besides the oracle, plain D-PSGD and the defaults.
     """
 
     model: str
@@ -87,7 +94,7 @@ class Row:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (ORACLE, OLD, DEFAULTS, *self.more)
+        return (ORACLE, PLAIN, DEFAULTS, *self.more)
 
     @property
     def compute(self) -> float:
@@ -146,7 +153,7 @@ def alone(model: str, steps: int, compute: float = 1.0) -> Cell:
 
 
 def cell_of(row: Row, column: str, changes: Mapping[str, str]) -> Cell:
-    """Return a cell of the table. `changes` are options for all columns except the oracle and 0.4."""
+    """Return a cell of the table. `changes` are options for all columns except the oracle and plain D-PSGD."""
     if column == ORACLE:
         return alone(row.model, row.steps, row.compute)
     options = {"algorithm": "dpsgd", "peers": row.peers, "max_rounds": row.steps, **COLUMNS[column][1]}
@@ -154,7 +161,7 @@ def cell_of(row: Row, column: str, changes: Mapping[str, str]) -> Cell:
         options["straggler"] = f"all=spread:1-{SPREAD}"
     if not row.is_iid:
         options |= NON_IID
-    if column != OLD:
+    if column != PLAIN:
         options |= changes
     elif not row.is_iid and MODELS[row.model]["optimizer"] == "adamw":
         options["mix_moments"] = False
@@ -306,7 +313,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--again", action="store_true", help="replace the stored gossip runs of these rows and columns")
     parser.add_argument(
-        "--set", nargs="+", type=option, default=[], metavar="NAME=VALUE", help="options for all gossip except 0.4"
+        "--set",
+        nargs="+",
+        type=option,
+        default=[],
+        metavar="NAME=VALUE",
+        help="options for all gossip except plain D-PSGD",
     )
     parser.add_argument("--steps", type=int, help="the number of steps of every row")
     parser.add_argument("--seeds", type=int, default=2, help="the number of seeds that the table shows")

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 
 from workloads.language.model import BATCH, PEERS, Transformer, flatten
 
-from support.language_installs import HIVEMIND, TORCHFT, release_root, rivals_python
+from support.language_installs import HIVEMIND, TORCHFT, rivals_python
 from support.runs import HERE, ROOT
 
 Settings: TypeAlias = Mapping[str, Any]
@@ -55,16 +55,14 @@ class Script:
 
 @dataclass(frozen=True, slots=True)
 class Grapevine:
-    """A version of Grapevine that trains the task with `--algorithm dpsgd`. Its trials run in its own simulator."""
+    """Trains the task with `--algorithm dpsgd`. Its trials run in the simulator."""
 
     title: str
-    is_release: bool = False
     peers: int = PEERS
     variants: Sequence[Settings] = ({},)
 
     def _command(self, words: str, settings: Settings, *variables: str) -> list[str]:
-        root = release_root() if self.is_release else ROOT
-        path = os.pathsep.join(map(str, (root / "peer", root / "topology", HERE)))
+        path = os.pathsep.join(map(str, (ROOT / "peer", ROOT / "topology", HERE)))
         words += f" --peers {PEERS} --algorithm dpsgd --optimizer adamw --batch-size {BATCH} --lr {settings['lr']}"
         return ["env", f"PYTHONPATH={path}", *variables, sys.executable, "-m", "grapevine", *words.split()]
 
@@ -73,8 +71,6 @@ class Grapevine:
             f"peer --peer {peer} --task workloads.language.task:Emulated --secret-file secret --save none",
             f"--preset lan --min-peers {PEERS} --start-timeout 300 --log-level info",
             *(f"--address {host}:7000" for host in hosts),
-            # By default, 0.4.0 splits a batch into eight chunks, which needs eight samples.
-            f"--chunks {BATCH}" if self.is_release else "",
         ]
         return self._command(" ".join(words), settings)
 
@@ -99,7 +95,6 @@ Contender: TypeAlias = Script | Grapevine
 _STREAM = {"fragments": 6, "period": 48, "delay": 7}
 CONTENDERS: dict[str, Contender] = {
     "grapevine": Grapevine("Grapevine"),
-    "0.4.0": Grapevine("Grapevine 0.4.0", is_release=True),
     "torchft": Script(
         f"torchft {TORCHFT}, Streaming DiLoCo",
         "with_torchft",

@@ -1,4 +1,4 @@
-"""Installs the other contenders of bench/language_model.py into the folder `build`: torchft, hivemind and Grapevine 0.4.0."""
+"""Installs the other contenders of bench/language_model.py into the folder `build`: torchft and hivemind."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from support.results_page import ROOT
 
-TORCHFT, HIVEMIND, RELEASE_COMMIT = "0.2.0", "1.1.12", "70cbbb3"
+TORCHFT, HIVEMIND = "0.2.0", "1.1.12"
 #: hivemind's 8-bit compression converts an array to an int, which NumPy 2.4 refuses.
 PACKAGES = f"torchft=={TORCHFT}", f"hivemind=={HIVEMIND}", "numpy<2.4"
 
@@ -25,13 +25,3 @@ def rivals_python() -> Path:
         subprocess.run([python, "-m", "pip", "install", "--quiet", "--no-warn-conflicts", *PACKAGES], check=True)
         marker.touch()
     return python
-
-
-def release_root() -> Path:
-    """Return a folder with the source code of Grapevine 0.4.0, which is extracted from the git history."""
-    folder = ROOT / "build" / "grapevine-0.4.0"
-    if not (folder / "topology").exists():
-        folder.mkdir(parents=True, exist_ok=True)
-        archive = subprocess.check_output(["git", "archive", RELEASE_COMMIT, "peer", "topology"], cwd=ROOT)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-    return folder

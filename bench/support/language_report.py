@@ -23,7 +23,6 @@ TITLES = {"healthy": "four healthy peers", "faults": f"a {SLOWNESS}x straggler a
 #: The colour and the line style of each contender.
 STYLES = {
     "grapevine": ("#0072b2", "-"),
-    "0.4.0": ("#56b4e9", "--"),
     "torchft": ("#d55e00", "-"),
     "hivemind": ("#009e73", "-"),
     "alone": ("#5c6470", "--"),

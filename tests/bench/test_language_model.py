@@ -58,9 +58,9 @@ def test_the_table_ranks_the_contenders_by_their_final_loss() -> None:
         curve = [(0, 0, 6.0), (100, 500, loss)]
         return {"date": "2000-01-01", "losses": [loss], "mean_loss": loss, "utilization": [1, 0.8], "curve": curve}
 
-    runs = {"0.4.0": run(5.5), "alone": run(5.0), "grapevine": run(4.0)}
+    runs = {"hivemind": run(5.5), "alone": run(5.0), "grapevine": run(4.0)}
     assert table({"healthy": runs}, {0.5: 6.0, 1: 5.0, 4: 4.0}).splitlines()[3:] == [
         "| Grapevine | 50 s | 2.00 | 4.000 | 4.000 | 4.00 | 0.90 |",
         "| one machine | 100 s | 1.00 | 5.000 | 5.000 | 1.00 | 0.90 |",
-        "| Grapevine 0.4.0 | not reached |  | 5.500 | 5.500 | 0.71 | 0.90 |",
+        "| hivemind 1.1.12 | not reached |  | 5.500 | 5.500 | 0.71 | 0.90 |",
     ]

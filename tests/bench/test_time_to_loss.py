@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import time_to_loss as bench
 from support.runs import Result
-from time_to_loss import DEFAULTS, FAST, OLD, ORACLE, SLOW, Row
+from time_to_loss import DEFAULTS, FAST, ORACLE, PLAIN, SLOW, Row
 
 from grapevine.training.loading import load_task
 
@@ -39,7 +39,7 @@ def test_the_speedup_is_the_time_of_one_machine_for_the_same_loss_over_the_time_
     runs = {bench.alone("CNN", steps).key: run(steps, 9 - math.log(steps)) for steps in row.lengths}
     cells = {
         ORACLE: run(100, 1.0),
-        OLD: run(100, math.inf),
+        PLAIN: run(100, math.inf),
         DEFAULTS: run(125, 9 - math.log(250)),
         bench.MATCHA: run(100, 8.0),
     }
