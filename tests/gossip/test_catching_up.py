@@ -139,5 +139,5 @@ def test_late_overlapping_slices_replace_each_element_and_never_overshoot(seed: 
             difference[header.start : header.stop] -= weight * (QUANTIZED_RATE if quantizes else 1) * sent
         rig.run(1)
         assert difference.min() >= 0
-        assert rig.round < 400
+        assert rig.round < (900 if quantizes else 400)
     assert difference.max() <= TOLERANCE

@@ -139,6 +139,16 @@ def test_the_delays_of_a_busy_host_do_not_shrink_the_slices() -> None:
     assert mean_size(Ends().run(lambda size: rng.expovariate(1), 200)[50:]) > 0.4
 
 
+def test_a_delay_that_the_pings_miss_does_not_shrink_the_slices_to_nothing() -> None:
+    assert 4 * D * mean_size(Ends().run(lambda size: 2 + 800 * size, 100)[50:]) > 0.9 * FIRST_BYTES
+
+
+def test_slices_end_before_the_staleness_bound() -> None:
+    ends = Ends(round_trip=1.5)
+    ends.edges = [SlicedEdge(COSTS, (0, 1), max_staleness=3) for _ in range(2)]
+    assert 2.5 < 1.5 + 50 * mean_size(ends.run(lambda size: 50 * size, 40)[20:]) < 3
+
+
 def test_a_quantized_edge_becomes_fast_with_its_link() -> None:
     ends = Ends(allows_quantized=True)
     ends.run(lambda size: 50 * size, 30)

@@ -398,7 +398,7 @@ def make_algorithm(
         steps_locally=steps_locally(config),
         has_script=config.task == SCRIPT,
         quarantines=config.quarantine,
-        may_quantize=bool(plan.quantization),
+        may_quantize=config.wire_dtype is None,
         plan=plan,
         second_moments=second_moments,
         staging=None if params.is_cpu else torch.empty(params.shape, pin_memory=True),

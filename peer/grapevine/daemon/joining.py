@@ -23,6 +23,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.healing import heal
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
+from grapevine.gossip.core.catching_up import FAR_SECONDS, far_rounds
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, StartState, State, choose_start
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.scripts import has_open_size
@@ -427,7 +428,12 @@ class JoiningWithState(Joining):
         elif own := await self._recent(lambda own: own.seconds * start.samples_clock / max(own.samples_clock, 1)):
             snapshot, source = own, f"{source} of round {own.round}"
             if has_rounds:  # it skips the rounds in between, like a straggler
-                snapshot = replace(own, round=start.round, samples_clock=start.samples_clock)
+                missed = start.round - own.round
+                is_far = (
+                    missed > far_rounds(self._config.local_steps) and missed * own.seconds > FAR_SECONDS * own.round
+                )
+                settings = {**own.settings, "behind": own.is_behind or is_far}
+                snapshot = replace(own, round=start.round, samples_clock=start.samples_clock, settings=settings)
         elif (other := await self._receive(start.owner)) and other.round == start.round:
             snapshot, source, copied = other, f"the checkpoint of peer {start.owner}", (chosen,)
         else:
@@ -531,17 +537,20 @@ class JoiningWithState(Joining):
             if record is None or not await self._get_frozen(record):
                 continue
             own = await self._recent(lambda own: self._snapshots.clock.of_others())
+            snapshot = None
             try:
-                snapshot = own
-                with suppress(TimeoutError):
+                try:
                     async with asyncio.timeout(QUICK_COPY_SECONDS if own else None):
                         snapshot = await self._receive(j)
+                except TimeoutError:
+                    snapshot = own
                 if snapshot is None:
                     continue
                 await self._snapshots.restore(snapshot)
             except BadSnapshot as error:
                 self._refusal = f"the state of peer {j} {error}"
-                if snapshot is own:
+                if own is not None and snapshot is own:
+                    self._refusal = f"its own checkpoint {error}"
                     self._outdated.update(self._checkpoints.found)
                 continue
             is_newest = all(each.samples_clock <= snapshot.samples_clock for each in self._checkpoints.found)

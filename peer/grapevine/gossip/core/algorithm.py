@@ -105,7 +105,7 @@ class PeerState:
         quarantines: Whether faulty peers are detected and contained.
         is_withholding: Whether Grapevine has dropped this peer's last update, as an outlier that it could not scale down.
         mean_samples: For a task, the samples of an average peer in a round. 0 means unknown.
-        may_quantize: Whether Grapevine may quantize what it sends on a slow link, as ``plan.quantization``.
+        may_quantize: Whether the user has left ``--wire-dtype`` to Grapevine.
         second_moments: Returns the optimizer's second moments if neighbours average them; otherwise None.
         moment_part: Returns (i, n) if an exchange has only the i-th of n parts of these moments. n is constant, and equal on all peers.
         bottleneck: The edge with the smallest slices, for the report. None if all edges exchange whole models.

@@ -41,8 +41,9 @@ from grapevine_topology.schedule import make_plan
 FAR_STEPS, FAR_ROUNDS, FAR_SECONDS = 32, 4, 2.0
 #: A peer is not behind the peers from which it was separated if it has trained at least this fraction of their rounds.
 MIN_PACE: Final = 0.25
-#: One exchange with the weight 1 removes at least this fraction of the difference between two models.
-EXACT_RATE, QUANTIZED_RATE = 0.9, 0.6
+#: One exchange with the weight 1 removes about this fraction of the difference between two models. The first passes of a new
+#: reference remove little, so its rate is the mean of nine.
+EXACT_RATE, REPLICA_RATE, QUANTIZED_RATE = 0.9, 0.6, 0.35
 #: A peer has caught up when at most this fraction of the old difference is left in each element.
 TOLERANCE: Final = 0.03
 #: It takes for at least this many steps, in which its momentum decays.
@@ -87,7 +88,7 @@ class CatchingUp:
         self.gives_from = 0
         self._members, self._connected, self._outliers = members, connected, outliers
         self._size, self._rate, self._local_steps = max(size, 1), rate, local_steps
-        self._far = max(FAR_STEPS // local_steps, FAR_ROUNDS) + drift
+        self._far = far_rounds(local_steps) + drift
         self._round = -1
         self._newest = 0  # the latest round that any peer is known to have begun
         self._current = 0  # the model is current up to this round
@@ -274,6 +275,11 @@ class CatchingUp:
             del self._apart[j]
 
 
+def far_rounds(local_steps: int) -> int:
+    """Return how many rounds a model may lack without being far behind."""
+    return max(FAR_STEPS // local_steps, FAR_ROUNDS)
+
+
 def _are_current(parts: list[_Part]) -> bool:
     return all(each.left <= TOLERANCE for each in parts)
 
@@ -283,4 +289,4 @@ def mixing_rate(state: PeerState) -> float:
     if isinstance(state.options, RobustMixing) and state.options.clipped_gossip:
         return 0.0  # clipping limits the effect of an old model, and must not trust a single neighbour
     wire = state.wire.name
-    return min(QUANTIZED_RATE * state.consensus_step, wire.fraction) if wire.keeps_replicas else EXACT_RATE
+    return min(REPLICA_RATE * state.consensus_step, wire.fraction) if wire.keeps_replicas else EXACT_RATE

@@ -421,7 +421,10 @@ class Coordination:
     def sources(self) -> list[int]:
         """Return the connected peers that train. If this peer has missed the beginning, it can copy the state of any of them."""
         linked, members = sorted(self._linked()), self.members
-        return members.prefer_healthy([j for j in linked if (m := members.get(j)) is None or m.state is State.TRAINING])
+        found = members.prefer_healthy(
+            [j for j in linked if (m := members.get(j)) is None or m.state is State.TRAINING]
+        )
+        return [j for j in found if (m := members.get(j)) is None or not m.is_behind] or found
 
     def _look_for_beginning(self) -> None:
         """Update `has_begun` and `is_late`. This peer is not late if it was ready with the same state when the others began."""

@@ -24,12 +24,16 @@ from typing import Final, NamedTuple
 
 from grapevine.gossip.core.link_model import SHORT_FRACTION, LinkModel, longest_wait, short_seconds
 from grapevine.gossip.core.outliers import CORRUPT, OUTLIER
+from grapevine.options.methods import MAX_STALENESS
 from grapevine.wire.slice_header import SliceHeader, Span
 
 #: The size of an edge's first exchange.
 FIRST_BYTES: Final = 128 * 1024
 #: In a smaller slice, the headers would dominate.
 MIN_BYTES: Final = 512
+#: A model takes at most this many slices, unless they have `FIRST_BYTES`. Otherwise a delay that the pings do not show yet, such as the
+#: queue of another upload, would look like ever less bandwidth.
+MAX_SLICES: Final = 256
 #: A slice is at most this many times as large as the measured ones. If the link is this many times too slow for it, it is not sent.
 GROWTH: Final = 4
 #: An exchange on a slow edge lasts at least this many round trips, because it leaves the link idle for one.
@@ -62,6 +66,7 @@ class SlicedEdge:
 
     Args:
         ends: The two peers. They determine where the walk begins, so that the edges of a peer mix different elements at a time.
+        max_staleness: After how many rounds the peer has to wait for an exchange.
 
     Attributes:
         span: The elements of the next exchange.
@@ -71,7 +76,8 @@ class SlicedEdge:
         cause: What limits the size of a slice (see `Bottleneck`).
     """
 
-    def __init__(self, costs: PayloadCosts, ends: tuple[int, int]) -> None:
+    def __init__(self, costs: PayloadCosts, ends: tuple[int, int], max_staleness: int = MAX_STALENESS) -> None:
+        self._max_staleness = max_staleness
         self.link = LinkModel()
         self._costs = costs
         self._offset = int(sum(ends) * (math.sqrt(5) - 1) / 4 % 1 * costs.total)
@@ -94,10 +100,12 @@ class SlicedEdge:
         period = max(
             step_seconds, longest_wait(step_seconds)
         )  # shorter exchanges would mostly measure the delays of the hosts
-        rounds = max(math.ceil(ROUND_TRIPS * link.round_trip / period), 1)
+        trip = link.round_trip / period
+        rounds = max(min(math.ceil(ROUND_TRIPS * trip), self._max_staleness), math.ceil(ROUND_TRIPS / 2 * trip), 1)
         fitting = ((rounds - SHORT_FRACTION) * period - link.round_trip) * link.bandwidth.per_second
         tried = max(GROWTH * link.bandwidth.largest, FIRST_BYTES)
-        link_size = costs.elements_in(max(min(fitting, tried), MIN_BYTES))
+        smallest = max(min(costs.whole_bytes / MAX_SLICES, FIRST_BYTES), MIN_BYTES)
+        link_size = costs.elements_in(max(min(fitting, tried), smallest))
         self.is_growing = tried < min(fitting, costs.whole_bytes)
         if GROWTH * link_size < self._link_size and fitting < tried and not self._needs_whole:
             stop = start

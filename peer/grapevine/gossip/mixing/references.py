@@ -8,8 +8,8 @@
 a fraction p of the elements, where the true difference is only about p steps. So each block has the factor a = min(1, p), with p
 estimated as the mean square of q_j - q_i in steps. Each exchange brings r closer to the models, so a soon reaches 1.
 
-**Origin.** A reference begins as the initial model, so the first pass already mixes. If the two peers have different initial models, it
-begins as zeros.
+**Origin.** A reference begins as the initial model, so an edge mixes from the start of a run. Later, a new edge needs a few passes.
+If the two peers have different initial models, the reference begins as zeros.
 
 **Agreement.** An exchange can count at only one end, and a peer can restart or free a reference. So a payload has a checksum of the span's
 reference. If the checksums differ, the ends mix nothing (reason `restarted`), and reset that span. If only one end has a new reference,

@@ -27,6 +27,7 @@ from grapevine.gossip.core.outliers import CORRUPT
 from grapevine.gossip.exchange.slices import PayloadCosts, SlicedEdge, are_equal
 from grapevine.gossip.mixing.formats import Mixing, agreed_plan
 from grapevine.gossip.mixing.references import WORK, ReferenceMixing
+from grapevine.options.methods import MixingOptions
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
@@ -90,7 +91,8 @@ class SliceMixing:
             if answer.has_closed:
                 return update
             update = update.merged((yield from self._mix(plan, answer, NO_WORK)))
-            growing = (j for j in plan.neighbors if j in answer.pairs and self._edges[j].is_growing)
+            mixed = answer.pairs.keys() - update.lost.keys()
+            growing = (j for j in plan.neighbors if j in mixed and self._edges[j].is_growing)
             due = due.difference(effect.send).union(answer.waiting, growing)
             due = frozenset(j for j in due if not self._edge(j).is_fast)
 
@@ -114,7 +116,9 @@ class SliceMixing:
 
     def _edge(self, neighbor: int) -> SlicedEdge:
         if neighbor not in self._edges:
-            self._edges[neighbor] = SlicedEdge(self._costs, (self._state.peer, neighbor))
+            options = self._state.options
+            assert isinstance(options, MixingOptions)
+            self._edges[neighbor] = SlicedEdge(self._costs, (self._state.peer, neighbor), options.max_staleness)
         return self._edges[neighbor]
 
     def _exchange(self, plan: RoundPlan, peers: frozenset[int]) -> Mix:

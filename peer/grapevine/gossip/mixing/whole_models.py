@@ -18,7 +18,7 @@ class WholeModels:
     """Exchanges and mixes whole models.
 
     Args:
-        carries: Returns whether an exchange may end in a later round. A plug-in can decide that in its constructor.
+        carries: Returns whether an exchange may end in a later round. A plug-in can still opt out in its constructor.
     """
 
     def __init__(
