@@ -228,6 +228,23 @@ def test_the_stable_learning_rates_of_a_ring(order: str, seconds: float, lr: flo
     assert bool(run.after.norm() < 0.1 * run.before.norm()) == is_stable
 
 
+@pytest.mark.parametrize("algorithm", ["dpsgd", "matcha"])
+def test_whole_batches_of_random_duration_stay_stable_on_slow_edges(algorithm: str) -> None:
+    """A batch that begins before the step of the previous one is stable only up to lr = 1."""
+    run = Links(
+        lambda i, j: 5.0,
+        "Bowl",
+        peers=4,
+        max_rounds=50,
+        lr=1.1,
+        straggler="all=exp:0.5",
+        algorithm=algorithm,
+        weighting="peers",
+    )
+    assert not any(report.num_chunks > 1 for reports in run.reports for report in reports[10:])
+    assert run.after.norm() < 0.1 * run.before.norm()
+
+
 def test_a_barrier_exchanges_whole_models() -> None:
     slow, fast = (Links(lambda i, j, each=each: each, "Bowl", closing="barrier") for each in (10.0, 0.0))  # type: ignore[misc]
     assert torch.equal(slow.after, fast.after)

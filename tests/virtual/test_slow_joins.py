@@ -56,6 +56,21 @@ async def test_gossip_peers_resume_from_their_own_recent_checkpoints(
     assert peers[0].seconds() == pytest.approx(peers[1].seconds(), abs=1.5)
 
 
+@pytest.mark.slow
+@in_virtual_time
+async def test_a_peer_whose_own_checkpoint_lacks_many_steps_catches_up(tmp_path: Path, copies: list[bytearray]) -> None:
+    options = {**OPTIONS, "chunks": 1, "chunk_seconds": 0.1, "checkpoint": tmp_path, "max_seconds": 19}
+    async with running(**options) as first:
+        for i, seconds in enumerate((11, 4)):
+            await asyncio.sleep(seconds)
+            await first.end(first.current[i])
+    async with running(**options) as second:
+        old, new = (each.runner.interpreter.catching_up for each in await ended(second))
+    assert not copies
+    assert old.gives_from > new.gives_from == 0
+    assert not old.is_behind
+
+
 @pytest.mark.parametrize("partition", ["iid", "own"])
 def test_scripts_resume_from_their_own_recent_checkpoints(
     partition: str, tmp_path: Path, copies: list[bytearray]

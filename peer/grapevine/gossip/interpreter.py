@@ -406,11 +406,12 @@ class RoundInterpreter:
                 return
             yield WaitForChange(again_at)
 
-    def _accumulate(self, effect: Accumulate, *, has_sent: bool = False) -> Actions[Accumulated]:
+    def _accumulate(self, effect: Accumulate, *, has_sent: bool = False, may_lag: bool = False) -> Actions[Accumulated]:
         """Let the trainer compute gradients until the closing policy ends the round, and return their sum.
 
         Args:
             has_sent: Whether the neighbours get this round's vector during the computation.
+            may_lag: See `Both`.
         """
         batch, self._started = self._started or (yield from self._open_batch(computes=effect.computes)), None
         yield from self._wait_for_close(batch)
@@ -430,9 +431,12 @@ class RoundInterpreter:
             coordination.allowance.batch_seconds(coordination.round) or self.waits.now - opened_at
         )
         is_cut = reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and not self.settings.drains
-        if is_cut and batch.is_in_time and self._driver.computes_whole_batch():
-            seconds = min(self._grace.seconds(delays_others=not has_sent), self.settings.round_timeout / 2)
-            if seconds and (yield FinishChunk(self.waits.now + seconds)):
+        if is_cut and self._driver.computes_whole_batch():
+            if may_lag:  # it skips to the last closed round, and finishes its pass there
+                seconds = self._grace.lagging_seconds() if coordination.ahead < 1 else 0.0
+            else:
+                seconds = self._grace.seconds(delays_others=not has_sent) if batch.is_in_time else 0.0
+            if seconds and (yield FinishChunk(self.waits.now + min(seconds, self.settings.round_timeout / 2))):
                 computed_until = self.waits.now
         done = yield from self._close_batch(str(reason), opened_at, computed_until)
         self._grace.observe_own(computed_until - opened_at, done.num_samples / self._algorithm.state.batch_size)
@@ -502,7 +506,7 @@ class RoundInterpreter:
         else:
             finish = self._finish_exchanges(self.exchanger.open(effect.exchange, self._plan))
         has_sent = not (effect.delays_others or isinstance(effect.exchange, Gather))
-        done = yield from self._accumulate(effect.accumulate, has_sent=has_sent)
+        done = yield from self._accumulate(effect.accumulate, has_sent=has_sent, may_lag=effect.may_lag)
         return done, (yield from finish)
 
     def _accumulate_or_gather(self, effect: Gather) -> Actions[EitherAnswer]:

@@ -354,7 +354,7 @@ class TrainingPlan:
         if self.mixing_order:
             parts.append(f"mixing order {self.mixing_order.value}")
         if on := [title for title, choice in choices.items() if choice]:
-            parts.append(f"on: {', '.join(on)}")
+            parts.append(f"enabled: {', '.join(on)}")
         off: dict[str, list[str]] = {}
         for title, choice in choices.items():
             if not choice and choice.source != DEFAULT and choice.reason != stated("algorithm", self.algorithm.value):

@@ -244,12 +244,14 @@ class Both(NamedTuple):
     """Effect: compute gradients and exchange vectors at the same time. The answer comes when both have ended.
 
     Attributes:
-        delays_others: Whether the neighbours wait for this peer's computation: for another exchange, or for its next slice.
+        delays_others: Whether the neighbours wait for this peer's computation, because another exchange follows it.
+        may_lag: Whether no neighbour ever waits for this peer, because all its edges are slow.
     """
 
     accumulate: Accumulate
     exchange: Exchange | Gather | Mix
     delays_others: bool = False
+    may_lag: bool = False
 
 
 class Either(NamedTuple):

@@ -52,6 +52,9 @@ class Edges(Protocol):
     def start_overlapped(self, plan: RoundPlan) -> Effects[Exchange | Mix | None]:
         """Return the effect that runs until the computation has ended, if any."""
 
+    def are_all_slow(self, plan: RoundPlan) -> bool:
+        """Return whether no neighbour of this round waits for this peer."""
+
     def finish(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Update]:
         """Mix the answer to that effect into the model."""
 
@@ -144,7 +147,7 @@ def run_round(algorithm: GossipAlgorithm, plan: RoundPlan, edges: Edges | None =
     overlapped = plan.lazy() if algorithm.state.local_steps > 1 else plan  # see `gossip_round`
 
     pending = yield from edges.start_overlapped(overlapped)
-    done, models = yield from _compute_until_closed(algorithm, plan, pending)
+    done, models = yield from _compute_until_closed(algorithm, plan, edges, pending)
     update = yield from edges.finish(overlapped, models, done)
     local_step(algorithm, plan, done)
     update = update.merged((yield from edges.mix_after_step(plan, done)))
@@ -152,7 +155,7 @@ def run_round(algorithm: GossipAlgorithm, plan: RoundPlan, edges: Edges | None =
 
 
 def _compute_until_closed(
-    algorithm: GossipAlgorithm, plan: RoundPlan, pending: Exchange | Mix | None
+    algorithm: GossipAlgorithm, plan: RoundPlan, edges: Edges, pending: Exchange | Mix | None
 ) -> Effects[tuple[Accumulated, Inbox | MixResult]]:
     """Return the gradient of the round, and the answer to the pending effect. With mixed gradients, it is the neighbours' mean."""
     state, gradients = algorithm.state, algorithm._gradient_mixing
@@ -163,7 +166,8 @@ def _compute_until_closed(
     if pending is None:
         done, models = (yield accumulate), Inbox({})
     else:
-        done, models = yield Both(accumulate, pending, delays_others=bool(gradients or state.plan.slices))
+        may_lag = edges.are_all_slow(plan) and not gradients
+        done, models = yield Both(accumulate, pending, bool(gradients or state.plan.slices), may_lag)
     if gradients:
         done = yield from gradients.mix(plan, models, done)
     return done, models

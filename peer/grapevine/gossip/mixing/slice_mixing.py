@@ -73,7 +73,7 @@ class SliceMixing:
         self._early = Update(NO_WORK)
         choices, last = self._state.plan, self._last
         due = last.waiting.union(j for j in plan.neighbors if choices.mix_gradients or not self._edge(j).is_fast)
-        self._has_overlapped = bool(due or last.busy or choices.mix_gradients)
+        self._has_overlapped = bool(due or last.busy or choices.mix_gradients or self.are_all_slow(plan))
         if not self._has_overlapped:
             return None
         if not choices.mix_during_computation:
@@ -96,9 +96,14 @@ class SliceMixing:
             due = due.difference(effect.send).union(answer.waiting, growing)
             due = frozenset(j for j in due if not self._edge(j).is_fast)
 
+    def are_all_slow(self, plan: RoundPlan) -> bool:
+        edges = [self._edge(j) for j in plan.neighbors or self._edges]  # a round of MATCHA can have no neighbour
+        return bool(edges) and not any(edge.is_fast for edge in edges)
+
     def finish(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Update]:
         seconds: Seconds = yield GetSeconds()
-        self._steps.append(seconds.accumulating)
+        if done.num_samples or seconds.accumulating > short_seconds(max(self._steps, default=0.0)):  # not skipped
+            self._steps.append(seconds.accumulating)
         if isinstance(models, Inbox):
             return Update(done)
         return self._early.merged((yield from self._mix(plan, models, done)))

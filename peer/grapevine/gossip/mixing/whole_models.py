@@ -66,6 +66,9 @@ class FixedOrder(NamedTuple):
         yield from ()
         return self.models.exchange(plan) if self.overlaps else None
 
+    def are_all_slow(self, plan: RoundPlan) -> bool:
+        return False
+
     def finish(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Update]:
         yield from ()
         if not self.overlaps:

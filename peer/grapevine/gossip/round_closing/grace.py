@@ -4,7 +4,8 @@ Otherwise the whole batch would be carried, and the next one would begin without
 the fastest peer's would be stale, which slows down training and makes momentum unstable.
 
 If the models are exchanged during the computation, a peer can lag by most of a round without delaying its neighbours. Otherwise the
-others wait for it, so only a peer that keeps pace gets the time.
+others wait for it, so only a peer that keeps pace gets the time. If all its edges are slow, nobody waits. Any peer but a strong
+straggler then finishes its batch, and skips the rounds that it has missed.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ WINDOW: Final = 16
 PACE: Final = 1.35
 #: The grace as a fraction of a batch's duration.
 FRACTION: Final = 0.9
+#: If nobody waits for a peer, this replaces both `PACE` and `FRACTION`. A slower peer would mix too rarely.
+LAG: Final = 3.0
 
 
 class Grace:
@@ -38,9 +41,17 @@ class Grace:
             self._fastest.append(seconds / self._local_steps)
 
     def seconds(self, *, delays_others: bool) -> float:
-        if not self._fastest:
-            return 0.0
-        batch = sorted(self._fastest)[len(self._fastest) // 4]  # the longer rounds include the rest of a carried pass
-        if delays_others and sum(seconds - PACE * batch * batches for seconds, batches in self._own) > 0:
+        if not self._fastest or (delays_others and not self._keeps(PACE)):
             return 0.0
         return FRACTION * min(self._fastest)
+
+    def lagging_seconds(self) -> float:
+        """Return the grace of a peer for which nobody waits."""
+        return LAG * self._usual_batch() if self._fastest and self._keeps(LAG) else 0.0
+
+    def _usual_batch(self) -> float:
+        return sorted(self._fastest)[len(self._fastest) // 4]  # the longer rounds include the rest of a carried pass
+
+    def _keeps(self, pace: float) -> bool:
+        batch = self._usual_batch()
+        return sum(seconds - pace * batch * batches for seconds, batches in self._own) <= 0

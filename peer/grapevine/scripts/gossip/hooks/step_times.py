@@ -10,6 +10,7 @@ from grapevine.balancing.gossip_advice import edge_advice, rate_advice
 from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
 from grapevine.balancing.shards import ShardRange
 from grapevine.members.site_lengths import SitePlan
+from grapevine.options.plan import Workload, resolve_request
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import MixedModel, SpeedupReport, StepsReport
 from grapevine.scripts.runtime.loader.batches import Batches
@@ -18,6 +19,8 @@ from grapevine.system.own_process import print_notice
 #: The interval at which the speedup is recomputed, in seconds.
 GAIN_SECONDS: Final = 1.0
 FIX: Final = "a faster link, more --local-steps, or --wire-dtype int8"
+#: Slices choose their own format, and `edge_advice` names a slow link.
+FIX_WITH_SLICES: Final = "larger batches or gradient accumulation"
 FIX_OF_SITES: Final = "gradient accumulation or a faster link"
 
 
@@ -47,6 +50,7 @@ class StepTimes:
     def __init__(self, request: ClusterRequest, batches: Batches) -> None:
         self._has_own_batches = request.whole_batches or request.has_own_data
         fix = FIX_OF_SITES if request.has_own_data else FIX
+        fix = FIX_WITH_SLICES if resolve_request(request, Workload()).slices else fix
         fix = slow_link_fix(request.compress_ratio) if request.sums_gradients else fix
         self.pace = SpeedupMeter(fix=fix, counts_samples=self._has_own_batches, is_site=request.has_own_data)
         self._options = {**request.options, "full_precision": request.full_precision}
