@@ -91,7 +91,7 @@ async def test_a_stopped_peer_with_a_hung_trainer_saves_its_last_round(options: 
 async def test_a_stop_does_not_wait_for_a_long_step_during_which_the_peer_has_mixed(tmp_path: Path) -> None:
     with (
         mock.patch("grapevine.daemon.checkpointing.is_due", return_value=False),
-        mock.patch("grapevine.gossip.exchange.slices.SlicedEdge._proposal", return_value=(0.5, 0.5)),
+        mock.patch("grapevine.gossip.exchange.slices.short_seconds", return_value=-1.0),
     ):
         rig, tasks = await start(checkpoint=tmp_path, chunk_seconds=40.0)
         await asyncio.sleep(10)

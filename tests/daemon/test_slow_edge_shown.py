@@ -45,7 +45,7 @@ def test_slow_edges_show_their_rate_and_staleness_and_give_no_cause_for_an_alert
                     assert not any(found["grapevine_neighbor_missed_payloads_total"].values())
             found = scrape(peers[1].metrics)
             assert found["grapevine_neighbor_exchanges_total"] == {("0",): 4, ("2",): peers[1].totals.rounds}
-            assert found["grapevine_neighbor_staleness_rounds_sum"] == {("0",): 6 + 3 * 7, ("2",): 0}  # round 0 waits
+            assert found["grapevine_neighbor_staleness_rounds_sum"] == {("0",): 4 * 7, ("2",): 0}
             page = page_of(peers[1])
             for links, rounds in (page["routes"], [8, 8, 1]), (page["links"], [8, 1]):
                 assert [1 / link["exchange_rate"] for link in links] == pytest.approx(rounds, rel=0.1)

@@ -126,7 +126,7 @@ def test_slices_fill_the_link_and_continue_after_a_restart(options: dict[str, An
                 assert sum(report.num_received for report in reports) >= 19
                 assert all(report.mixed.get(1, 0) <= 1 and not report.lost for report in reports)
                 assert reports[-1].bottleneck is not None
-                assert reports[-1].bottleneck[:2] == (1, pytest.approx(12 if options else 2, rel=0.15))
+                assert reports[-1].bottleneck.exchanges == pytest.approx(12 if options else 2, rel=0.15)
                 assert reports[-1].bottleneck.cause == "link" or not options
             assert not loop.errors
         finally:

@@ -103,7 +103,7 @@ async def test_peers_send_the_expected_number_of_bytes_over_grpc(algorithm: str,
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha", "ring-all-reduce"])
 def test_the_timing_task_simulates_the_right_number_of_bytes(algorithm: str) -> None:
-    d, sent = 50_826, {}
+    d, sent = 30_826, {}  # small enough for an edge to begin with the whole model
     for wire in ("fp32", "bf16", "int8"):
         settings = config(algorithm=algorithm, task="timing", wire_dtype=wire, max_rounds=5, peers=8)
         simulated = Simulation(settings, num_parameters=d)

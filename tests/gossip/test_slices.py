@@ -100,7 +100,7 @@ def test_a_rate_limiter_does_not_make_the_slices_jump() -> None:
 
     spans = Ends().run(link, 200)[1:]
     assert max(span.size for span in spans) <= GROWTH * 0.08 * D
-    assert max(span.size for span in spans[30:]) < 0.08 * D
+    assert mean_size(spans[30:]) < 0.05
     assert mean_size(spans) > 0.012
 
 

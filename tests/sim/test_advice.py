@@ -26,12 +26,12 @@ def timed(folder: Path, network: str, **options: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("network", "options", "rounds", "ending"),
     [
-        (THIN, {}, 13, "the bandwidth; use a faster link"),
-        (THIN, {"wire_dtype": "fp32"}, 50, "the bandwidth; leave out --wire-dtype to send quantized slices"),
+        (THIN.replace("25k", "5k"), {}, 16, "the bandwidth; use a faster link"),
+        (THIN, {"wire_dtype": "fp32"}, 44, "the bandwidth; leave out --wire-dtype to send quantized slices"),
         (THIN, {"mixing_order": "mix-first"}, 40, "the link; leave out --mixing-order to send slices"),
-        ("latency = 5", {}, 10, "the link; use a faster link"),
+        ("latency = 5", {}, 18, "the latency; choose a --topology that connects nearby peers"),
     ],
-    ids=["int8", "fp32", "whole models", "latency"],
+    ids=["quantized", "fp32", "whole models", "latency"],
 )
 def test_the_summary_names_a_slow_link_and_its_fix(
     tmp_path: Path, network: str, options: dict[str, Any], rounds: int, ending: str

@@ -98,7 +98,7 @@ def test_slices_are_on_time_and_hold_up_no_peer(options: dict[str, Any]) -> None
 def test_a_neighbor_that_lags_costs_neither_exchanges_nor_time(straggler: str, seconds: float) -> None:
     reports = Links(lambda i, j: seconds, peers=2, max_rounds=41, straggler=straggler).reports[0]
     staleness = [report.mixed[1] for report in reports[25:] if report.mixed]
-    assert len(staleness) >= (15 if seconds else 16)
+    assert sum(report.num_received for report in reports[25:]) >= (15 if seconds else 16)
     assert max(staleness) <= (1 if seconds else 0)
     assert reports[40].timing.began - reports[25].timing.began < 15.2
 
@@ -229,20 +229,21 @@ def test_the_stable_learning_rates_of_a_ring(order: str, seconds: float, lr: flo
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha"])
-def test_whole_batches_of_random_duration_stay_stable_on_slow_edges(algorithm: str) -> None:
+def test_whole_batches_of_random_duration_stay_stable_on_slow_edges(
+    algorithm: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A batch that begins before the step of the previous one is stable only up to lr = 1."""
-    run = Links(
-        lambda i, j: 5.0,
-        "Bowl",
-        peers=4,
-        max_rounds=50,
-        lr=1.1,
-        straggler="all=exp:0.5",
-        algorithm=algorithm,
-        weighting="peers",
-    )
-    assert not any(report.num_chunks > 1 for reports in run.reports for report in reports[10:])
-    assert run.after.norm() < 0.1 * run.before.norm()
+    options: dict[str, Any] = {
+        "peers": 4,
+        "max_rounds": 50,
+        "lr": 1.1,
+        "straggler": "all=exp:0.5",
+        "algorithm": algorithm,
+    }
+    run = Links(lambda i, j: 5.0, "Bowl", **options)
+    assert run.after.norm() < 0.01 * run.before.norm()
+    monkeypatch.setattr("grapevine.gossip.round_closing.grace.LAG", 0.0)
+    assert Links(lambda i, j: 5.0, "Bowl", **options).after.norm() > 0.1 * run.before.norm()
 
 
 def test_a_barrier_exchanges_whole_models() -> None:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from grapevine.gossip.exchange.carrying import RESERVE_SECONDS
+from grapevine.gossip.core.link_model import longest_wait
 from tests.daemon.rig import config
 from tests.virtual.cluster import VirtualCluster, simulate
 from tests.virtual.loop import VirtualLoop
@@ -28,7 +28,9 @@ def test_a_seed_gives_the_same_run_twice() -> None:
     assert simulate(draw(2)) == simulate(draw(2))
 
 
-@pytest.mark.parametrize(("algorithm", "wait_seconds"), [("qg-dsgdm", 2.0), ("dpsgd", RESERVE_SECONDS), ("relay", 0.0)])
+@pytest.mark.parametrize(
+    ("algorithm", "wait_seconds"), [("qg-dsgdm", 2.0), ("dpsgd", longest_wait(0.1)), ("relay", 0.0)]
+)
 @pytest.mark.slow
 def test_a_suspended_peer_costs_the_others_at_most_one_deadline(algorithm: str, wait_seconds: float) -> None:
     """The others continue at full speed before the links to the suspended peer break, which takes 3 s, and also afterwards."""

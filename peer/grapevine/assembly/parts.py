@@ -363,6 +363,7 @@ def make_algorithm(
     second_moments: Callable[[], Iterable[SecondMoment]] | None = None,
     plan: TrainingPlan | None = None,
     tensor_sizes: Sequence[int] = (),
+    moment_part: Callable[[], tuple[int, int]] | None = None,
 ) -> Algorithm:
     """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
 
@@ -376,6 +377,7 @@ def make_algorithm(
         second_moments: For a script, returns the second moments of its Adam if neighbours average them.
         plan: The plan of a script. That of a task follows from `optimizer` and `params`.
         tensor_sizes: For a script, the number of elements of each tensor in `params`.
+        moment_part: For a script, `PeerState.moment_part`.
     """
     is_adam = isinstance(optimizer, MasterOptimizer) and optimizer.is_adam
     plan = plan or plan_of(config, Workload(is_adam=is_adam, fits_device=not params.is_cpu))
@@ -411,6 +413,7 @@ def make_algorithm(
         optimizer.hook_in_step &= not configured_class(config).prepares_gradients
         if plan.mix_moments:
             state.second_moments = optimizer.second_moments
+    state.moment_part = moment_part or state.moment_part
     algorithm = configured_class(config)(state)
     if plan.mix_gradients and not plan.workload.is_script:
         connect_gradients(algorithm, TaskGradientMixing(state))

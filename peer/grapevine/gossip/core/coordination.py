@@ -181,8 +181,8 @@ class Coordination:
             self._send_own_closed(now)
         reason = self.closing.decide(self, now)
         is_cut = reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and self.closing.grants_allowance
-        # A peer that its neighbours have left behind has to skip rounds, even if its suspension has counted as a wait.
-        if is_cut and not self.members.own.is_behind and self.neighbors_ahead() <= LEFT_BEHIND:
+        # A peer that is far behind has to skip rounds, even if its suspension has counted as a wait.
+        if is_cut and not self.members.own.is_behind:
             until = self.allowance.extend(self.round, self.opened_at, now)
             if now < until:
                 wake_at = self.closing.wake_at(self)

@@ -104,9 +104,7 @@ class GossipAlgorithm(Algorithm):
         self.mixing = self._wrapped(kind(state, self.outliers))
         num_faulty = state.options.clipped_gossip if isinstance(state.options, RobustMixing) else None
         clipping, plan = Clipping(state, num_faulty) if num_faulty else None, state.plan
-        self._whole_models = WholeModels(
-            state, self.mixing, clipping, carries=lambda: bool(plan.carried_exchanges) and self.tolerates_staleness
-        )
+        self._whole_models = WholeModels(state, self, clipping)
         self._references = ReferenceMixing(state, self.outliers) if plan.quantization else None
         self._planned_edges: Edges = FixedOrder(self._whole_models, overlaps=plan.mixing_order.value != "step-first")
         if plan.slices:

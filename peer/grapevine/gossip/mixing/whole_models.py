@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
@@ -14,27 +14,29 @@ from grapevine.gossip.mixing.formats import Mixing, agreed_plan
 from grapevine_topology import RoundPlan
 
 
+class Owner(Protocol):
+    """The attributes of a `GossipAlgorithm` that a plug-in may replace after the constructor."""
+
+    mixing: Mixing
+
+    @property
+    def tolerates_staleness(self) -> bool: ...
+
+
 class WholeModels:
-    """Exchanges and mixes whole models.
+    """Exchanges and mixes whole models."""
 
-    Args:
-        carries: Returns whether an exchange may end in a later round. A plug-in can still opt out in its constructor.
-    """
-
-    def __init__(
-        self, state: PeerState, mixing: Mixing, clipping: Clipping | None, *, carries: Callable[[], bool]
-    ) -> None:
-        self.state, self._mixing, self._clipping = state, mixing, clipping
-        self._carries = carries
+    def __init__(self, state: PeerState, owner: Owner, clipping: Clipping | None) -> None:
+        self.state, self._owner, self._clipping = state, owner, clipping
         self._last = MixResult({}, {}, frozenset(), frozenset())
 
     def exchange(self, plan: RoundPlan) -> Exchange | Mix | None:
         """Return the effect that swaps models in this round, or None if there is nothing to do. Pass its answer to `mix`."""
         check_symmetric(plan)
-        if not self._carries():
-            return self._mixing.exchange(plan) if plan.neighbors else None
+        if not (self.state.plan.carried_exchanges and self._owner.tolerates_staleness):
+            return self._owner.mixing.exchange(plan) if plan.neighbors else None
         peers = tuple(sorted(self._last.waiting.union(plan.neighbors) - self._last.busy))
-        send = self._mixing.exchange(plan._replace(neighbors=peers)).send if peers else {}
+        send = self._owner.mixing.exchange(plan._replace(neighbors=peers)).send if peers else {}
         return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)))
 
     def mix(self, plan: RoundPlan, answer: Inbox | MixResult, done: Accumulated) -> Update:
@@ -46,7 +48,7 @@ class WholeModels:
             answer = Inbox({j: pair.received for j, pair in pairs}, answer.lost)
         if self._clipping is not None:
             plan = self._clipping.clip(plan, answer.vectors, late)
-        return self._mixing.mix_(plan, answer, done, late)
+        return self._owner.mixing.mix_(plan, answer, done, late)
 
     def exchange_and_mix(self, plan: RoundPlan, done: Accumulated) -> Effects[Update]:
         earlier = Update(done)

@@ -136,9 +136,8 @@ class GossipPeer(Peer):
             second_moments=None if moments is None else moments.second_moments,
             plan=plan,
             tensor_sizes=model.sizes,
+            moment_part=None if moments is None else moments.part,
         )
-        if moments is not None:
-            algorithm.state.moment_part = moments.part
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
         if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
