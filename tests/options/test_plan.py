@@ -20,7 +20,7 @@ from grapevine.gossip.core.algorithm import PeerState
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.options.config import Config, validated
 from grapevine.options.methods import DPSGDOptions
-from grapevine.options.plan import FEATURES, Choice, TrainingPlan, Workload, resolve_request
+from grapevine.options.plan import FEATURES, Choice, TrainingPlan, Workload, resolve, resolve_request
 from grapevine.options.scripts import LOCAL_STEPS, read_options
 from grapevine.options.sources import load
 from grapevine.sim.simulate import simulate
@@ -180,3 +180,9 @@ def test_every_implicit_algorithm_trains_digits(options: dict[str, Any], optimiz
 def test_a_ring_trains_a_deeper_model_with_momentum() -> None:
     """With relay, it would reach 47 %."""
     assert accuracy(peers=4, topology="ring", optimizer="momentum", lr=0.05, max_rounds=60) > 0.75
+
+
+@pytest.mark.parametrize("mixes", [False, True])
+def test_the_daemon_of_a_script_follows_its_decision_about_gradients(mixes: bool) -> None:
+    options, decided = {"algorithm": "dpsgd", "mix_gradients": False}, {"mix_gradients": Choice(mixes)}
+    assert bool(resolve(options, Workload(is_script=True), decided=decided).mix_during_computation) != mixes

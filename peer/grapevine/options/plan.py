@@ -389,6 +389,8 @@ def resolve(
     """
     origins, ignored = origins or Origins(), ignored or {}
     run = _facts({name: options[name] for name in options if name not in ignored}, workload, traits or Traits())
+    if decided and "mix_gradients" in decided:  # other features depend on it
+        run = run._replace(mix_gradients=bool(decided["mix_gradients"]))
     choices = {name: _choose(feature, run, origins) for name, feature in FEATURES.items()} | dict(decided or {})
     without_effect = dict(_without_effect(run, choices)) | dict(ignored)
     if str(options.get("local_steps")) == "1":  # an algorithm without this option makes one step too

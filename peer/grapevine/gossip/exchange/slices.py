@@ -71,7 +71,7 @@ class SlicedEdge:
     Attributes:
         span: The elements of the next exchange.
         is_fast: Whether the round waits for it.
-        is_quantized: Whether it has the format of references.py instead of that of `--wire-dtype`.
+        is_quantized: Whether it has the format of mixing/references.py instead of that of `--wire-dtype`.
         is_growing: Whether the link may carry far larger slices than it has so far.
         cause: What limits the size of a slice (see `Bottleneck`).
     """
