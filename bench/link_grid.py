@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from support.result_file import ResultFile
+from support.results_page import insert
 
 HERE: Final = Path(__file__).resolve().parent
 #: The round trip and the transfer of a model, both in steps, and the variant.
@@ -76,6 +77,7 @@ def main() -> None:
     parser.add_argument("--reference", type=Path, metavar="FOLDER")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
     parser.add_argument("--out", type=Path, default=HERE / "results" / "link_grid.json")
+    parser.add_argument("--insert", action="store_true", help="write the table into the docs")
     a = parser.parse_args()
     root = a.reference or HERE.parent
     sys.path[1:1] = map(str, (root, root / "peer", root / "topology"))
@@ -88,7 +90,9 @@ def main() -> None:
     }
     file = ResultFile(a.out, {})
     file.complete(runs, a.processes)
-    print(table(file.runs))
+    print(text := table(file.runs))
+    if a.insert:
+        insert("link grid", text)
 
 
 if __name__ == "__main__":
