@@ -85,7 +85,7 @@ from grapevine.gossip.exchange.requests import Requests
 from grapevine.gossip.exchange.waits import Waits
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
 from grapevine.gossip.robustness.screening import Screening, Witnesses
-from grapevine.gossip.round_closing.grace import Grace
+from grapevine.gossip.round_closing.grace import LAG, Grace
 from grapevine.gossip.round_closing.policies import CloseReason
 from grapevine.members.deadlines import DeadlineBounds
 from grapevine_topology import RoundPlan, Schedule
@@ -149,12 +149,16 @@ class _Batch:
     Attributes:
         is_in_time: Whether no peer was known to have closed the round at the start.
         reason: Why the round has closed. None while it is open.
+        may_lag: See `Both`.
+        lags_until: The end of the time in which such a peer finishes its pass. None while the round is open.
     """
 
     opened_at: float
     computes: bool
     is_in_time: bool
     reason: CloseReason | None = None
+    may_lag: bool = False
+    lags_until: float | None = None
 
 
 class RoundInterpreter:
@@ -344,7 +348,7 @@ class RoundInterpreter:
         if isinstance(effect, Accumulate):
             return self._accumulate(effect)
         if isinstance(effect, StartTrainer):
-            return self._start_trainer()
+            return self._start_trainer(effect)
         if isinstance(effect, Both):
             return self._accumulate_and_exchange(effect)
         if isinstance(effect, Gather):
@@ -379,8 +383,9 @@ class RoundInterpreter:
 
     # gradients
 
-    def _start_trainer(self) -> Actions[None]:
+    def _start_trainer(self, effect: StartTrainer) -> Actions[None]:
         self._started = yield from self._open_batch(overlaps=True)
+        self._started.may_lag = effect.may_lag
         self.waits.check_stop()
 
     def _open_batch(self, *, computes: bool = True, overlaps: bool = False) -> Actions[_Batch]:
@@ -406,6 +411,24 @@ class RoundInterpreter:
                 return
             yield WaitForChange(again_at)
 
+    def _is_pass_cut(self, batch: _Batch) -> bool:
+        """Return whether other peers have closed the round during a whole batch, which would then be carried."""
+        is_cut = batch.reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM)
+        return is_cut and not self.settings.drains and self._driver.computes_whole_batch()
+
+    def _lag(self, batch: _Batch, until: Callable[[], bool] = lambda: False) -> Actions[bool]:
+        """Let a peer for which nobody waits finish its pass in the last closed round. Return whether `until` has interrupted that."""
+        seconds = min(self._grace.lagging_seconds(), self.settings.round_timeout / 2)
+        if batch.lags_until is None:
+            lags = batch.may_lag and self._is_pass_cut(batch) and self._coordination.ahead < 1
+            batch.lags_until = self.waits.now + lags * seconds
+        while self.waits.now < batch.lags_until:
+            if not (yield FinishChunk(min(self.waits.now + short_seconds(seconds / LAG), batch.lags_until))):
+                break
+            if until():
+                return True
+        return False
+
     def _accumulate(self, effect: Accumulate, *, has_sent: bool = False, may_lag: bool = False) -> Actions[Accumulated]:
         """Let the trainer compute gradients until the closing policy ends the round, and return their sum.
 
@@ -414,7 +437,9 @@ class RoundInterpreter:
             may_lag: See `Both`.
         """
         batch, self._started = self._started or (yield from self._open_batch(computes=effect.computes)), None
+        batch.may_lag |= may_lag
         yield from self._wait_for_close(batch)
+        yield from self._lag(batch)
         coordination, opened_at, reason = self._coordination, batch.opened_at, batch.reason
         computed_until = self.waits.now if self.waits.current is None else self.waits.current[0]
         self.waits.current = None
@@ -430,13 +455,9 @@ class RoundInterpreter:
         self._grace.observe_fastest(
             coordination.allowance.batch_seconds(coordination.round) or self.waits.now - opened_at
         )
-        is_cut = reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and not self.settings.drains
-        if is_cut and self._driver.computes_whole_batch():
-            if may_lag:  # it skips to the last closed round, and finishes its pass there
-                seconds = self._grace.lagging_seconds() if coordination.ahead < 1 else 0.0
-            else:
-                seconds = self._grace.seconds(delays_others=not has_sent) if batch.is_in_time else 0.0
-            if seconds and (yield FinishChunk(self.waits.now + min(seconds, self.settings.round_timeout / 2))):
+        if batch.is_in_time and not batch.may_lag and self._is_pass_cut(batch):
+            seconds = min(self._grace.seconds(delays_others=not has_sent), self.settings.round_timeout / 2)
+            if seconds and (yield FinishChunk(self.waits.now + seconds)):
                 computed_until = self.waits.now
         done = yield from self._close_batch(str(reason), opened_at, computed_until)
         self._grace.observe_own(computed_until - opened_at, done.num_samples / self._algorithm.state.batch_size)
@@ -549,14 +570,15 @@ class RoundInterpreter:
 
     def _mix_early(self, effect: Mix, batch: _Batch) -> Actions[MixResult]:
         """Open the exchanges of a `Mix`, and return as soon as the algorithm has something to do while the trainer computes."""
+
+        def has_work() -> bool:  # in the last round, the neighbour might not answer a further exchange
+            return self.carried.has_changed(self._plan.round) and not self._is_last_round()
+
         self._open_mix(effect)
         self.exchanger.is_watching = True
-        # In the last round, the neighbour might not answer a further exchange.
-        yield from self._wait_for_close(
-            batch, lambda: self.carried.has_changed(self._plan.round) and not self._is_last_round()
-        )
+        yield from self._wait_for_close(batch, has_work)
         self.exchanger.is_watching = False
-        if batch.reason is not None:
+        if batch.reason is not None and not (yield from self._lag(batch, has_work)):
             return MixResult({}, {}, frozenset(), frozenset(), has_closed=True)
         yield from self._copy_sent()
         return self.carried.collect(self._plan.round, self.waits.deadlines.observe)

@@ -45,11 +45,17 @@ class Accumulate:
     keeps_open: bool = False
 
 
+@dataclass(frozen=True, slots=True)
 class StartTrainer:
     """Effect: let the trainer begin its batch, and answer at once. The next `Accumulate` waits for that batch.
 
     The trainer has its own copy of the model, so the algorithm may encode and mix meanwhile. A task's local steps do not support this.
+
+    Attributes:
+        may_lag: As in `Both`.
     """
+
+    may_lag: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -78,7 +78,7 @@ class SliceMixing:
             return None
         if not choices.mix_during_computation:
             return self._exchange(plan, due)
-        yield StartTrainer()
+        yield StartTrainer(may_lag=self.are_all_slow(plan))
         self._early = yield from self._mix_until_closed(plan, due)
         return FINISH_MIX
 
