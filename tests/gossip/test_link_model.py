@@ -38,4 +38,5 @@ def test_the_advice_names_what_takes_the_time(round_trip: float, is_loopback: bo
     bottleneck = Bottleneck(1, slices, "link") if slices else None
     for round in range(5):
         totals.add(report._replace(round=round, mixed={1: 10}, links={1: link}, bottleneck=bottleneck))
+    totals.add(report._replace(bottleneck=bottleneck and Bottleneck(1, 500, "cpu")))  # one delay of the host
     assert f"limited by {cause};" in edge_advice(totals.slow_edge(0), {"algorithm": "dpsgd"})

@@ -117,6 +117,7 @@ def test_quantization_is_used_only_if_it_makes_the_slices_larger(
 ) -> None:
     ends = Ends(allows_quantized=True, cpu=cpu)
     spans = ends.run(lambda size: link * size, 80)
+    assert [edge.cause for edge in ends.edges] == (["neighbor", "cpu"] if cpu < 1 else ["link", "link"])
     assert not any(edge.is_growing for edge in ends.edges)
     assert mean_size(spans[10:]) == pytest.approx(size, rel=0.1)
     assert [edge.is_quantized for edge in ends.edges] == [is_quantized] * 2

@@ -149,7 +149,8 @@ class SlicedEdge:
         is_allowed = own.allows_quantized and remote.allows_quantized
         self.is_quantized = is_allowed and min(*quantized, total / 2) > margin * min(plain)
         by_link, by_cpu = quantized if self.is_quantized else plain
-        self.cause = "link" if min(by_link, total) <= by_cpu else "cpu" if own.cpu_size == cpu else "neighbor"
+        best_link, best_cpu = quantized if is_allowed else plain  # the CPU can be why the edge is not quantized
+        self.cause = "link" if min(best_link, total / 2) <= best_cpu else "cpu" if own.cpu_size == cpu else "neighbor"
         self.is_growing &= by_link < min(by_cpu, total)
         continues = are_equal(own, remote) and 0 < own.stop - own.start < total
         offset = self._offset if min(by_link, by_cpu) < total / 2 else 0

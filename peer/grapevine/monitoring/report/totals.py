@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
-from statistics import median_low, mode
+from statistics import median_low
 
 from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.gossip.core.algorithm import Bottleneck
@@ -90,7 +90,7 @@ class Totals:
     round_seconds: deque[float] = field(default_factory=lambda: deque(maxlen=32))
     _losses: deque[tuple[int, float, int]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     _rounds_cut_off: int = 0
-    _causes: deque[tuple[int, str]] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
+    _bottlenecks: deque[Bottleneck] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     #: The staleness of the recent exchanges, for each neighbour with a late one among them.
     _late: dict[int, deque[int]] = field(default_factory=dict)
     #: `LinkModel.limit` of each neighbour.
@@ -130,10 +130,11 @@ class Totals:
         self._add_staleness(report)
 
     def _add_bottleneck(self, latest: Bottleneck | None) -> None:
-        """Keep the cause of most recent rounds, because one delay of the host makes the CPU look like the limit."""
+        """Keep the edge's median of the recent rounds, because one delay of the host makes the CPU look like the limit."""
         if latest is not None:
-            self._causes.append((latest.neighbor, latest.cause))
-            latest = latest._replace(cause=mode(cause for j, cause in self._causes if j == latest.neighbor))
+            self._bottlenecks.append(latest)
+            recent = sorted(each for each in self._bottlenecks if each.neighbor == latest.neighbor)
+            latest = recent[len(recent) // 2]
         self.bottleneck = latest
 
     def _add_staleness(self, report: RoundReport) -> None:
