@@ -14,8 +14,8 @@ its own step and sends nothing.
 from __future__ import annotations
 
 from grapevine.gossip.core.algorithm import RoundGenerator, ScheduleOptions
-from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
 from grapevine.gossip.core.catching_up import mixing_rate
+from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round
 from grapevine.options import methods
 from grapevine_topology import MatchaSchedule, RoundPlan, Schedule
 
