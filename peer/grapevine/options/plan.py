@@ -434,7 +434,7 @@ def _spelled(option: str, value: object) -> str:
 
 
 def _facts(options: Mapping[str, Any], workload: Workload, traits: Traits) -> Facts:
-    return Facts(workload, traits, **{name: options[name] for name in Facts._field_defaults if name in options})
+    return Facts(workload, traits, **{name: options[name] for name in Facts._fields[2:] if name in options})
 
 
 def _failed(requirements: Iterable[Requirement], run: Facts) -> Requirement | None:
