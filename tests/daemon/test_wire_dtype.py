@@ -103,7 +103,8 @@ async def test_peers_send_the_expected_number_of_bytes_over_grpc(algorithm: str,
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha", "ring-all-reduce"])
 def test_the_timing_task_simulates_the_right_number_of_bytes(algorithm: str) -> None:
-    d, sent = 30_826, {}  # small enough for an edge to begin with the whole model
+    # An edge begins with the whole model only if that is small, and a ring cuts only a large one into parts.
+    d, sent = 50_826 if algorithm == "ring-all-reduce" else 30_826, {}
     for wire in ("fp32", "bf16", "int8"):
         settings = config(algorithm=algorithm, task="timing", wire_dtype=wire, max_rounds=5, peers=8)
         simulated = Simulation(settings, num_parameters=d)
