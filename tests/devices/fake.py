@@ -228,17 +228,20 @@ def synchronize(device: object = None) -> None:
 class _Memory:
     """An allocation of the device.
 
+    num_bytes: its counted size. A kernel that resizes its output enlarges `values`, which then become a new allocation.
     owner: the stream that has allocated it. writes: the last write to each range of bytes. uses: the last use by each other stream.
     recorded: the arguments of `record_stream`."""
 
     values: torch.UntypedStorage
+    num_bytes: int
     owner: Stream
     writes: dict[tuple[int, int], _Operation] = field(default_factory=dict)
     uses: dict[Stream, _Operation] = field(default_factory=dict)
     recorded: set[Stream] = field(default_factory=set)
 
     def free(self) -> None:
-        counts["bytes"] -= self.values.nbytes()
+        with _lock:
+            counts["bytes"] -= self.num_bytes
         if any(each not in self.recorded and not use.is_before(self.owner.clock) for each, use in self.uses.items()):
             _errors.append("a tensor was freed while another stream used it; call record_stream")
 
@@ -255,8 +258,8 @@ def _to_device(values: Tensor, tensor: Tensor | None = None) -> Tensor:
     """Return a tensor of the device that uses the memory of `values`. tensor: make this one use it."""
     if values.dtype is torch.float64 and not settings.has_float64:
         raise TypeError("the fake device has no float64")
-    memory = _Memory(values.untyped_storage(), current_stream())
-    num_bytes = memory.values.nbytes()
+    num_bytes = values.untyped_storage().nbytes()
+    memory = _Memory(values.untyped_storage(), num_bytes, current_stream())
     with _lock:
         if counts["bytes"] + num_bytes > settings.max_bytes:
             raise torch.OutOfMemoryError(f"the fake device has no room for {num_bytes} bytes beside {counts['bytes']}")

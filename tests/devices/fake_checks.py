@@ -92,6 +92,30 @@ def check_the_memory_has_a_limit_and_a_peak() -> None:
     assert (fake.counts["bytes"], fake.counts["peak_bytes"]) == (used, used + 4000)
 
 
+def check_an_output_that_a_kernel_resizes_counts_with_its_size() -> None:
+    values = ones(1000)
+    for compute in (values.abs, lambda: torch.arange(1000.0, device=DEVICE), lambda: ones().resize_(1000)):
+        gc.collect()
+        used = fake.counts["bytes"]
+        result = compute()
+        assert fake.counts["bytes"] == used + 4000
+        del result
+        assert fake.counts["bytes"] == used
+
+
+def check_a_plain_loop_with_adamw_holds_16_bytes_per_parameter() -> None:
+    gc.collect()
+    used = fake.counts["bytes"]
+    model = nn.Linear(100, 100, bias=False).to(DEVICE)
+    optimizer = torch.optim.AdamW(model.parameters())
+    for _ in range(2):
+        optimizer.zero_grad()
+        model(ones(100)).sum().backward()
+        assert model.weight.isfinite().all()  # it resizes an output
+        optimizer.step()
+    assert fake.counts["bytes"] - used == 16 * 100 * 100
+
+
 def check_only_copies_with_pinned_memory_are_asynchronous() -> None:
     pinned, pageable = torch.empty(8, pin_memory=True)[4:], torch.empty(4)
     assert (pinned.is_pinned(), pageable.is_pinned(), pageable.pin_memory().is_pinned()) == (True, False, True)
