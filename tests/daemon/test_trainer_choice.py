@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import os
 import socket
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from multiprocessing.connection import Connection
 from pathlib import Path
-from unittest import mock
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor
@@ -104,73 +100,12 @@ def test_it_is_an_error_if_memory_or_processes_run_out(function: str, monkeypatc
         worker_of(Linear(), trainer="process")
 
 
-class FailsInAnotherProcess(Large):
-    """A task that works only in the process that has created it. In a gradient process, it calls `in_another_process`, which fails."""
-
-    def __init__(self) -> None:
-        self.home = os.getpid()
-
-    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        if os.getpid() != self.home:
-            self.in_another_process()
-        return super().loss(outputs, targets)
-
-    def in_another_process(self) -> None:
-        raise OSError(9, "Bad file descriptor")
-
-
-class CrashesInAnotherProcess(FailsInAnotherProcess):
-    def in_another_process(self) -> None:
-        os.abort()
-
-
-class HangsInAnotherProcess(FailsInAnotherProcess):
-    def in_another_process(self) -> None:
-        time.sleep(1000)
-
-
-def compute_as_on_a_gpu(task: type[Large], connection: Connection) -> None:
-    """Compute a chunk with `--trainer process` as on a GPU, in a process without other threads.
-
-    Send the result over the connection: (type of the gradient worker, its kind, sum of the gradient, whether a child process runs)."""
-    torch.set_num_threads(1)
-    trainer_choice.STALLED_SECONDS = 30.0 if task is not HangsInAnotherProcess else 0.3  # type: ignore[misc]
-    with mock.patch.object(trainer_choice, "device_of_peer", return_value=torch.device("cpu")):
-        gradient_worker, kind = worker_of(task(), trainer="process", device="cuda")
-    gradient_worker.load(torch.full((gradient_worker.dim,), 1e-3))
-    total = gradient_worker.compute(np.arange(4)).gradient.sum().item()
-    forked = has_a_child()
-    gradient_worker.close()
-    connection.send((type(gradient_worker), kind, total, forked))
-
-
 def has_a_child() -> bool:
     """Return whether this process has a running child process."""
     with suppress(ChildProcessError):
         os.waitpid(-1, os.WNOHANG)
         return True
     return False
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("task", [Large, FailsInAnotherProcess, CrashesInAnotherProcess, HangsInAnotherProcess])
-def test_a_thread_replaces_a_process_whose_first_chunk_fails(task: type[Large]) -> None:
-    ours, theirs = context().Pipe(duplex=False)
-    process = context().Process(target=compute_as_on_a_gpu, args=(task, theirs))
-    process.start()
-    try:
-        assert ours.poll(60), "the error is on standard error"
-        gradient_worker, kind, total, forked = ours.recv()
-        process.join(20)
-    finally:
-        process.kill()  # this also ends its child process
-    expected = (GradientProcess, "process", True) if task is Large else (LocalGradientWorker, "thread", False)
-    assert (gradient_worker, kind, forked) == expected
-    reference, _ = worker_of(Large(), trainer="thread")
-    assert isinstance(reference, LocalGradientWorker)
-    reference.load(torch.full((reference.dim,), 1e-3))
-    assert total == pytest.approx(reference.compute(np.arange(4)).gradient.sum().item(), rel=1e-4)
 
 
 def refuse_a_config_after_the_fork() -> None:

@@ -557,6 +557,11 @@ def _lstm_cell(of_input: Tensor, of_state: Tensor, cell: Tensor, *biases: Tensor
     return leave.sigmoid() * cell.tanh(), cell, gates
 
 
+def _can_assign_data(*tensors: Tensor) -> bool:
+    """As with a GPU, `tensor.data = ...` can move a tensor to or from the host. So `Module.to` keeps the objects of the parameters."""
+    return all(each.layout is torch.strided and not (each.is_meta or each.is_quantized) for each in tensors)
+
+
 def _autocast(operator: Any, dtype: torch.dtype | None, *args: Any, **options: Any) -> Any:
     """Compute an operator with arguments of this type. None: the type of `torch.autocast`."""
     wanted = dtype or torch.get_autocast_dtype(NAME)
@@ -655,6 +660,8 @@ def _register_kernels() -> None:
     others.fallback(_kernel, "PrivateUse1")
     own.impl("_copy_from", _copy_from, "PrivateUse1")
     own.impl("_to_copy", _to_copy, "PrivateUse1")
+    for key in ("PrivateUse1", "AutogradPrivateUse1"):
+        own.impl("_has_compatible_shallow_copy_type", _can_assign_data, key)
     own.impl("_thnn_fused_lstm_cell", _lstm_cell, "AutogradPrivateUse1")
     # For these, torch's generic kernels would take the place of the fallback.
     for operator in (aten.convolution, aten.convolution_backward, aten.native_layer_norm):

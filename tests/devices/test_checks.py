@@ -14,8 +14,9 @@ from tests.scripts.machines import Start
     "name",
     [
         "state_checks.py",
+        "task_forward_checks.py",
         *(["fake_checks.py", "rounding_checks.py", "task_pass_checks.py"] if IS_FAKE else []),
-        *(["task_round_checks.py", "task_gossip_checks.py"] if IS_FAKE else []),
+        *(["task_round_checks.py", "task_gossip_checks.py", "task_memory_checks.py"] if IS_FAKE else []),
     ],
 )
 def test_all_checks_pass(name: str, machine: Start) -> None:

@@ -41,21 +41,21 @@ from tests.training.random_task import RandomTask
 FIRST = np.array([0, 1])
 
 
-def make_both(task: Task, first: Indices = FIRST, device: str = "cpu") -> tuple[LocalGradientWorker, GradientProcess]:
+def make_both(task: Task, first: Indices = FIRST) -> tuple[LocalGradientWorker, GradientProcess]:
     """Return two gradient workers for the same task: one computes in this process, and the other one in a process of its own.
 
-    first: the samples with which the new process tests itself. device: on which it computes."""
+    first: the samples with which the new process tests itself."""
     torch.set_num_threads(1)
     data = task.train_data()
     model = FlatModel(build_model(task, 0), shared_vector)
-    process = GradientProcess(LocalGradientWorker(task, model, data), model, first, device=device)
+    process = GradientProcess(LocalGradientWorker(task, model, data), model, first)
     return LocalGradientWorker(task, FlatModel(build_model(task, 0)), data), process
 
 
-def gradients_have_the_same_bits(device: str = "cpu") -> None:
+def gradients_have_the_same_bits() -> None:
     """The model has BatchNorm. So the gradient also contains the changes of its buffers."""
     warnings.simplefilter("error")
-    local_worker, process = make_both(load_task("digits-cnn"), device=device)
+    local_worker, process = make_both(load_task("digits-cnn"))
     assert local_worker.dim == process.dim
     params = build_vector("digits-cnn")
     for step in range(4):
@@ -77,11 +77,6 @@ def gradients_have_the_same_bits(device: str = "cpu") -> None:
     process.close()
 
 
-def another_device_has_its_own_model() -> None:
-    """The name cpu:0 stands for a GPU here: the process copies the model to this device, and the gradients back."""
-    gradients_have_the_same_bits("cpu:0")
-
-
 def random_numbers_depend_on_the_seed_only() -> None:
     """The task uses random numbers for dropout, and to change its samples. With the same seed, both gradient workers must use the same
     numbers."""
@@ -99,7 +94,7 @@ def build_vector(name: str) -> Tensor:
 
 
 class SpecialSamples(Counting):
-    """A task that raises an error for sample 7, never finishes sample 8, and computes for half a second with sample 9."""
+    """A task that raises an error for sample 7, and never finishes sample 8."""
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         assert targets is not None
@@ -107,9 +102,6 @@ class SpecialSamples(Counting):
             raise ValueError("no sevens")
         while outputs.detach().eq(8).any():
             time.sleep(1)
-        until = time.process_time() + 0.5
-        while outputs.detach().eq(9).any() and time.process_time() < until:
-            pass
         return super().loss(outputs, targets)
 
 
@@ -150,21 +142,6 @@ def close_interrupts_a_chunk() -> None:
         process.compute(np.array([8]))
     with pytest.raises(ProcessLookupError):
         os.kill(process.pid, 0)
-
-
-def the_self_test_detects_a_process_without_progress() -> None:
-    process = start_process(8)
-    with pytest.raises(TimeoutError):
-        process.test(0.1, 30.0)
-    process.close()
-    process = start_process(9)
-    process.test(30.0, 0.1)  # returns before the chunk is finished; its result is discarded later
-    assert process.compute(np.array([5, 6])).loss_sum == 11.0
-    process.close()
-    process = start_process(5)
-    process.test(30.0, 30.0)
-    assert process.compute(np.array([5, 6])).loss_sum == 11.0
-    process.close()
 
 
 def a_split_check_at_the_start_has_a_deadline() -> None:
@@ -228,7 +205,7 @@ def pipes_of_the_task_survive_a_fork() -> None:
     async def daemon() -> None:
         _, process = make_both(Forking())
         try:
-            process.test(30.0, 30.0)
+            process.compute(FIRST)
         finally:
             process.close()
 

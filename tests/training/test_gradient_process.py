@@ -20,12 +20,10 @@ from tests.training import gradient_process_checks as checks
         checks.an_error_of_the_task_is_raised_and_the_process_continues,
         checks.the_error_names_the_signal_that_killed_the_process,
         checks.close_interrupts_a_chunk,
-        checks.the_self_test_detects_a_process_without_progress,
         checks.a_split_check_at_the_start_has_a_deadline,
         checks.files_of_the_task_stay_open_and_its_sockets_are_closed,
         checks.pipes_of_the_task_survive_a_fork,
         checks.loader_workers_end_with_the_process,
-        checks.another_device_has_its_own_model,
     ],
     ids=lambda check: check.__name__,
 )

@@ -20,7 +20,6 @@ from grapevine.options.config import Config
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
-from grapevine.training.devices import device_of_peer
 from grapevine.training.stragglers import Slowness
 
 #: The options that also apply without a cluster.
@@ -56,9 +55,9 @@ def train_alone(config: Config, *, simulated: bool) -> dict[str, Any]:
     """
     if simulated or "OMP_NUM_THREADS" not in os.environ:
         torch.set_num_threads(1)  # like a peer
-    started, device = time.monotonic(), device_of_peer("cpu" if simulated else config.device, 0)
+    started = time.monotonic()
     try:
-        machine = SingleMachine(config, device)
+        machine = SingleMachine(config, on_cpu=simulated)
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
     evaluator = machine.evaluator

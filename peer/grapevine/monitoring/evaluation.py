@@ -25,7 +25,7 @@ log = logging.getLogger("grapevine.evaluation")
 
 #: The maximum fraction of one processor core, and of a peer's training time, that regular evaluations of a model use.
 SHARE_OF_A_CORE: Final = 0.1
-#: How long an evaluation waits for a copy of the parameters. After that, this evaluation is skipped.
+#: How long an evaluation waits for a copy of the parameters. After that, this evaluation is skipped, and the next one waits twice as long.
 SNAPSHOT_SECONDS: Final = 30.0
 #: How long a peer waits at the end of the training until the evaluation has finished its batch.
 STOP_SECONDS: Final = 2.0
@@ -42,7 +42,7 @@ class Evaluation:
         self, replica: Replica | None, config: Config, snapshot: Callable[[], Coroutine[Any, Any, tuple[int, Tensor]]]
     ) -> None:
         self._every = config.metrics_eval_every
-        self._snapshot = snapshot
+        self._snapshot, self._snapshot_seconds = snapshot, SNAPSHOT_SECONDS
         self._loop = asyncio.get_running_loop()
         self._evaluator = (
             Evaluator(replica, config.eval_samples, config.batch_size) if replica and self._every else None
@@ -107,9 +107,10 @@ class Evaluation:
         """Evaluate the current model, and return the seconds to wait before the next evaluation."""
         request = asyncio.run_coroutine_threadsafe(self._snapshot(), self._loop)
         try:
-            rounds, model = request.result(SNAPSHOT_SECONDS)
+            rounds, model = request.result(self._snapshot_seconds)
         except TimeoutError:
             request.cancel()  # the peer is busy, so try again after the interval
+            self._snapshot_seconds *= 2
             return self._every
         began, cpu_began, held = time.monotonic(), time.thread_time(), evaluator.held_seconds
         self._is_evaluating = True

@@ -129,6 +129,8 @@ SCRIPT_MODULE: Final[type | tuple[()]] = _find_or("torch.jit:ScriptModule", tupl
 
 #: Inside this context, new tensors are ordinary ones, also inside `torch.func.grad` and `vmap`.
 outside_transforms: Final[Callable[[], AbstractContextManager[Any]]] = _find("torch:_C._DisableFuncTorch")
+#: Returns the device type of a backend from another package. `torch` has no attribute with this name unless there is such a backend.
+custom_backend_name: Final[Callable[[], str]] = _find("torch:_C._get_privateuse1_backend_name")
 #: The bytes of the first word of the Mersenne Twister in `torch.get_rng_state()`. After a seed, this word is the seed.
 FIRST_TWISTER_WORD: Final = slice(24, 32)
 if int.from_bytes(torch.Generator().manual_seed(77).get_state()[FIRST_TWISTER_WORD].tolist(), sys.byteorder) != 77:
@@ -220,6 +222,9 @@ NormBase: Final[type[nn.Module]] = _find("torch.nn.modules.batchnorm:_NormBase")
 EXTRA_STATE: Final[str] = _find("torch.nn.modules.module:_EXTRA_STATE_KEY_SUFFIX")
 #: The original `Module.__call__`.
 call_module: Final[Callable[..., Any]] = _find("torch.nn:Module._wrapped_call_impl")
+#: If a module has a function in this attribute, as after `Module.compile`, `__call__` runs it instead of `plain_call_of` the module.
+CALL_REPLACEMENT: Final = _member("torch.nn:Module._compiled_call_impl")
+plain_call_of: Final[Callable[[nn.Module], Callable[..., Any]]] = attrgetter(_member("torch.nn:Module._call_impl"))
 #: A module has this attribute after `Module.__init__`.
 CHILDREN: Final = _field("torch.nn:Module._modules")
 own_children: Final[Callable[[nn.Module], dict[str, nn.Module | None]]] = attrgetter(CHILDREN)

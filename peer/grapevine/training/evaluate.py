@@ -6,10 +6,11 @@ all losses are comparable.
 
 from __future__ import annotations
 
+import logging
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
@@ -19,18 +20,22 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset
 
+from grapevine.system.logs import event
 from grapevine.system.torch_internals import tree_leaves, tree_map_only
 from grapevine.training.data import Indices, generator, permutation
-from grapevine.training.devices import CPU, is_out_of_memory, selected
+from grapevine.training.devices import is_accelerator, is_out_of_memory, selected
+from grapevine.training.host_calls import accepting_host_inputs
 from grapevine.training.reading import batch_reader, first_samples
 from grapevine.training.replica import Replica
-from grapevine.training.rollback import SMALL
-from grapevine.training.task import Task, hook, num_samples, overrides
+from grapevine.training.rollback import SMALL, Rollback
+from grapevine.training.task import Batch, Task, TaskError, hook, num_samples, overrides
 
 #: The largest default batch size. It is small, because an evaluation can be cancelled only between two batches.
 BATCH = 128
 #: After this time, an evaluation lets the training of its peer take a step, so that the neighbours do not time out.
 TURN_SECONDS = 0.5
+
+log = logging.getLogger("grapevine.evaluation")
 
 
 class Cancelled(Exception):
@@ -74,7 +79,8 @@ class Evaluator:
     """Computes the loss and the accuracy of models. A model is given as the vector [d] of its parameters and float buffers.
 
     The evaluator borrows the replica's module, so the training of this peer waits. It leaves no trace, except for what `Task.evaluate`
-    stores in the task. `Task.accuracy` and `Task.evaluate` always get tensors of the CPU. Only one thread may use it at a time.
+    stores in the task. Forward passes run on the replica's device, and a task's own `accuracy` gets tensors of the CPU. Only one thread
+    may use the evaluator at a time.
 
     In all methods, `cancelled` is a function that is called after each batch. If it returns True, the method raises Cancelled.
 
@@ -87,7 +93,7 @@ class Evaluator:
         size: object = replica.task.eval_batch_size  # an older task may use this name for something else
         self._batch_size = size if isinstance(size, int) and size > 0 else min(batch_size, BATCH)
         self._replica, self._task, self._seed = replica, replica.task, replica.seed
-        self._device = replica.model.vector.device
+        self._device = replica.device
         self._loss_and_outputs = hook(self._task, "loss_and_outputs")
         self._max_samples = max_samples
         self.held_seconds = 0.0  # how long it has kept the module from the training
@@ -120,8 +126,27 @@ class Evaluator:
 
     def untrained_loss(self, cancelled: Callable[[], bool] = _never) -> float:
         """Return `loss` for the model with which a new run begins. This is slow, because it builds another replica."""
-        untrained = self._replica.untrained()
-        return Evaluator(untrained, self._max_samples, self._batch_size).loss(untrained.model.vector, cancelled)
+        replica = self._replica
+        try:
+            with self._turn(cancelled):  # `model()` may use the device
+                other = replica.untrained()
+        except TaskError as error:
+            if error.__cause__ is None or not is_out_of_memory(error.__cause__):
+                raise
+            return math.nan
+        vector = other.model.read_vector(torch.empty(other.model.layout.dim, dtype=torch.float32))
+        if not is_accelerator(self._device):
+            return Evaluator(other, self._max_samples, self._batch_size).loss(vector, cancelled)
+
+        @contextmanager
+        def lend(vector: Tensor) -> Iterator[None]:  # the device may have no room for a second module
+            with replica.lend(vector):
+                initial, live = (each.model.other_tensors() | _integers(each) for each in (other, replica))
+                for name in initial.keys() & {*replica.local_state.changed_entries(), *replica.model.integers}:
+                    live[name].data = initial[name].to(self._device)
+                yield
+
+        return self._measure(vector, lambda: self._train, cancelled, with_accuracy=False, lend=lend)[0]
 
     def accuracy(self, vector: Tensor, cancelled: Callable[[], bool] = _never) -> float | None:
         """Return the mean accuracy of the model `vector` [d] on the samples of the test set; None if the task defines none."""
@@ -132,11 +157,42 @@ class Evaluator:
         """Return the additional metrics that the task defines (`Task.evaluate`), by name, for the model `vector` [d]."""
         if not overrides(self._task, "evaluate"):
             return {}
-        # It may merge an adapter into frozen weights.
-        watches = any(each.numel() > SMALL for each in self._replica.model.other_tensors().values())
-        with self._turn(cancelled), self._replica.lend(vector, on_cpu=True, watches=watches, keeps_task=True):
-            self._replica.module.eval()
-            return {str(name): float(value) for name, value in self._task.evaluate(self._replica.module).items()}
+        if not is_accelerator(self._device) or self._replica.evaluates_on_cpu:
+            return self._metrics(vector, cancelled, on_cpu=True)
+        try:
+            return self._metrics(vector, cancelled, on_cpu=False)
+        except Cancelled:
+            raise
+        except (
+            Exception
+        ) as error:  # the CPU's turn comes after the handler, whose traceback keeps the activations alive
+            reason, is_lasting = _describe(error), not is_out_of_memory(error)
+        try:
+            metrics = self._metrics(vector, cancelled, on_cpu=True)
+        except Exception as error:
+            if isinstance(error, Cancelled) or _describe(error) == reason:
+                raise
+            raise TaskError(
+                f"evaluate() fails on {self._device} ({reason}) and on the CPU ({_describe(error)})."
+            ) from error
+        self._replica.evaluates_on_cpu = is_lasting
+        message = "evaluate() of the task runs on the CPU, which is slower, because it fails on %s: %s"
+        log.warning(message, self._device, reason, extra=event("evaluates-on-cpu", reason=reason))
+        return metrics
+
+    def _metrics(self, vector: Tensor, cancelled: Callable[[], bool], *, on_cpu: bool) -> dict[str, float]:
+        replica, module = self._replica, self._replica.module
+        with self._turn(cancelled), selected(self._device), ExitStack() as stack:
+            # It may merge an adapter into frozen weights.
+            watches = any(each.numel() > SMALL for each in replica.model.other_tensors().values())
+            stack.enter_context(replica.lend(vector, on_cpu=on_cpu, watches=watches, keeps_task=True))
+            module.eval()
+            if not on_cpu:
+                stack.enter_context(
+                    _undone_on_error([self._task, replica.model.registry.objects], replica.model.shared)
+                )
+                stack.enter_context(accepting_host_inputs(module, self._device))
+            return {str(name): float(value) for name, value in self._task.evaluate(module).items()}
 
     def evaluate(self, vector: Tensor, cancelled: Callable[[], bool] = _never) -> EvaluationResult:
         """Return the loss and the accuracy of the model `vector` [d] on the test set, and the task's own metrics."""
@@ -162,17 +218,20 @@ class Evaluator:
         *,
         with_loss: bool = True,
         with_accuracy: bool = True,
+        lend: Callable[[Tensor], AbstractContextManager[None]] | None = None,
     ) -> tuple[float, float | None]:
         """Return the mean loss and the mean accuracy of the model `vector` [d]."""
         model, loss, right, start = self._replica.model, _MeanLoss(), 0.0, 0
         while True:
-            with self._turn(cancelled), self._replica.lend(vector), selected(self._device):
+            with self._turn(cancelled), selected(self._device), ExitStack() as stack:
+                began = time.monotonic()
+                stack.enter_context((lend or self._replica.lend)(vector))
                 model.module.eval()
-                samples, until = subset(), time.monotonic() + TURN_SECONDS
+                copying, samples = time.monotonic() - began, subset()
+                until = time.monotonic() + max(TURN_SECONDS, copying)  # a large model needs longer to be copied
                 while start < len(samples.indices) and (with_loss or with_accuracy):
-                    mean, outputs, targets, size = self._next_batch(samples, start)
-                    loss.add(mean, outputs, size)
-                    accuracy = self._accuracy(outputs, targets) if with_accuracy else None
+                    mean, accuracy, size = self._next_batch(samples, start, with_accuracy=with_accuracy)
+                    loss.add(mean, size)
                     with_accuracy, right, start = accuracy is not None, right + size * (accuracy or 0.0), start + size
                     self.num_batches += 1
                     if cancelled():
@@ -183,39 +242,64 @@ class Evaluator:
                     return loss.value, right / start if with_accuracy else None
 
     def _accuracy(self, outputs: Any, targets: Any) -> float | None:
-        if self._device != CPU:
+        if is_accelerator(self._device) and overrides(self._task, "accuracy"):
             outputs, targets = tree_map_only(Tensor, Tensor.cpu, (outputs, targets))
         return self._task.accuracy(outputs, targets)
 
-    def _next_batch(self, samples: _Samples, start: int) -> tuple[Tensor, Any, Any, int]:
-        """Return (loss, outputs, targets, size) for the batch that begins at this sample."""
+    def _next_batch(
+        self, samples: _Samples, start: int, *, with_accuracy: bool
+    ) -> tuple[float | None, float | None, int]:
+        """Return (loss, accuracy, size) for the batch that begins at this sample."""
         while True:
             indices = samples.indices[start : start + self._batch_size]
             if len(samples.indices) - start - len(indices) == 1 and len(indices) > 2:
                 indices = indices[:-1]  # a last batch of one sample would break code that calls `squeeze()`
             try:
-                batch = samples.read(indices, 0).to(self._device)
-                loss, outputs = self._loss_and_outputs(self._replica.module, batch)
-                return loss, outputs, batch.targets, len(indices)
+                return *self._batch(samples.read(indices, 0).to(self._device), with_accuracy=with_accuracy), len(
+                    indices
+                )
             except Exception as error:  # the training may fit only because it splits its batches
                 if len(indices) == 1 or not is_out_of_memory(error):
                     raise
                 self._batch_size = len(indices) // 2
 
+    def _batch(self, batch: Batch, *, with_accuracy: bool) -> tuple[float | None, float | None]:
+        """Return the loss and the accuracy of a batch. The loss is None if it is 0 / 0, because the batch has no labels."""
+        loss, outputs = self._loss_and_outputs(self._replica.module, batch)
+        if math.isnan(mean := loss.item()):
+            predictions = [each for each in tree_leaves(outputs) if isinstance(each, Tensor) and each.dim()]
+            mean = None if all(each.isfinite().all() for each in predictions) else mean
+        return mean, self._accuracy(outputs, batch.targets) if with_accuracy else None
+
+
+def _describe(error: Exception) -> str:
+    return f"{type(error).__name__}: {' '.join(str(error).split()).rstrip('.')}"
+
+
+def _integers(replica: Replica) -> dict[str, Tensor]:
+    return {name: replica.module.get_buffer(name) for name in replica.model.integers}
+
+
+@contextmanager
+def _undone_on_error(roots: list[object], shared: Collection[int]) -> Iterator[None]:
+    before = Rollback(roots, shared=shared)
+    try:
+        yield
+    except Exception:
+        before.restore()
+        raise
+
 
 class _MeanLoss:
-    """The mean of the batches' losses. Like the training, it skips a batch without labels, whose loss is 0 / 0."""
+    """The mean of the batches' losses. Like the training, it skips a batch without labels."""
 
     def __init__(self) -> None:
         self._total, self._samples = 0.0, 0
 
-    def add(self, loss: Tensor, outputs: Any, size: int) -> None:
-        if math.isnan(value := loss.item()):
-            predictions = [each for each in tree_leaves(outputs) if isinstance(each, Tensor) and each.dim()]
-            if all(each.isfinite().all() for each in predictions):
-                return
-        self._total += value * size
-        self._samples += size
+    def add(self, loss: float | None, size: int) -> None:
+        if loss is not None:
+            self._total += loss * size
+            self._samples += size
 
     @property
     def value(self) -> float:

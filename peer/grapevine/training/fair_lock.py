@@ -16,13 +16,18 @@ POLL_SECONDS: Final = 0.05
 
 
 class FairLock:
-    """A reentrant lock that threads get in the order of their requests. So a busy trainer can't starve an evaluation."""
+    """A reentrant lock that threads get in the order of their requests. So a busy trainer can't starve an evaluation.
+
+    Attributes:
+        longest_seconds: The longest time for which a thread has kept the lock.
+    """
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
         self._changed = threading.Condition(self._mutex)
         self._queue: deque[int] = deque()  # the ids of the owner and of the waiting threads
         self._depth = 0
+        self._taken_at = self.longest_seconds = 0.0
 
     @property
     def is_awaited(self) -> bool:
@@ -46,6 +51,8 @@ class FairLock:
                     if time.perf_counter() >= deadline or cancelled():
                         return False
                     self._changed.wait(POLL_SECONDS)
+                if not self._depth:
+                    self._taken_at = time.perf_counter()
                 self._depth += 1
                 return True
             finally:
@@ -57,6 +64,7 @@ class FairLock:
             if self._queue and self._queue[0] == threading.get_ident():  # otherwise it was evicted
                 self._depth -= 1
                 if not self._depth:
+                    self.longest_seconds = max(self.longest_seconds, time.perf_counter() - self._taken_at)
                     self._pass_on()
 
     def evict_after(self, seconds: float) -> None:

@@ -12,8 +12,11 @@ from types import ModuleType
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+import torch
+
 from grapevine.checkpoints.registered import Registry
 from grapevine.system.user_modules import searched_first
+from grapevine.training.devices import device_of_peer
 from grapevine.training.seeding import SetupRandomness
 from grapevine.training.task import BUILT_IN, Task, TaskError, explained, mentions, suggest
 
@@ -55,6 +58,12 @@ def create_task(spec: str, seed: int, *, imports_again: bool = False) -> tuple[T
 def load_task_class(spec: str) -> type[Task]:
     """Import the class of a task. Raises TaskError."""
     return _load_class(spec, imports_again=False)[0]
+
+
+def device_of_task(spec: str, name: str, peer: int = 0) -> torch.device:
+    """Return `device_of_peer` after the import of a task, whose module may register the device. Raises TaskError and ConfigError."""
+    load_task_class(spec)
+    return device_of_peer(name, peer)
 
 
 def task_defaults(spec: str) -> Mapping[str, object]:

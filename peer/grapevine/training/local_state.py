@@ -27,6 +27,7 @@ from grapevine.checkpoints.tensor_values import dense
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import EXTRA_STATE, non_persistent_buffers, own_buffers, own_parameters
 from grapevine.training.checksums import ordered_checksum
+from grapevine.training.devices import is_single_threaded
 from grapevine.training.flat import FlatModel
 from grapevine.training.references import tensors_in
 from grapevine.training.rollback import storage_of
@@ -46,6 +47,9 @@ class LocalState:
 
     def __init__(self, task: Task, model: FlatModel, built: Mapping[str, object]) -> None:
         self._task, self._model = task, model
+        #: Reading the state needs this lock. It excludes steps and evaluations, and on a device for one thread also passes.
+        self.lock = model.lock if is_single_threaded(model.device) else model.step_lock
+        self.is_exclusive = self.lock is model.lock
         self._initial = {name: built.get(name) or _digest(value) for name, value in self._entries()}
         self._initial_attributes: dict[str, object] = {}
         self._unsaved: set[str] = set()
@@ -112,7 +116,7 @@ class LocalState:
             with explained("the saved state of the task is invalid"):
                 for name, text in tree.get(part, {}).items():
                     with explained(f"the saved state of {name!r} can't be loaded"):
-                        load(name, decode(json.loads(text), tree["tensors"], self._model.vector.device))
+                        load(name, decode(json.loads(text), tree["tensors"], self._model.device))
 
     def _load_attribute(self, name: str, state: Any) -> None:
         if (value := dict(self._attributes()).get(name)) is None:
@@ -133,9 +137,9 @@ class LocalState:
             fits = (live.shape, live.dtype) == (value.shape, value.dtype)
             live.data = live.data.copy_(value) if fits else value.to(live.device)
         elif key in own_parameters(layer):
-            setattr(layer, key, nn.Parameter(value.to(self._model.vector.device), requires_grad=False))
+            setattr(layer, key, nn.Parameter(value.to(self._model.device), requires_grad=False))
         else:
-            own_buffers(layer)[key] = value.to(self._model.vector.device)
+            own_buffers(layer)[key] = value.to(self._model.device)
 
     def _entries(self) -> Iterator[tuple[str, Any]]:
         yield from self._model.other_tensors().items()
@@ -176,10 +180,17 @@ class UnchangedEntries:
 
     def check(self) -> None:
         """Raise TaskError if an entry outside the vector has changed."""
-        if (began := time.perf_counter()) >= self._due:
-            if changed := [name for name in self._state.changed_entries() if name not in self._allowed]:
-                raise TaskError(f"the training changes {changed[0]!r} in the model, but {self._why}.")
-            self._due = began + (time.perf_counter() - began) / CHECK_FRACTION
+        state = self._state
+        if (began := time.perf_counter()) < self._due or (state.is_exclusive and not state.lock.acquire(0)):
+            return
+        try:
+            changed = [name for name in state.changed_entries() if name not in self._allowed]
+        finally:
+            if state.is_exclusive:
+                state.lock.release()
+        if changed:
+            raise TaskError(f"the training changes {changed[0]!r} in the model, but {self._why}.")
+        self._due = began + (time.perf_counter() - began) / CHECK_FRACTION
 
 
 def digest_frozen(module: nn.Module) -> dict[str, object]:

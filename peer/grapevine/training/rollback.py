@@ -87,7 +87,7 @@ class Rollback:
                 if storage not in shared and 0 not in data.stride():
                     self._views[storage].append(data)
                     if data.numel() <= SMALL or id(value) in mutable:
-                        self._values[id(data)] = data.clone()
+                        self._values[id(data)] = _saved(data)
 
     def _record(self, value: Any) -> None:
         if isinstance(value, CONTAINERS):
@@ -127,7 +127,7 @@ class Rollback:
         self._written.add(storage := storage_of(tensor))
         for data in self._views.get(storage, ()):
             if id(data) not in self._values:
-                self._values[id(data)] = data.clone()
+                self._values[id(data)] = _saved(data)
 
     def written(self) -> set[int]:
         """Return the ids of the tensors that the block has written to so far. With `watches`, their values need not differ."""
@@ -138,7 +138,7 @@ class Rollback:
         }
 
     def _differs(self, data: Tensor) -> bool:
-        return id(data) in self._values and not is_equal(data, self._values[id(data)])
+        return (saved := self._values.get(id(data))) is not None and not is_equal(data.to(saved.device), saved)
 
     def restore(self) -> None:
         """Undo the changes. Further calls, also by other threads, have no effect."""
@@ -153,6 +153,11 @@ class Rollback:
                 self.has_changed = True
             if tensor.requires_grad != requires_grad:
                 (tensor if tensor.is_leaf else tensor.detach_()).requires_grad_(requires_grad)
+
+
+def _saved(data: Tensor) -> Tensor:
+    """Return a copy that needs no memory of an accelerator. A subclass, such as a quantized weight, may not support the CPU."""
+    return data.clone() if data.is_cpu or type(data) is not Tensor else data.cpu()
 
 
 def _set_state(generator: Any, state: object) -> None:

@@ -25,7 +25,7 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 from grapevine.system.logs import event
 from grapevine.training.devices import CPU, has_pinned_memory
 from grapevine.training.fake_quantizers import observe_weights
-from grapevine.training.seeding import preserved_generators, seeded
+from grapevine.training.seeding import preserved_generators, seed_accelerators, seeded
 from grapevine_topology.suggestion import closest_name
 
 Optimizer: TypeAlias = torch.optim.Optimizer
@@ -169,7 +169,8 @@ class Task(ABC):
         and frozen parameters, such as an EMA teacher. Checkpoints and the final model contain all of them that have changed.
 
         Returns:
-            The model. Its trainable parameters are float32 or bfloat16; the optimizer always gets them in float32.
+            The model, on the CPU or already on `--device`. Its trainable parameters are float32 or bfloat16; the optimizer always
+            gets them in float32.
         """
 
     @abstractmethod
@@ -236,7 +237,7 @@ class Task(ABC):
         """
 
     def accuracy(self, outputs: Any, targets: Any) -> float | None:
-        """Compute the top-1 accuracy of a batch.
+        """Compute the top-1 accuracy of a batch. An override always gets tensors on the CPU.
 
         Args:
             outputs: Class scores of shape `[batch, classes]`.
@@ -254,8 +255,11 @@ class Task(ABC):
     def evaluate(self, model: nn.Module) -> Mapping[str, float]:
         """Compute additional metrics, which are shown beside loss and accuracy.
 
+        If the method fails on an accelerator, Grapevine calls it again with the model on the CPU.
+
         Args:
-            model: The model, in evaluation mode. Gradients are disabled.
+            model: The model, on `--device` and in evaluation mode. Gradients are disabled. If you call it with tensors on the CPU, it
+                computes on the device, and returns tensors on the CPU.
 
         Returns:
             The metrics by name, such as `{"BLEU": 31.2}`. By default there are none.
@@ -371,18 +375,10 @@ def num_samples(dataset: Dataset[Any]) -> int:
     return len(dataset)
 
 
-def _has_accelerators() -> bool:
-    """Return whether this build of torch supports an accelerator. This does not check whether the host has one."""
-    built = torch.backends.cuda.is_built() or torch.backends.mps.is_built()  # type: ignore[no-untyped-call]
-    return built or getattr(torch.version, "xpu", None) is not None
-
-
 def build_model(task: Task, seed: int) -> nn.Module:
     """Call `Task.model` with seeded generators, and restore them. Raises TaskError."""
     with preserved_generators(), seeded(seed, CPU):
-        # torch.manual_seed would queue a lazy call, with a stack trace, for each backend that this build does not support.
-        if _has_accelerators():
-            torch.manual_seed(seed)
+        seed_accelerators(seed)
         with explained(f"model() of task {task.name!r} failed"):
             module = task.model()
     if not isinstance(module, nn.Module):

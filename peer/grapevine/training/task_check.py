@@ -7,10 +7,11 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
-from grapevine.training.devices import CPU
+from grapevine.training.devices import CPU, is_out_of_memory, selected
 from grapevine.training.reading import copied, first_samples
 from grapevine.training.references import reachable
 from grapevine.training.rollback import Rollback
@@ -44,24 +45,31 @@ def two_samples(task: Task, dataset: Dataset[Any], method: str) -> list[Any]:
     return samples
 
 
-def check_task(task: Task, module: nn.Module, samples: list[Any], others: Sequence[object] = ()) -> Findings:
+def check_task(
+    task: Task, module: nn.Module, samples: list[Any], device: torch.device, others: Sequence[object] = ()
+) -> Findings:
     """Compute the loss of some training samples twice. Raises TaskError.
 
     Args:
+        device: The device of the module.
         others: Further objects whose changes are undone.
     """
-    with preserved_generators(), seeded(0, CPU):
-        try:
-            return _two_passes(task, module, samples, others, watches=True)
-        except TaskError as error:
-            if error.__cause__ is None:
-                raise
-            # Some operators do not support a dispatch mode. An exception of the task itself occurs again.
-            return _two_passes(task, module, samples, others, watches=False)
+    watches = True
+    with preserved_generators(), seeded(0, device), selected(device):
+        while True:
+            try:
+                return _two_passes(task, module, samples, device, others, watches=watches)
+            except TaskError as error:
+                if (cause := error.__cause__) is not None and is_out_of_memory(cause) and len(samples) > 1:
+                    samples = samples[:1]  # the training splits its batches too
+                elif cause is not None and watches:
+                    watches = False  # some operators do not support a dispatch mode; an error of the task occurs again
+                else:
+                    raise
 
 
 def _two_passes(
-    task: Task, module: nn.Module, samples: list[Any], others: Sequence[object], *, watches: bool
+    task: Task, module: nn.Module, samples: list[Any], device: torch.device, others: Sequence[object], *, watches: bool
 ) -> Findings:
     saved, roots = module.state_dict().keys(), [task, module, *others]
 
@@ -72,7 +80,7 @@ def _two_passes(
 
     def written_by_pass(rollback: Rollback) -> list[str]:
         before = [(name, each, each.shape) for name, each in entries()]
-        _check_loss(task, module, samples)
+        _check_loss(task, module, samples, device)
         after, written = dict(entries()), rollback.written()
         for name, tensor, shape in before:
             is_resized = name in after and after[name].numel() != shape.numel()
@@ -108,9 +116,9 @@ def _two_passes(
     return found
 
 
-def _check_loss(task: Task, module: nn.Module, samples: list[Any]) -> None:
+def _check_loss(task: Task, module: nn.Module, samples: list[Any], device: torch.device) -> None:
     with explained(f"two samples of task {task.name!r} do not form a batch"):
-        batch = Batch.of(task.loader.get("collate_fn", default_collate)(copied(samples)))
+        batch = Batch.of(task.loader.get("collate_fn", default_collate)(copied(samples))).to(device)
     method = "loss_and_outputs" if overrides(task, "loss_and_outputs") else "loss"
     subject = f"{method}() of task {task.name!r}"
     with explained(f"{subject} fails on two training samples"):

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
-import torch
-
 from grapevine.assembly.parts import make_optimizer
 from grapevine.assembly.training import initialize
 from grapevine.launch.tasks.results import code_of_task, loss_of, make_evaluator
@@ -23,6 +21,7 @@ from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data import SampleStream, partition_dataset
 from grapevine.training.devices import CPU
 from grapevine.training.evaluate import Cancelled
+from grapevine.training.loading import device_of_task
 from grapevine.training.replica import Replica
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -36,7 +35,7 @@ CATCH_UP_FACTOR: Final = 1.1
 
 
 class SingleMachine:
-    """The single-machine baseline.
+    """The single-machine baseline. It computes on the device of peer 0, except with `on_cpu`.
 
     Attributes:
         speed: How many batches per second the emulated machine computes.
@@ -44,9 +43,10 @@ class SingleMachine:
         nonfinite_in_a_row: The number of latest batches whose gradient was NaN or infinite.
     """
 
-    def __init__(self, config: Config, device: torch.device = CPU) -> None:
-        replica = Replica.load(config.task, config.seed).check()
-        task, data, model = replica.task, replica.train_data, replica.flatten(device)
+    def __init__(self, config: Config, *, on_cpu: bool = False) -> None:
+        device = CPU if on_cpu else device_of_task(config.task, config.device)
+        replica = Replica.load(config.task, config.seed, device=device).check()
+        task, data, model = replica.task, replica.train_data, replica.model
         self._losses: list[tuple[int, float]] = []  # (number of batches, loss after them)
         self.speed = 0.0
         self._batch_size = config.batch_size

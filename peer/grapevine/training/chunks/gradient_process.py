@@ -2,7 +2,7 @@
 
 - The process is forked before any thread of the daemon starts. So it needs no imports, and shares the memory of the data set.
 - Both processes use the same memory for the parameters [d] and for the gradient [d]. A chunk needs one message in each direction.
-- The new process can compute on a GPU, if the daemon has not used one.
+- The new process computes on the CPU, because a fork can't use the accelerator of its parent.
 - If the code of the task crashes, only this process ends. The daemon reports the error, leaves the cluster in order and exits.
 - When the daemon ends, the kernel ends this process (PR_SET_PDEATHSIG).
 - Files that the task has opened stay open in the process. Sockets and pipes of the daemon are closed.
@@ -16,13 +16,10 @@ import os
 import signal
 import stat
 import sys
-import time
 import traceback
-from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from multiprocessing import Pipe, resource_tracker
 from multiprocessing.connection import Connection
-from pathlib import Path
 from typing import Final, NoReturn
 
 import numpy as np
@@ -74,7 +71,6 @@ class GradientProcess:
         first: The indices of some samples. The new process computes their gradient at once as a test, and because the first call of each
             torch function is slow.
         num_threads: How many processor cores the new process uses.
-        device: Where it computes.
         check_seconds: How long a split check waits for an answer before `finish_start`. None means no limit.
 
     Raises:
@@ -87,10 +83,9 @@ class GradientProcess:
         model: FlatModel,
         first: Indices,
         num_threads: int = 1,
-        device: str = "cpu",
         check_seconds: float | None = None,
     ) -> None:
-        self._module, self._vector, self._gradient = model.module, model.vector, model.gradient
+        self._vector, self._gradient = model.vector, model.gradient
         self.integers = gradient_worker.integers
         self._is_testing = True  # whether the next result belongs to the first request
         self._connection, theirs = Pipe()
@@ -100,7 +95,7 @@ class GradientProcess:
         daemon = os.getpid()
         self.pid = os.fork()
         if self.pid == 0:
-            self._run(daemon, theirs, gradient_worker, num_threads, device)
+            self._run(daemon, theirs, gradient_worker, num_threads)
         theirs.close()
         self._status: int | None = None  # set when the process has exited
         self._is_loaded = False
@@ -175,29 +170,6 @@ class GradientProcess:
             raise GradientWorkerFailed(result.error)
         return Chunk(self._gradient, self._num_samples, result.loss_sum, result.is_finite)
 
-    def test(self, stalled: float, at_most: float) -> None:
-        """Check that the child process works, by waiting up to `at_most` seconds for its first gradient.
-
-        The child can deadlock if another thread held a lock during the fork. After an error, only `close` may be called.
-
-        Raises:
-            TimeoutError: If the child uses no CPU time for `stalled` seconds.
-            GradientWorkerFailed: If the task raised an exception.
-            GradientWorkerDied: If the child exited.
-        """
-        begun = since = time.monotonic()
-        used = _processor_ticks(self.pid)
-        while not self._connection.poll(0.05):
-            now, uses = time.monotonic(), _processor_ticks(self.pid)
-            if uses != used:
-                used, since = uses, now
-            if now - since > stalled:
-                raise TimeoutError
-            if now - begun > at_most:
-                return
-        self._is_testing = False
-        self.result()
-
     def _skip_test(self) -> None:
         """Discard the result of the first request, unless it has been read."""
         if self._is_testing:
@@ -238,9 +210,7 @@ class GradientProcess:
 
     # the new process
 
-    def _run(
-        self, daemon: int, connection: Connection, worker: LocalGradientWorker, num_threads: int, device: str
-    ) -> NoReturn:
+    def _run(self, daemon: int, connection: Connection, worker: LocalGradientWorker, num_threads: int) -> NoReturn:
         """Compute gradients in the new process, until the daemon ends. This process has a copy of the daemon's event loop, sockets and
         signal handlers, but must not use them."""
         try:
@@ -253,7 +223,7 @@ class GradientProcess:
                     send(connection, worker.check_split(request))
                 else:
                     assert isinstance(request, ComputeGradient)
-                    send(connection, self._compute(request, worker, device))
+                    send(connection, self._compute(request, worker))
         except (EOFError, OSError):
             os._exit(0)  # the daemon has ended
         except BaseException:
@@ -261,20 +231,15 @@ class GradientProcess:
         finally:
             os._exit(1)
 
-    def _compute(self, request: ComputeGradient, worker: LocalGradientWorker, device: str) -> GradientComputed:
-        """Compute a gradient, and write it to the shared memory. On the CPU, the worker uses this memory itself, so nothing is copied."""
+    def _compute(self, request: ComputeGradient, worker: LocalGradientWorker) -> GradientComputed:
+        """Compute a gradient, and write it to the shared memory. The worker uses this memory itself, so nothing is copied."""
         try:
-            if device != "cpu" and worker.integers is self.integers:  # the first request
-                worker.use(FlatModel(self._module.to(device)))
             if request.is_loaded:
                 worker.load(self._vector)
-                _copy(self.integers, worker.integers)
             is_test, self._is_testing = self._is_testing, False
             with worker.trial() if is_test else nullcontext():
                 chunk = worker.compute(np.array(request.indices, np.int64), request.seed, request.position)
             self._gradient.copy_(chunk.gradient)
-            if not is_test:
-                _copy(worker.integers, self.integers)
         except BaseException as error:  # the task may also call sys.exit
             return GradientComputed(0.0, False, f"{type(error).__name__}: {error}")
         return GradientComputed(chunk.loss_sum, chunk.finite)
@@ -283,20 +248,6 @@ class GradientProcess:
 def shared_vector(length: int) -> Tensor:
     """Return a zeroed vector in memory that is shared with processes forked later."""
     return map_vector(None, length)
-
-
-def _copy(values: Mapping[str, Tensor], to: Mapping[str, Tensor]) -> None:
-    for name, value in values.items():
-        to[name].copy_(value)
-
-
-def _processor_ticks(pid: int) -> int:
-    """Return the total CPU time of a process in clock ticks, or -1 if it has exited."""
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return -1
-    return int(fields[11]) + int(fields[12])
 
 
 def _detach_from_daemon(daemon: int, connection: Connection) -> None:
