@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 import torch
 from rich.console import Console
 from safetensors import safe_open
-from torch import Tensor
 
 from grapevine.checkpoints.snapshot import unpack
 from grapevine.cli.export import Mean, export_checkpoints
 from grapevine.daemon.peer import OLD_MODEL_SECONDS, Peer
 from grapevine.daemon.step_driver import StepDriver
-from grapevine.launch.tasks.observer import Observer
-from grapevine.launch.tasks.up import LocalRun
 from grapevine.shared_batch.events import Copy
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from tests.daemon.rig import TASK
@@ -121,20 +116,3 @@ def test_the_export_has_the_newest_model(tmp_path: Path) -> None:
             assert file.metadata()["rounds"] == str(active.runner.master.rounds)
 
     run_in_virtual_time(scene())
-
-
-async def test_up_saves_the_newest_model_with_the_state_of_its_peer() -> None:
-    def client(round: int) -> Mock:
-        async def snapshot(model: Tensor, timeout: float) -> int:
-            model.fill_(round)
-            return round
-
-        return Mock(snapshot=snapshot)
-
-    observer = Observer([client(5), client(40)], torch.zeros(2, 1), 0.0, shares_batches=True)
-    await observer.fetch()
-    children = [SimpleNamespace(ended=True, progress=(5, 5)), SimpleNamespace(ended=True, progress=(40, 40))]
-    run = Mock(config=Machines().config, launcher=Mock(children=children, summaries=[]))
-    LocalRun._save_model(run, observer, Mock())
-    assert run.results.save_model.call_args.args[0].item() == 40
-    assert LocalRun._rank(run, observer, 1) > LocalRun._rank(run, observer, 0)

@@ -21,7 +21,32 @@ from grapevine.training.reading import batch_reader
 from grapevine.training.replica import Replica
 from grapevine.training.task import build_model
 from tests.examples.test_examples import LIMIT_SECONDS, ROOT, needs_fashion
+from tests.launch.tasks import Signs
 from tests.training.test_reading import Pairs
+
+
+@pytest.mark.scripts
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_from_pretrained_loads_the_saved_model_with_tied_weights(is_compiled: bool, tmp_path: Path) -> None:
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    config = GPT2Config(n_layer=1, n_head=1, n_embd=16)
+
+    class Tiny(Signs):
+        def model(self) -> Any:
+            return torch.compile(GPT2LMHeadModel(config), backend="eager") if is_compiled else GPT2LMHeadModel(config)
+
+    trained: Any = GPT2LMHeadModel(config).eval()
+    vector = FlatModel(trained).vector.normal_()
+    file = open_model_file(validated({"save": str(tmp_path / "model.safetensors")}))
+    assert file
+    with closing(file):
+        file.write(pack_model(validated({}), Replica(Tiny()), vector, {}))
+    config.save_pretrained(tmp_path)
+    loaded, problems = GPT2LMHeadModel.from_pretrained(tmp_path, output_loading_info=True)
+    assert not any(problems.values())
+    assert loaded.lm_head.weight is loaded.transformer.wte.weight
+    torch.testing.assert_close(loaded(tokens := torch.arange(5)[None]).logits, trained(tokens).logits)
 
 
 @pytest.mark.scripts

@@ -1,12 +1,11 @@
-"""Tests how the loss of a running cluster is measured, and the report and the summary of a run. They must also be right if peers stop
-answering, or if the run fails."""
+"""Tests the report and the summary of a run. They must also be right if peers stop answering, or if the run fails."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar
@@ -18,17 +17,13 @@ from rich.console import Console
 from torch import Tensor
 
 from grapevine.launch.tasks.launcher import Launcher
-from grapevine.launch.tasks.observer import Observer
-from grapevine.launch.tasks.results import Results
-from grapevine.launch.tasks.up import MAX_UNANSWERED, LocalRun, _final_error
-from grapevine.monitoring.report.observation import Observation
+from grapevine.launch.tasks.up import _final_error
+from grapevine.monitoring.report.observation import Observation, RemoteModel
 from grapevine.monitoring.report.report import SIZES, Run, make_report, write_report
-from grapevine.monitoring.terminal.live import ProgressView, summary
+from grapevine.monitoring.terminal.live import summary
 from grapevine.options.config import validated
-from grapevine.system.event_loop import Background
-from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.output import OutputFile
-from grapevine.transport.client import PeerUnreachable
 
 DOCUMENTED = (Path(__file__).parents[2] / "docs" / "reference" / "report.md").read_text()
 SUMMARY = {
@@ -74,84 +69,6 @@ class SumOfModel:
 
     def metrics(self, vector: Tensor, cancelled: object = None) -> dict[str, float]:
         return {}
-
-
-class Client:
-    """Takes the place of the connection to a peer, whose model has two elements. value: the value of both elements. num_sent: how many
-    elements the peer sends before the connection breaks."""
-
-    def __init__(self, value: float) -> None:
-        self.value = value
-        self.num_sent = 2
-
-    async def close(self) -> None:
-        pass
-
-    async def snapshot(self, out: Tensor, timeout: float) -> int:
-        out[: self.num_sent] = self.value
-        if self.num_sent < 2:
-            raise PeerUnreachable("the snapshot of the peer at a:1 is incomplete")
-        return 3
-
-
-def observer(clients: Any) -> Observer:
-    return Observer(clients, torch.zeros(len(clients), 2), 0.0)
-
-
-async def test_an_incomplete_snapshot_changes_no_model_and_is_not_in_the_mean() -> None:
-    clients = [Client(1.0), Client(3.0)]
-    watching, evaluator, background = observer(clients), SumOfModel(), Background()
-    assert (await watching.observe(evaluator, background)).loss == 4.0  # type: ignore[arg-type]
-    clients[0].value, clients[1].value, clients[1].num_sent = 5.0, 9.0, 1
-    assert (await watching.observe(evaluator, background)).loss == 10.0  # type: ignore[arg-type]
-    assert watching.answered == [0]
-    assert watching.models.tolist() == [[5.0, 5.0], [3.0, 3.0]]
-
-
-async def test_the_mean_has_no_quarantined_or_nonfinite_replica() -> None:
-    watching = observer([*map(Client, (torch.nan, 100.0, 1.0, 3.0))])
-    watching.statuses = [Mock(findings=[Mock(peer=1, verdict="quarantined", text="")])] * 4
-    await watching.fetch()
-    torch.testing.assert_close(watching.mean(), torch.full((2,), 2.0))
-
-
-async def test_a_run_continues_if_all_peers_are_late_with_their_status() -> None:
-    """That happens on a busy machine. The peers are lost only if they do not send their models either."""
-    watching = observer([client := Client(1.0)])
-    watching.statuses, watching.unanswered[0] = [None], MAX_UNANSWERED
-    await watching.fetch()
-    assert watching.answered == [0]
-
-    config = validated({"save": "none"})
-    view = ProgressView(Console(quiet=True), config)
-    run = LocalRun(Results(config, view), view)
-    run.launcher.children.append(Mock(peer=0, ended=False, has_final_model=None))
-    assert not run._all_finished(watching)
-
-    client.num_sent = 0
-    with pytest.raises(PeerUnreachable):
-        await watching.fetch()
-
-
-async def test_an_error_of_the_task_during_an_evaluation_is_reported_in_one_sentence() -> None:
-    with pytest.raises(Fatal, match="ArithmeticError: no flux") as fatal:
-        await observer([Client(1.0)]).observe(SumOfModel(ArithmeticError("no flux")), Background())  # type: ignore[arg-type]
-    assert fatal.value.code is ExitCode.TASK
-
-
-async def test_an_unexpected_error_of_the_observer_is_raised() -> None:
-    class Broken(Observer):
-        async def refresh_statuses(self) -> None:
-            raise ZeroDivisionError("a bug of ours")
-
-    clients: Any = [Client(1.0)]
-    watching, ready = Broken(clients, torch.zeros(1, 2), 0.0), Mock(loss=SumOfModel().loss, busy_seconds=0.0)
-    config = validated({"eval_every": 1000.0, "save": "none"})
-    view = ProgressView(Console(quiet=True), config)
-    run = LocalRun(Results(config, view), view)
-    async with asyncio.timeout(10):
-        with pytest.raises(ZeroDivisionError):
-            await run.train(watching, ready)
 
 
 def test_a_run_without_any_summary_is_an_error() -> None:
@@ -251,6 +168,16 @@ def test_a_peer_that_missed_the_last_evaluation_has_no_loss_in_the_report() -> N
     assert (report["train_loss"], report["samples"], report["rounds"], report["error"]) == (2.0, 160, 7, None)
     assert (report["rounds_by_reason"], report["edges_lost"]) == ({"quota": 14}, {"link_down": 2})
     assert "160" in summary_text(report)
+
+
+def test_the_report_evaluates_models_that_stay_in_their_peers() -> None:
+    evaluator = Mock(sizes={}, accuracy=lambda *_: None, metrics=lambda *_: {})
+    evaluator.loss = lambda model, _: 10.0 + model.peer if isinstance(model, RemoteModel) else float(model.sum())
+    remote = {0: RemoteModel(None, 1.0), 1: RemoteModel(1, 7.0)}
+    ended = replace(run(None, [{**SUMMARY, "peer": 0}, SUMMARY], {}), final=torch.ones(2), remote=remote)
+    report = make_report(ended, evaluator)
+    rows = [(each["train_loss"], each["consensus_distance"]) for each in (report, *report["peers"])]
+    assert rows == [(2.0, 5.0), (2.0, 1.0), (11.0, 7.0)]
 
 
 def test_if_the_final_evaluation_fails_only_a_failed_run_has_a_report_without_losses() -> None:

@@ -79,7 +79,7 @@ class FinalState:
     async def _own(self) -> dict[str, Any]:
         try:
             state = await asyncio.to_thread(self._replica.state_dict, only_module=self._is_private)
-            return state and state | {"integers": deepcopy(self._replica.model.integers)}
+            return state and state | {"integers": deepcopy(self._replica.integers)}
         except TaskError as error:
             log.warning("each peer saves its own state of the task: %s", error, extra=event("state-not-saved"))
             return {}
@@ -91,7 +91,7 @@ class FinalState:
                 packed = await donor.ask_script(
                     question, PROGRESS_BYTES if question == PROGRESS else VARIABLE_BYTES, timeout
                 )
-            tree = await asyncio.to_thread(unpack_tree, bytes(packed))
+            tree = await asyncio.to_thread(unpack_tree, packed, copy=False)
             if not (isinstance(tree, dict) and isinstance(tree.get("integers", {}), dict)):
                 raise BadSnapshot("is not the state of a task")
             return tree

@@ -8,7 +8,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import replace
 
 from torch import Tensor
@@ -62,7 +62,8 @@ log = logging.getLogger("grapevine.peer")
 LAST_ROUND_SECONDS = 2.0
 #: After this time, such a round no longer waits for its batch, because the trainer may hang.
 LAST_BATCH_SECONDS = 15.0
-#: How long the trainer may need to finish its chunk at the end of the training. After that, the peer no longer waits for its thread.
+#: How long the trainer may need to finish its chunk at the end of the training, or at least twice its usual time for that. After that, the
+#: peer no longer waits for its thread.
 TRAINER_SECONDS = 10.0
 #: The same, if the trainer hangs or a stop has no time left.
 HUNG_TRAINER_SECONDS = 1.0
@@ -109,6 +110,7 @@ class Peer(BasePeer):
         self.split: Split | None = None
         self._trainer_stopped = self._had_extra_round = self._was_overtaken = self._was_behind = False
         self._fates: Counter[str] = Counter()  # chunks by what happened to them; only the trainer's thread writes it
+        self._num_passes = 0  # of a task's trainer, which also writes it
         self._time_limit: asyncio.TimerHandle | None = None
         self._last_round: asyncio.TimerHandle | None = None  # cancels the current round after a request to stop
         self._stopped_at = math.inf
@@ -135,6 +137,7 @@ class Peer(BasePeer):
         self.totals, self.exchanges = self.runner.totals, self.runner.exchanges
         control.on_membership, control.on_broadcast = self.runner.update_view, self.runner.free_memory
         self.snapshots: Snapshots = Snapshots(config, parts, control, self.runner, self.seconds)
+        self.snapshots.checkpoints = self._checkpoints
         self.after_round: Callable[[], Awaitable[None]] = self.snapshots.copy_if_behind
         self._joining = JoiningWithState(config, parts, control, self._checkpoints, self.snapshots, begins=begins)
         self.fault_watch.keep_checkpoints = self._keep_checkpoints
@@ -170,7 +173,9 @@ class Peer(BasePeer):
 
     def _make_end(self) -> TaskEnd:
         control, steps = self.control, self._task_steps
-        end = TaskEnd(self.config, self.parts, control, self.runner, self.partitions, self._end_with_run)
+        end = TaskEnd(
+            self.config, self.parts, control, self.runner, self.partitions, self._end_with_run, self._checkpoints.drain
+        )
 
         def see_records() -> None:
             self.runner.update_view()
@@ -279,9 +284,10 @@ class Peer(BasePeer):
             for running in (following, self._time_limit, self._last_round):
                 if running is not None:
                     running.cancel()
-            if self.stop_reason and self._fatal is None:
-                await self._save_at_stop()
-            await self._stop_trainer()
+            with nullcontext() if self.end is None else self.end.busy():
+                if self.stop_reason and self._fatal is None:
+                    await self._save_at_stop()
+                await self._stop_trainer()
             # The trainer has computed the gradients of these samples, but no finished round contains them. Count them as abandoned.
             trainer.revoke(trainer.samples.applied - self.runner.totals.samples)
 
@@ -427,7 +433,7 @@ class Peer(BasePeer):
     def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
         if self.parts.task is not None and not is_complete:
             self._stopped_at = at = min(self._stopped_at, self._loop.time())
-            self._checkpoints.stop_by = at + stopping.CHECKPOINT_SECONDS + self._write_seconds
+            self._checkpoints.stop_by = at + stopping.CHECKPOINT_SECONDS + self._checkpoint_seconds
             self.monitor.scrape_by = at + stopping.SCRAPE_SECONDS
         self._evaluation.cancel()  # the last round may need the module
         super().request_stop(reason, is_complete=is_complete, has_failed=has_failed)
@@ -435,7 +441,12 @@ class Peer(BasePeer):
     @property
     def stop_seconds(self) -> float:
         """How long a task's peer may need from `request_stop` until it has written its checkpoint and its model."""
-        return stopping.EXIT_SECONDS + 2 * self._write_seconds
+        return stopping.EXIT_SECONDS + self._checkpoint_seconds + self._write_seconds
+
+    @property
+    def _checkpoint_seconds(self) -> float:
+        """The time that a slow disk needs for a checkpoint that is being written, and for the last one."""
+        return 2 * self.snapshots.typical_bytes / stopping.SLOW_DISK_BYTES * self._checkpoints.are_written
 
     @property
     def _write_seconds(self) -> float:
@@ -452,7 +463,10 @@ class Peer(BasePeer):
     def _cut_last_batch(self) -> None:
         if not self.runner.is_state_whole:
             self.runner.cut_batch()
-        self._last_round = self._loop.call_later(CHECKPOINT_AT_STOP_SECONDS - LAST_BATCH_SECONDS, self._interrupt)
+        # The deadlines of a stop grow with the model, and a slow round may use a part of that time.
+        more = min(self.runner.totals.typical_round_seconds, self._write_seconds / 2)
+        seconds = CHECKPOINT_AT_STOP_SECONDS - LAST_BATCH_SECONDS + more
+        self._last_round = self._loop.call_later(seconds, self._interrupt)
 
     def _interrupt(self) -> None:
         self.runner.request_stop()
@@ -461,6 +475,7 @@ class Peer(BasePeer):
         await self._stop_trainer()
         if self.end is not None:
             self.end.means.close()
+            self.end.means.received = None
         await super()._leave()
         await self._checkpoints.finish()
         self._checkpoints.close()
@@ -478,7 +493,9 @@ class Peer(BasePeer):
         if self._trainer_stopped:
             return
         self._trainer_stopped = True
-        left = min(self._stopped_at + CHECKPOINT_AT_STOP_SECONDS - self._loop.time(), TRAINER_SECONDS)
+        usual = min(2 * self.parts.trainer.seconds[0] / max(self._num_passes, 1), self.config.round_timeout)
+        longest = max(usual, TRAINER_SECONDS) if self._num_passes else TRAINER_SECONDS
+        left = min(self._stopped_at + CHECKPOINT_AT_STOP_SECONDS - self._loop.time(), longest)
         seconds = HUNG_TRAINER_SECONDS if "trainer_hung" in self.health.problems else max(left, HUNG_TRAINER_SECONDS)
         stopped = stopping.detached(self.parts.trainer.stop, seconds)
         await self._evaluation.stop()
@@ -494,6 +511,7 @@ class Peer(BasePeer):
         if self._spans is not None:
             self._spans.chunk(event)
         if event.verdict is not None:
+            self._num_passes += 1
             carried = event.staleness and event.verdict is Verdict.COUNTED
             self._fates["carried" if carried else _FATES[event.verdict]] += event.num_chunks
         is_awaited = self.config.in_flight == "drain" or event.num_samples >= self.config.batch_size
@@ -520,7 +538,7 @@ class Peer(BasePeer):
 
     def load_final_state(self) -> None:
         """After the training, give the replica the state of `final_model`. This blocks. Raises TaskError."""
-        _, integers = self.final_model()
+        integers = final[1] if (final := self.end and self.end.model()) else self.parts.integers
         self.replica.end_training()
         self.replica.load_state_dict(self.end.final_state.state if self.end and self.outcome else {}, integers)
 

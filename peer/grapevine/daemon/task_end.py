@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import torch
@@ -43,7 +43,7 @@ from grapevine.transport.codec import AFTER_ALL_ROUNDS
 
 #: The longest pause between two checks of the records, once the end has begun.
 CHECK_SECONDS: Final = 0.25
-#: Peers wait at least this long for one that makes no progress, because it may be writing its last checkpoint.
+#: Peers wait at least this long for one that publishes no progress.
 MIN_PATIENCE_SECONDS: Final = 30.0
 #: The stop reason of a peer whose training another peer has ended.
 COMPLETE: Final = "the training is complete"
@@ -71,6 +71,7 @@ class TaskEnd(FinalModel):
 
     Args:
         stop: Ends the training of this peer with a reason, because the run is complete.
+        drain: Waits until a checkpoint has freed its copy of the state, so that the mean does not add to that memory.
 
     Attributes:
         final_state: The state of the final model that is not in its vector.
@@ -88,8 +89,10 @@ class TaskEnd(FinalModel):
         runner: RoundRunner,
         partitions: PartitionWatch,
         stop: Callable[[str], None],
+        drain: Callable[[], Awaitable[None]],
     ) -> None:
-        self._config, self._parts, self._stop = config, parts, stop
+        self._config, self._parts, self._stop, self._drain = config, parts, stop, drain
+        self._is_busy = False
         self._size, self._server = len(runner.master.params), parameter_server_of(config)
         one = not has_replicas(config) or isinstance(parts.algorithm, RingAlgorithm)
         ending = TaskEnding(max(config.round_timeout, MIN_PATIENCE_SECONDS), self._server, has_one_model=one)
@@ -165,13 +168,23 @@ class TaskEnd(FinalModel):
                 # A finished peer exchanges no more counts, so the local sample clock would lag.
                 self._stop(f"{self._config.max_samples:,} samples are done")
 
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Count a `with` block as progress, unless the trainer hangs. The block must have its own deadlines."""
+        self._is_busy = True
+        try:
+            yield
+        finally:
+            self._is_busy = False
+
     async def keep_publishing(self) -> None:
         """Publish this peer's progress during the end, so that the others keep waiting. Never returns."""
         await self._has_begun.wait()
         while True:
             samples = self._runner.totals.samples
             await asyncio.sleep(self._ending.patience / 4)
-            if self._is_transferring or self.final_state.num_transfers or self._runner.totals.samples > samples:
+            is_working = self._runner.totals.samples > samples or (self._is_busy and not is_hung(self._members.own))
+            if is_working or self._is_transferring or self.final_state.num_transfers:
                 self._publish(loop=self._own._replace(rounds=self._own.rounds + 1))
 
     async def check_target(self, loss_of: Callable[[Tensor], Awaitable[float]], seconds: float) -> None:
@@ -189,6 +202,7 @@ class TaskEnd(FinalModel):
             await unless_stopped(self._has_finished, self._try_target(loss_of, seconds))
 
     async def _try_target(self, loss_of: Callable[[Tensor], Awaitable[float]], seconds: float) -> None:
+        await self._drain()
         others = self._peers().keys() - {self._control.peer}
         model = await (self._copy(0) if self._has_one_model else self._average(others, 0))
         outcome = self._outcome(is_early=True)._replace(target_loss=self.limits.target_loss, seconds=seconds)
@@ -204,6 +218,8 @@ class TaskEnd(FinalModel):
         """Get the final model, and wait until no other peer needs this one. Raises Fatal if the peers that could supply it are lost."""
         self._has_finished.set()
         await self._announce_end()
+        with self.busy():
+            await self._drain()
         peer, ending = self._control.peer, self._ending
         while True:
             self.changed.clear()
@@ -307,10 +323,20 @@ class TaskEnd(FinalModel):
         return mean
 
     async def _copy(self, round: int) -> Tensor:
-        model, integers = (await self._runner.snapshot())[1], pack_integers(self._parts.integers)
-        return await self._runner.off_loop(lambda: torch.cat([model, integers])) if len(integers) else model
+        master, integers = self._runner.master, pack_integers(self._parts.integers)
+
+        def copy() -> Tensor:
+            model = zeros(self._size + len(integers))
+            model[self._size :] = integers
+            with master.lock:
+                model[: self._size] = master.params
+            return model
+
+        return await self._runner.off_loop(copy)
 
     async def _read(self, place: slice, round: int) -> Tensor:
+        if not place.start:
+            await self._drain()
         try:
             async with asyncio.timeout(self._ending.patience):
                 piece = await super()._read(place, round)

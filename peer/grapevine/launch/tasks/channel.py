@@ -43,6 +43,11 @@ class Channel:
             if data is not None:
                 self._writer.write(data.view(torch.uint8).numpy().data)
 
+    async def drain(self) -> None:
+        """Wait until the other process has read most of the sent messages, or has ended."""
+        with suppress(OSError):
+            await self._writer.drain()
+
     async def messages(self) -> AsyncIterator[tuple[str, Any]]:
         """Yield the kind and the content of each message, until the other process closes the connection."""
         with suppress(EOFError, OSError):
@@ -50,7 +55,7 @@ class Channel:
                 message = json.loads(await self._reader.readuntil())
                 if "bytes" in message:
                     message["content"]["data"] = await self._read(message["bytes"])
-                yield message["kind"], message["content"]
+                yield message["kind"], message.pop("content")
 
     async def _read(self, size: int) -> Tensor:
         data = torch.empty(size, dtype=torch.uint8)

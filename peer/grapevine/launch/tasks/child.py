@@ -1,7 +1,7 @@
 """Run one peer of a local cluster in a process that the launcher has forked.
 
-The peer sends the fields of `launcher.Child` (channel.py), and the launcher sends: addresses, request, cancel, stop, exit. After its
-training, the peer answers requests until `exit`. If the connection breaks, the launcher has ended, and the peer stops too.
+The peer sends the fields of `launcher.Child` (channel.py), and the launcher sends: addresses, request, cancel, drop, stop, exit. After
+its training, the peer answers requests until `exit`. If the connection breaks, the launcher has ended, and the peer stops too.
 """
 
 from __future__ import annotations
@@ -13,18 +13,16 @@ import signal
 import socket
 import time
 from collections.abc import Mapping, Sequence
-from typing import Final
-
-import torch
-from torch import Tensor
+from typing import Final, NoReturn
 
 from grapevine.daemon.peer import BoundPorts, Peer
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
 from grapevine.launch.tasks.channel import Channel
+from grapevine.launch.tasks.model_service import METHODS, ModelService
 from grapevine.launch.tasks.replica_service import ReplicaService
 from grapevine.monitoring.report.model_file import expected_bytes
-from grapevine.system.event_loop import STOPPING, add_signal_handler, run_loop
+from grapevine.system.event_loop import STOPPING, add_signal_handler, first_of, run_loop
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.own_process import exit_at_once
@@ -33,8 +31,8 @@ from grapevine_topology import Solutions, reuse_solutions
 
 log = logging.getLogger("grapevine.cluster")
 
-#: The request with which the launcher fetches the model on which the peers have agreed.
-FINAL_MODEL: Final = b"final model"
+#: The interval of the heartbeats to the launcher.
+HEARTBEAT_SECONDS: Final = 0.5
 
 
 async def _run(slot: Slot, end: socket.socket) -> ExitCode:
@@ -45,8 +43,9 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
         async with open_peer(slot, Peer, warns=slot.number == 0) as peer:
             channel.send("model", _describe_model(peer))
             addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
-            reading = asyncio.create_task(_obey(peer, channel, addresses), name="launcher")
-            answer_peer = peer.answer
+            models = ModelService(peer, channel)
+            obeying = first_of(_obey(peer, channel, models, addresses), _send_heartbeats(peer, channel))
+            reading = asyncio.create_task(obeying, name="launcher")
 
             async def address_book(bound: BoundPorts) -> Mapping[int, str]:
                 channel.send("metrics_port", bound.metrics_port)
@@ -61,13 +60,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
                 channel.send("split", peer.split)
                 channel.send("has_final_model", peer.outcome is not None)
 
-            async def final_model(question: bytes) -> Tensor | None:
-                return (
-                    peer.final_model()[0].view(torch.uint8) if question == FINAL_MODEL else await answer_peer(question)
-                )
-
             peer.on_start.append(training)
-            peer.answer = final_model
             peer.on_finished = finished
             peer.fault_watch.is_repeating = lambda: any(j < peer.peer for j in peer.control.coordination.connected())
             summary = await peer.run(address_book, linger=True)
@@ -78,6 +71,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
         channel.send("fatal", (int(fatal.code), fatal.message))
         code = fatal.code
     if reading is not None:
+        models.has_ended = True
         channel.send("progress", peer.replica.model.progress)
         await reading
     await channel.close()
@@ -95,11 +89,20 @@ def _describe_model(peer: Peer) -> dict[str, object]:
         "file_bytes": num_bytes,
         "fingerprint": peer.parts.fingerprint,
         "lr": peer.replica.lr,
+        "stop_seconds": peer.stop_seconds,
+        "memory": peer.parts.memory,
         "workload": peer.parts.algorithm.state.plan.workload._asdict(),
     }
 
 
-async def _obey(peer: Peer, channel: Channel, addresses: asyncio.Future[Sequence[str]]) -> None:
+async def _send_heartbeats(peer: Peer, channel: Channel) -> NoReturn:
+    while True:
+        await asyncio.sleep(HEARTBEAT_SECONDS)
+        channel.send("is_hung", "trainer_hung" in peer.health.problems)
+        await channel.drain()
+
+
+async def _obey(peer: Peer, channel: Channel, models: ModelService, addresses: asyncio.Future[Sequence[str]]) -> None:
     """Handle the messages of the launcher.
 
     Args:
@@ -113,20 +116,27 @@ async def _obey(peer: Peer, channel: Channel, addresses: asyncio.Future[Sequence
 
     add_signal_handler(signal.SIGTERM, stop, "SIGTERM")
     exit_after_sigterm(peer.stop_seconds)
-    service = ReplicaService(peer.config, peer.replica)
+    service = ReplicaService(peer.config, peer.replica, lambda: peer.runner.master.params)
     peer.health.watch("evaluation", service.current_work)
     async for kind, content in channel.messages():
         if kind == "exit":
-            return
+            break
         if kind == "stop":
             stop(**content)
+        elif kind == "request" and content["method"] in METHODS:
+            models.start(content)
+        elif kind == "drop":
+            models.drop()
         elif kind == "request":
             service.start(content, channel)
         elif kind == "cancel":
             service.cancel(content)
         elif kind == "addresses" and not addresses.done():
             addresses.set_result(content)
-    stop("the launcher has ended")
+        del content  # it may contain a model
+    else:
+        stop("the launcher has ended")
+    await service.close()
 
 
 def child_main(slot: Slot, end: socket.socket, solved: Solutions) -> None:

@@ -6,13 +6,16 @@ Each peer listens on a free port and reports it to the launcher, which then send
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from multiprocessing.process import BaseProcess
-from typing import Any
+from typing import Any, NoReturn
+
+from torch import Tensor
 
 from grapevine.assembly.parts import make_schedule, parameter_server_of
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
@@ -31,8 +34,8 @@ from grapevine_topology import solutions
 
 log = logging.getLogger("grapevine.cluster")
 
-#: How many seconds a peer that trains has to stop, before the launcher kills it. A stopping peer may wait until its trainer has finished a
-#: chunk, until its neighbours have announced their exit, and until a neighbour has read its data. Closing the connections and ending the
+#: How many seconds a silent or hung peer has to stop, before the launcher kills it. A stopping peer may wait until its trainer has finished
+#: a chunk, until its neighbours have announced their exit, and until a neighbour has read its data. Closing the connections and ending the
 #: process takes about 3 s more. The limit is twice the sum, because all peers share the cores of this host.
 STOP_SECONDS = 2 * (TRAINER_SECONDS + GOODBYE_SECONDS + READ_SECONDS + 3.0)
 #: How many seconds a peer has to stop if it does not train yet. The limit is low, because a peer that loads its data does not react to
@@ -45,6 +48,10 @@ ERROR_SECONDS = 5.0
 KILL_SECONDS = 5.0
 #: How many seconds the launcher waits before it checks again whether a process has ended that has closed its connection.
 EXIT_SECONDS = 0.01
+#: After this many seconds without a heartbeat, the launcher observes the run without a peer, until that sends a message again.
+SILENT_SECONDS = 10.0
+#: Silence is counted in steps of this many seconds. So the time in which the launcher itself does not run does not count.
+TICK_SECONDS = 0.25
 
 
 @dataclass(slots=True)
@@ -54,9 +61,10 @@ class Child:
     Attributes:
         ready_at: The (monotonic) time at which the peer began to train.
         resumed: A text about the earlier run that the peer continues.
-        model: The sizes, the fingerprint, the learning rate and the `Workload` of its model, once it has loaded the task.
-        reply: Its answer to the last request (replica_service.py).
-        alive_at: The (monotonic) time of its last heartbeat during a request.
+        model: The sizes, the fingerprint, the learning rate, the `Workload` and the time for a stop, once it has loaded the task.
+        reply: Its answer to the last request (model_service.py, replica_service.py).
+        is_hung: Its heartbeat: whether a pass or an optimizer step has made no progress for `--round-timeout`.
+        silence: The seconds since its last message.
         progress: `FlatModel.progress`, its last message about the training.
         split: The fields of its `Split`, if it has no common model with the other peers.
         has_final_model: Whether it has the model on which the peers have agreed. None until its part in the run is over.
@@ -78,7 +86,8 @@ class Child:
     summary: Mapping[str, Any] | None = None
     model: Mapping[str, Any] = field(default_factory=dict)
     reply: dict[str, Any] = field(default_factory=dict)
-    alive_at: float = 0.0
+    is_hung: bool = False
+    silence: float = 0.0
     progress: Sequence[int] = ()
     split: tuple[Sequence[int], str, bool] | None = None
     has_final_model: bool | None = None
@@ -92,11 +101,18 @@ class Child:
     def can_answer(self) -> bool:
         return bool(self.model) and not self.is_released
 
+    @property
+    def is_silent(self) -> bool:
+        return self.silence > SILENT_SECONDS
+
+    def send(self, kind: str, content: object = None, data: Tensor | None = None) -> None:
+        if self.channel is not None:
+            self.channel.send(kind, content, data)
+
     def release(self) -> None:
         """Let the process of a peer that has ended exit."""
         self.is_released = True
-        if self.channel is not None:
-            self.channel.send("exit", None)
+        self.send("exit")
 
     @property
     def died(self) -> bool:
@@ -122,6 +138,12 @@ class Launcher:
     children: list[Child] = field(default_factory=list)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     _stopping: bool = False
+    _numbers: Iterator[int] = field(default_factory=itertools.count)
+
+    @property
+    def patience(self) -> float:
+        """The seconds of silence after which the launcher gives up a peer that it can't do without."""
+        return max(self.config.round_timeout, STOP_SECONDS)
 
     def spawn(self, cancelled: Callable[[], bool] = lambda: False, *, only_first: bool = False) -> list[Child]:
         """Start the processes of the missing peers and return them. This blocks until the fork server has imported torch.
@@ -168,10 +190,12 @@ class Launcher:
         self._send("addresses", [child.address for child in self.children])
 
     async def wait_until_ready(self) -> float:
-        """Wait until every peer trains. Return the (monotonic) time at which the last peer began. Raise Fatal if a peer fails, or after
-        --start-timeout."""
-        seconds = self.config.start_timeout + 10.0
-        if not await self.until(lambda: self._have("ready_at"), seconds):
+        """Wait until every peer trains. Return the (monotonic) time at which the last peer began. Raise Fatal if a peer fails or is silent.
+
+        The peers apply --start-timeout themselves. It does not cover the time in which they load their checkpoints."""
+        seconds = max(self.config.start_timeout, self.patience)
+        await self.until(lambda: self._have("ready_at") or any(child.silence > seconds for child in self.children))
+        if not self._have("ready_at"):
             raise Fatal(ExitCode.ABSENT, f"not every peer is ready after {seconds:g} s; raise --start-timeout")
         return max(child.ready_at or 0.0 for child in self.children)
 
@@ -184,6 +208,10 @@ class Launcher:
     def splits(self) -> list[Split]:
         """The reports of the peers that ended without a common model."""
         return [Split((*child.split[0],), *child.split[1:]) for child in self.children if child.split]
+
+    def running(self) -> list[int]:
+        """Return the peers that have not ended."""
+        return [child.peer for child in self.children if not child.ended]
 
     def holders(self) -> list[int]:
         """Return the peers that have the final model. A partitioned run has none."""
@@ -214,15 +242,24 @@ class Launcher:
         """Stop all peers, and kill those that do not end in time. The others still answer requests. Idempotent.
 
         Args:
+            seconds: The time for a silent or hung peer. A healthy one also gets the time to finish its step and write its checkpoint.
             is_complete: Whether the training has reached its goal.
         """
         self._stopping = True
-        if any(child.ready_at is None and not child.ended for child in self.children):
-            seconds = min(seconds, STOP_SECONDS_BEFORE_TRAINING)
+        is_starting = any(child.ready_at is None and not child.ended for child in self.children)
+        seconds, waited = min(seconds, STOP_SECONDS_BEFORE_TRAINING) if is_starting else seconds, 0.0
+
+        def is_overdue(child: Child) -> bool:
+            most = seconds + self.config.round_timeout + child.model.get("stop_seconds", 0.0)
+            return waited >= seconds and (is_starting or child.is_hung or child.silence >= seconds or waited >= most)
+
         self._send("stop", {"reason": reason, "is_complete": is_complete})
-        if not await self.until(self._all_ended, seconds):
-            self.kill([child for child in self.children if not child.ended])
-            await self.until(self._all_ended, KILL_SECONDS)
+        while not await self.until(self._all_ended, TICK_SECONDS):
+            waited += TICK_SECONDS
+            if all(map(is_overdue, left := [child for child in self.children if not child.ended])):
+                self.kill(left)
+                await self.until(self._all_ended, KILL_SECONDS)
+                return
 
     async def stop(self, reason: str, seconds: float = STOP_SECONDS) -> None:
         """Stop all peers, and end their processes. Idempotent."""
@@ -242,10 +279,31 @@ class Launcher:
             if child.ended and child.can_answer:
                 child.release()
 
-    async def wait_for_error(self) -> None:
-        """Call this when no peer answers any more. If an error message arrives that explains why, raise it as Fatal."""
+    async def check_answering(self) -> None:
+        """Call this when no peer has sent its model. Raise Fatal if a peer has failed, or if all have ended or been silent for long."""
         await self.until(lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS)
         self.check()
+        if self._all_ended():
+            raise Fatal(ExitCode.LOST, "all peers have ended before the run was complete")
+        if all(child.ended or child.silence > self.patience for child in self.children):
+            raise Fatal(ExitCode.LOST, f"no peer has answered for {self.patience:g} s")
+
+    async def ask(
+        self, child: Child, request: Mapping[str, Any], gives_up: Callable[[], bool], data: Tensor | None = None
+    ) -> dict[str, Any] | None:
+        """Send a request to a peer, and return its reply. Return None if its process ends first, or `gives_up` returns True."""
+        if not child.can_answer or gives_up():
+            return None
+        number, reply = next(self._numbers), None
+        child.send("request", {**request, "number": number}, data)
+        try:
+            await self.until(lambda: child.reply.get("number") == number or not child.can_answer or gives_up())
+            if child.reply.get("number") == number:
+                reply, child.reply = child.reply, {}
+            return reply
+        finally:
+            if reply is None:
+                child.send("cancel", number)
 
     def _all_ended(self) -> bool:
         return all(child.ended for child in self.children)
@@ -272,25 +330,34 @@ class Launcher:
 
     def _send(self, kind: str, content: object) -> None:
         for child in self.children:
-            if child.channel is not None:
-                child.channel.send(kind, content)
+            child.send(kind, content)
 
     async def _watch(self, child: Child) -> None:
         """Handle the messages of a process until it has ended."""
         child.channel = await Channel.open(child.end)
+        counting = asyncio.create_task(self._count_silence(child))
         try:
             async for kind, content in child.channel.messages():
+                child.silence = 0.0
                 setattr(child, kind, Fatal(ExitCode(content[0]), content[1]) if kind == "fatal" else content)
                 if kind == "progress":
                     self._note_end(child)
                 self.changed.set()
             child.is_released = True
+            self.changed.set()
             while child.process.is_alive():  # noqa: ASYNC110  # not every event loop can wait for a process
                 await asyncio.sleep(EXIT_SECONDS)
         finally:
+            counting.cancel()
             await child.channel.close(flushes=False)
         if not child.ended:
             self._note_end(child)
+
+    async def _count_silence(self, child: Child) -> NoReturn:
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            child.silence += TICK_SECONDS
+            self.changed.set()
 
     def _note_end(self, child: Child) -> None:
         child.ended = True

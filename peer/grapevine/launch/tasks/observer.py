@@ -1,140 +1,121 @@
-"""Measure the training loss of a running cluster: fetch the models of all peers over gRPC, and evaluate their mean."""
+"""Measure the training loss of a running cluster: average the models of all peers piece by piece, and evaluate their mean.
+
+Each peer holds a copy of its model meanwhile (model_service.py). The launcher holds only the mean, for any number of peers.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Final
 
 import torch
 from torch import Tensor
 
-from grapevine.gossip.core.algorithm import is_finite
-from grapevine.launch.tasks.child import FINAL_MODEL
+from grapevine.assembly.parts import parameter_server_of
+from grapevine.launch.tasks.last_model import LastModel
+from grapevine.launch.tasks.launcher import SILENT_SECONDS, Launcher
 from grapevine.launch.tasks.results import loss_of
-from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of
+from grapevine.monitoring.report.observation import Observation, RemoteModel, model_of, root_mean_square
 from grapevine.monitoring.terminal.table import findings_in
-from grapevine.system.event_loop import Background, IsCancelled
+from grapevine.system.event_loop import Background
 from grapevine.training.evaluate import Evaluates
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import StatusReply
 
-#: How many seconds a peer has to send its model.
-FETCH_SECONDS = 10.0
+#: The pieces that the launcher requests at the same time have this many elements together.
+ELEMENTS: Final = 1 << 19
 
 
-@dataclass(slots=True)
 class Observer:
-    """Fetches the models of all peers of a cluster, and evaluates their mean.
+    """Fetches the models of all peers of a cluster, and evaluates their mean. It waits for a peer as long as that is alive and not hung.
+
+    Args:
+        clients: The connections to all peers, in the order of their ids.
+        size: The number of elements in the model, d.
+        ready_at: The (monotonic) time at which training began.
 
     Attributes:
-        clients: The connections to all peers, in the order of their ids.
-        models: [n, d] The newest complete model of each peer, in the same order; the row of a peer that never answered has no meaning.
-        ready_at: The (monotonic) time at which training began.
         answered: The healthy peers that sent their model in the last `fetch`. Only these are averaged.
         statuses: The newest status of each peer.
         shares_batches: Whether training is synchronous. Then only the peer with the most steps is in `answered`, because others may lag.
-        final: The model [d] on which the peers have agreed at their limit.
+        is_final: Whether `mean` is the model on which the peers have agreed at their limit.
     """
 
-    clients: Sequence[PeerClient]
-    models: Tensor
-    ready_at: float
-    parameter_server: int | None = None
-    shares_batches: bool = False
-    final: Tensor | None = None
-    answered: list[int] = field(default_factory=list)
-    _reached: list[int] = field(default_factory=list)
-    curve: list[Observation] = field(default_factory=list)
-    statuses: list[StatusReply | None] = field(default_factory=list)
-    #: For each peer, how many of its last status requests in a row got no answer.
-    unanswered: Counter[int] = field(default_factory=Counter)
-    _incoming: Tensor = field(init=False)
+    def __init__(self, launcher: Launcher, clients: Sequence[PeerClient], size: int, ready_at: float) -> None:
+        self.clients, self.shares_batches = clients, launcher.config.method.shares_batches
+        self.answered: list[int] = []
+        self.curve: list[Observation] = []
+        self.statuses: list[StatusReply | None] = []
+        self.is_final = False
+        self._launcher, self._ready_at, self._server = launcher, ready_at, parameter_server_of(launcher.config)
+        self._model = LastModel(size)
+        self._distances: dict[int, float] = {}
 
-    def __post_init__(self) -> None:
-        self._incoming = torch.empty_like(self.models)
+    async def fetch(self, peers: Collection[int]) -> tuple[float, float] | None:
+        """Average the models of those of these peers that answer. If none does, return None and keep the last mean.
 
-    async def fetch(self, timeout: float = FETCH_SECONDS) -> tuple[float, float]:
-        """Fetch the models of all peers that answer. Raise PeerUnreachable if no peer answers.
-
-        Return how many seconds after the beginning of the training the models were fetched, and the mean round of the peers. If there is a
+        Return how many seconds after the beginning of the training the models were copied, and the mean round of the peers. If there is a
         parameter server, the second value is the round of the parameter server."""
-        fetched_at = [0.0] * len(self.clients)
-        has_status = any(status is not None for status in self.statuses)
-
-        async def fetch(i: int) -> int:
-            if has_status and self.statuses[i] is None:
-                # Request no model until the peer answers a status request again. If none has answered, this host may only be busy.
-                raise PeerUnreachable(f"peer {i} does not answer")
-            round = await self.clients[i].snapshot(self._incoming[i], timeout=timeout)
-            # Copied only when it is complete, so `models` never has a part of a model.
-            self.models[i].copy_(self._incoming[i])
-            fetched_at[i] = time.monotonic()
-            return round
-
-        answers = await asyncio.gather(*map(fetch, range(len(self.clients))), return_exceptions=True)
-        rounds = {i: answer for i, answer in enumerate(answers) if isinstance(answer, int)}
-        failures = [answer for answer in answers if isinstance(answer, BaseException)]
-        unexpected = [failure for failure in failures if not isinstance(failure, PeerUnreachable)]
-        if unexpected or not rounds:
-            raise (unexpected or failures)[0]
-        faulty = {each.peer for each in findings_in(self.statuses) if each.verdict in ("quarantined", "evicted")}
-        damaged = {i for i in rounds if not is_finite(self.models[i])}
-        behind = {i for i, status in enumerate(self.statuses) if status is not None and status.is_behind}
-        for excluded in (damaged, faulty, behind):  # as in daemon/task_end.py
-            rounds = {i: rounds[i] for i in rounds if i not in excluded or i == self.parameter_server} or rounds
-        self._reached = list(rounds)
-        if self.shares_batches:
-            newest = max(rounds, key=lambda i: (rounds[i], -i))
-            rounds = {newest: rounds[newest]}
-        self.answered = list(rounds)
-        server = self.parameter_server
-        mean_round = sum(rounds.values()) / len(rounds) if server not in rounds else rounds[server]
-        return max(fetched_at) - self.ready_at, mean_round
+        with self._holding(peers):
+            replies = await asyncio.gather(*(self._hold(peer, "hold") for peer in peers))
+            seconds = time.monotonic() - self._ready_at
+            held = {peer: reply for peer, reply in zip(peers, replies, strict=True) if reply is not None}
+            while held:
+                rounds = {peer: held[peer][0] for peer in self._healthy(held)}
+                chosen = [max(rounds, key=lambda j: (rounds[j], -j))] if self.shares_batches else list(rounds)
+                distances = await self._average(chosen)
+                if lost := set(chosen) - distances.keys():
+                    held = {peer: held[peer] for peer in held if peer not in lost}
+                    continue
+                self.answered, self._distances, self.is_final = chosen, dict.fromkeys(rounds, 0.0) | distances, False
+                counted = [self._server] if self._server in chosen else chosen
+                return seconds, sum(rounds[peer] for peer in counted) / len(counted)
+        return None
 
     async def fetch_final(self, peers: Iterable[int]) -> None:
-        """Fetch the final model from the first of these peers that answers."""
+        """Replace the mean by the final model, from the first of these peers that answers."""
         for peer in peers:
-            with suppress(PeerUnreachable):
-                data = await self.clients[peer].ask_script(FINAL_MODEL, self.models[0].nbytes, FETCH_SECONDS)
-                self.final = torch.frombuffer(data, dtype=torch.float32)
-                return
+            with self._holding([peer]):
+                if await self._hold(peer, "hold_final") and await self._average([peer]):
+                    self.is_final = True
+                    return
 
-    async def observe(self, evaluator: Evaluates, background: Background) -> Observation:
-        """Fetch all models, evaluate their mean on the background thread, and add the result to the curve.
+    async def observe(
+        self, evaluator: Evaluates, background: Background, holders: Iterable[int] = ()
+    ) -> Observation | None:
+        """Fetch the models of all running peers, evaluate their mean on the background thread, and add the result to the curve.
 
-        Raise PeerUnreachable if no peer answers, and Fatal if the code of the task fails."""
-        seconds, mean_round = await self.fetch()
-        models, answered = self.models, self.answered
+        Return None if no peer answers. Raise Fatal if the code of the task fails.
 
-        def evaluate(cancelled: IsCancelled) -> tuple[float, float]:
-            rows = models[answered]
-            mean = model_of(rows, answered, self.parameter_server)
-            return loss_of(evaluator, mean if self.final is None else self.final, cancelled), consensus_distance(
-                rows, mean
-            )
-
-        loss, distance = await background.run(evaluate)
+        Args:
+            holders: The peers that have the final model, which is then evaluated instead.
+        """
+        fetched = await self.fetch(self._launcher.running())
+        await self.fetch_final(holders)
+        if fetched is None or (mean := self.mean()) is None:
+            return None
+        loss = await background.run(lambda cancelled: loss_of(evaluator, mean, cancelled))
         samples = sum(status.samples for status in self.statuses if status is not None)
-        seen = Observation(seconds, mean_round, loss, distance, samples)
+        seen = Observation(*fetched, loss, root_mean_square(self._distances.values()), samples)
         self.curve.append(seen)
         return seen
 
-    def final_models(self) -> dict[int, Tensor]:
-        """Return the model [d] of each peer that answered the last fetch. With sharded batches, all get the latest one."""
-        if self.shares_batches and self.answered:
-            return dict.fromkeys(self._reached, self.models[self.answered[0]])
-        return {peer: self.models[peer] for peer in self.answered}
+    def final_models(self) -> dict[int, RemoteModel]:
+        """Describe the model of each peer that answered the last fetch. With sharded batches, all get the latest one."""
+        return {
+            peer: RemoteModel(None if self.shares_batches else peer, distance)
+            for peer, distance in self._distances.items()
+        }
 
     def mean(self) -> Tensor | None:
-        """Return the model of the run, a vector [d], as of the last fetch: the model of the parameter server if there is one, otherwise
-        the mean of the peers' models. Return None before the first fetch, and `final` once it is known."""
-        if self.final is not None or not self.answered:
-            return self.final
-        return model_of(self.models[self.answered], self.answered, self.parameter_server)
+        """Return the model [d] of the run as of the last fetch, or None before it. The next fetch overwrites this vector.
+
+        It is the final model once that is known, else the model of the parameter server if there is one, else the mean of all models."""
+        return self._model.get()
 
     async def refresh_statuses(self) -> None:
         """Fetch the status of each peer. The status of a peer that does not answer is None."""
@@ -146,5 +127,51 @@ class Observer:
                 return None
 
         self.statuses = list(await asyncio.gather(*(request(client) for client in self.clients)))
-        for peer, status in enumerate(self.statuses):
-            self.unanswered[peer] = 0 if status is not None else self.unanswered[peer] + 1
+
+    def _healthy(self, held: dict[int, tuple[int, bool]]) -> list[int]:
+        """Return the peers whose models count, as in daemon/task_end.py."""
+        faulty = {each.peer for each in findings_in(self.statuses) if each.verdict in ("quarantined", "evicted")}
+        damaged = {peer for peer, (_, is_finite) in held.items() if not is_finite}
+        behind = {peer for peer, status in enumerate(self.statuses) if status is not None and status.is_behind}
+        peers = list(held)
+        for excluded in (damaged, faulty, behind):
+            peers = [peer for peer in peers if peer not in excluded or peer == self._server] or peers
+        return peers
+
+    @contextmanager
+    def _holding(self, peers: Iterable[int]) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            for peer in peers:
+                self._launcher.children[peer].send("drop")
+
+    async def _hold(self, peer: int, method: str) -> tuple[int, bool] | None:
+        """Let a peer copy its model. Return its round and whether the model is finite, or None."""
+        child, until = self._launcher.children[peer], time.monotonic() + SILENT_SECONDS
+        reply = await self._launcher.ask(
+            child, {"method": method}, lambda: child.is_silent or (child.is_hung and time.monotonic() > until)
+        )
+        return None if reply is None else reply["result"]
+
+    async def _read(self, peer: int, start: int, stop: int) -> Tensor | None:
+        child = self._launcher.children[peer]
+        request = {"method": "read", "start": start, "stop": stop}
+        reply = await self._launcher.ask(child, request, lambda: child.is_silent)
+        return reply["data"].view(torch.float32) if reply is not None and "data" in reply else None
+
+    async def _average(self, peers: Sequence[int]) -> dict[int, float]:
+        """Replace the mean by that of the models which these peers hold, and return the distance of each model from it.
+
+        If a peer is lost, the mean is unchanged, and the result lacks that peer."""
+        squares, width = dict.fromkeys(peers, 0.0), max(ELEMENTS // len(peers), 1)
+        with self._model.replacing():
+            for start in range(0, self._model.size, width):
+                replies = await asyncio.gather(*(self._read(peer, start, start + width) for peer in peers))
+                pieces = {peer: piece for peer, piece in zip(peers, replies, strict=True) if piece is not None}
+                if len(pieces) < len(peers):
+                    return dict.fromkeys(pieces, math.nan)
+                self._model.append(mean := model_of(torch.stack([*pieces.values()]), peers, self._server))
+                for peer, piece in pieces.items():
+                    squares[peer] += float(torch.dot(piece.sub_(mean), piece))
+        return {peer: math.sqrt(total) for peer, total in squares.items()}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -15,21 +15,29 @@ from torch import Tensor
 from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.launch.tasks.channel import Channel
 from grapevine.launch.tasks.results import code_of_task, make_evaluator
-from grapevine.monitoring.report.model_file import pack_model
+from grapevine.monitoring.report.model_file import PackedModel, pack_model
 from grapevine.options.config import Config
-from grapevine.system.event_loop import Background, IsCancelled, first_of
+from grapevine.system.event_loop import Background, IsCancelled
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.replica import Replica
 from grapevine.training.task import TaskError
 
-HEARTBEAT_SECONDS: Final = 0.5
+#: How long the exit waits for the task's code that produces a file.
+CLOSE_SECONDS: Final = 2.0
 
 
 class ReplicaService:
-    """Answers the launcher's requests, one at a time. A request has a `method` of `Evaluator`, or "pack" or "state"."""
+    """Answers the launcher's requests, one at a time. A request has a `method` of `Evaluator`, or "state", "pack" or "next_piece".
 
-    def __init__(self, config: Config, replica: Replica) -> None:
-        self._config, self._replica = config, replica
+    "pack" begins a model file, and "next_piece" continues it. Both return a piece, or at the end the other fields of `PackedModel`.
+
+    Args:
+        own_model: Returns the model [d] of the peer, for requests with `is_own` after the training.
+    """
+
+    def __init__(self, config: Config, replica: Replica, own_model: Callable[[], Tensor] | None = None) -> None:
+        self._config, self._replica, self._own_model = config, replica, own_model
+        self._packed: PackedModel | None = None
         self._evaluator = make_evaluator(config, replica)
         self._background, self._number = Background(), -1
         self._running: asyncio.Task[None] | None = None
@@ -38,16 +46,35 @@ class ReplicaService:
         """Return the result of a request as a value for JSON, and bytes. Raises Fatal and Cancelled."""
         method, replica = request["method"], self._replica
         vectors = [request["data"].view(torch.float32)] if request.get("data") is not None else []
+        if request.get("is_own") and self._own_model is not None:
+            vectors = [self._own_model()]
+        if method != "next_piece":
+            self._close_file()
         if method == "pack":
-            packed = pack_model(self._config, replica, vectors[0], request["facts"])
-            return packed[1:], packed.data
+            self._packed = pack_model(self._config, replica, vectors[0], request["facts"])
+        if (packed := self._packed) is not None:
+            if (piece := next(packed.pieces, None)) is not None:
+                return None, torch.frombuffer(bytearray(piece), dtype=torch.uint8)
+            self._close_file()
+            return (packed.is_state_dict, packed.error), None
         if method == "state":
             with suppress(TaskError):
-                return None, pack_tree({"integers": replica.model.integers, "state": replica.state_dict()})
+                return None, pack_tree({"integers": replica.integers, "state": replica.state_dict()})
             return None, None
         with code_of_task():
             member = getattr(self._evaluator, method)
             return member if method == "sizes" else member(*vectors, cancelled), None
+
+    async def close(self) -> None:
+        """Close an unfinished file, on the thread that has begun it."""
+        if self._packed is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._background.run(lambda _: self._close_file()), CLOSE_SECONDS)
+
+    def _close_file(self) -> None:
+        packed, self._packed = self._packed, None
+        if packed is not None:
+            packed.pieces.close()
 
     def start(self, request: Mapping[str, Any], channel: Channel) -> None:
         """Answer a request in the background."""
@@ -58,7 +85,9 @@ class ReplicaService:
     def cancel(self, number: int) -> None:
         """Cancel a request if it still runs. The next one gets a new thread, because the task's code may hang."""
         if number == self._number and self._running is not None and self._running.cancel():
-            self._background, self._running = Background(), None
+            self._running = None
+            if self._packed is None:  # the thread of an open file has the module
+                self._background = Background()
 
     def current_work(self) -> int | None:
         return self._background.current_work()
@@ -66,9 +95,7 @@ class ReplicaService:
     async def _answer(self, request: Mapping[str, Any], channel: Channel) -> None:
         reply: dict[str, Any] = {"number": request["number"]}
         try:
-            (reply["result"], data), reply["seconds"] = await first_of(
-                self._background.run(partial(self._timed, request)), _send_heartbeats(channel)
-            )
+            (reply["result"], data), reply["seconds"] = await self._background.run(partial(self._timed, request))
         except Fatal as fatal:
             reply["fatal"], data = (int(fatal.code), fatal.message), None
         channel.send("reply", reply, data)
@@ -77,9 +104,3 @@ class ReplicaService:
         began, held = time.thread_time(), self._evaluator.held_seconds
         with code_of_task():
             return self.call(request, cancelled), max(time.thread_time() - began, self._evaluator.held_seconds - held)
-
-
-async def _send_heartbeats(channel: Channel) -> NoReturn:
-    while True:
-        await asyncio.sleep(HEARTBEAT_SECONDS)
-        channel.send("alive_at", time.monotonic())

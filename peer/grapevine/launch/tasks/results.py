@@ -13,7 +13,16 @@ from typing import Any
 from torch import Tensor
 
 from grapevine.monitoring.report.divergence import diverged, divergence
-from grapevine.monitoring.report.model_file import OPTION, ModelFile, NotSaved, Pack, open_model_file
+from grapevine.monitoring.report.model_file import (
+    OPTION,
+    ModelFile,
+    NotSaved,
+    Pack,
+    PackedModel,
+    SourceLost,
+    has_finite_values,
+    open_model_file,
+)
 from grapevine.monitoring.report.report import open_report, write_report
 from grapevine.monitoring.report.trackers import CLOSE_SECONDS, Tracker, open_tracker
 from grapevine.monitoring.terminal.console import Reporter
@@ -115,17 +124,16 @@ class Results:
     def save_model(self, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> None:
         """Write the final model, unless the user does not want it, or an earlier call has written it. `pack` returns the file's
         content for the model [d] and its metadata. Any thread may call this method."""
-        if not vector.isfinite().all():
+        if not has_finite_values(vector):
             self.fatal = self.fatal or diverged("the model has NaN or infinite values")
         if self._model_file is None or self.model_path is not None:
             return
         try:
             self._model_file.check(vector, facts)
-            packed = pack(vector, facts)  # without the lock, because it may wait for the event loop
             with self._lock:
                 if self.model_path is not None:
                     return
-                self._model_file.write(packed)
+                packed = _write(self._model_file, vector, facts, pack)
                 self.model_path, self._is_state_dict = self._model_file.path, packed.is_state_dict
             if packed.error:
                 raise Fatal(ExitCode.TASK, packed.error)
@@ -142,7 +150,7 @@ class Results:
         try:
             with closing(ModelFile(OutputFile(OPTION, path))) as file:
                 file.check(vector, {})
-                file.write(pack(vector, {}))
+                _write(file, vector, {}, pack)
         except (ConfigError, NotSaved, Fatal) as error:
             self._reporter.emit(str(error), "no-model", reason=str(error))
         else:
@@ -173,6 +181,13 @@ class Results:
             self.explain_missing_model()
         if self.fatal is not None:
             raise self.fatal
+
+
+def _write(file: ModelFile, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> PackedModel:
+    while True:
+        with suppress(SourceLost):  # each peer is lost only once
+            file.write(packed := pack(vector, facts))
+            return packed
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
 import torch
+from torch import Tensor
 
 from grapevine.assembly.parts import (
     BAD_INPUT,
@@ -39,12 +40,12 @@ from grapevine.launch.tasks.remote_replica import RemoteReplica
 from grapevine.launch.tasks.results import Results
 from grapevine.launch.tasks.single_machine import SingleMachine
 from grapevine.monitoring.evaluation import pause_after
-from grapevine.monitoring.report.model_file import Pack
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.report.report import Run, make_report, totals, with_data_shares
 from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config, peers_text
+from grapevine.options.memory import MemoryNeed
 from grapevine.options.plan import TrainingPlan, Workload
 from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
@@ -52,7 +53,7 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
 from grapevine.training.devices import device_of_peer
 from grapevine.training.loading import load_task_class
-from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.transport.client import PeerClient
 from grapevine.wire.gossip_pb2 import STATE_TRAINING
 
 log = logging.getLogger("grapevine.run")
@@ -64,16 +65,14 @@ TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 STATUS_SECONDS: Final = 0.5
 #: A large cluster gets at most this many status requests per second in total, because its peers share the CPU with the launcher.
 STATUSES_A_SECOND: Final = 24
-#: If a peer does not answer this many status requests in a row, the launcher ends the run without waiting for it.
-MAX_UNANSWERED = 5
 #: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
 LIMIT: Final = "the limit was reached"
+#: The reason if the user has stopped the run.
+INTERRUPTED: Final = "interrupted"
 #: Seconds until the launcher prints why it is waiting. The interval doubles after each message.
 LONG_WAIT: Final = 5.0
 #: After the user has stopped the run, the evaluation of the final models ends after this many seconds.
 FINAL_EVALUATION_SECONDS: Final = 5.0
-#: After the user has stopped the run, the peers have this many seconds to send their final models.
-FINAL_FETCH_SECONDS: Final = 5.0
 
 
 def check(config: Config) -> None:
@@ -153,6 +152,7 @@ class LocalRun:
                 num_elements = await unless_stopped(self.stop, loading)
                 self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
                 self.view.show_plan(self._plan())
+                self.view.show_memory(MemoryNeed(*launcher.children[0].model["memory"]))
                 self.results.explain_missing_model()
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
                 await self._spawn(only_first=False)
@@ -174,21 +174,19 @@ class LocalRun:
         config, launcher, results = self.config, self.launcher, self.results
         ready_at = await unless_stopped(self.stop, self._wait_until_training())
         mine = launcher.keyring.credentials()
-        observer = Observer(
-            [PeerClient(child.address, mine) for child in launcher.children],
-            torch.zeros(config.peers, num_elements),
-            ready_at,
-            parameter_server_of(config),
-            shares_batches=config.method.shares_batches,
-        )
+        clients = [PeerClient(child.address, mine) for child in launcher.children]
+        observer = Observer(launcher, clients, num_elements, ready_at)
         replica = RemoteReplica(launcher, partial(self._rank, observer))
-        self._save = partial(self._save_model, observer, partial(replica.pack, peers=()))
+        self._save = partial(self._save_without_peers, observer, replica)
         reason = await self.train(observer, replica)
         wall_seconds = time.monotonic() - ready_at
         if why_slow := reason_of(observer.statuses):
             self.view.note(why_slow)
         self.view.show_status("stopping the peers ...")
+        running = launcher.running()
         await launcher.end_training(reason, is_complete=results.seconds_to_target is not None)
+        if reason == INTERRUPTED and not observer.is_final:  # the models of the last evaluation may be old
+            await observer.fetch(running)
         results.fatal = fatal = results.fatal or _final_error(launcher)
         run = Run(
             config=config.model_copy(update={"lr": launcher.children[0].model["lr"]}),
@@ -199,15 +197,19 @@ class LocalRun:
             stop_reason=reason if fatal is not None else _stop_reason(reason, config, launcher),
             curve=observer.curve,
             summaries=launcher.summaries,
-            models=observer.final_models(),
+            models={},
             lost=launcher.lost(),
             alone=self._curve_alone(),
-            final=observer.final,
+            final=observer.mean(),
             plan=self._plan(),
+            remote=observer.final_models(),
         )
-        await asyncio.to_thread(self._save_model, observer, replica.pack)
-        await asyncio.to_thread(self._save_parts, observer, replica)
-        report = await self._evaluated(run, replica)
+        await asyncio.to_thread(self._save_model, run.final, replica)
+        self._save = lambda: None
+        try:
+            report = await self._evaluated(run, replica)
+        finally:
+            await self._save_parts(observer, replica)
         if results.fatal is not None and results.fatal.code is ExitCode.NONFINITE:
             report["error"] = results.fatal.message
         results.track({"test accuracy": report["test_accuracy"], **report["metrics"]}, report["rounds"] or 0)
@@ -297,9 +299,7 @@ class LocalRun:
                 self.stop, first_of(self._observe(observer, replica), self._keep_statuses(observer))
             )
         except Interrupted:
-            with suppress(PeerUnreachable):  # fetch the final models, because those of the last evaluation may be old
-                await observer.fetch(FINAL_FETCH_SECONDS)
-            return "interrupted"
+            return INTERRUPTED
         except Fatal as fatal:
             self.results.fatal = fatal
             return fatal.message
@@ -310,19 +310,19 @@ class LocalRun:
         config = self.config
         while True:
             self.launcher.check()
-            finished = self._all_finished(observer)
+            finished = self._all_finished()
             has_ended = any(child.ended for child in self.launcher.children)
             if finished:
                 await observer.refresh_statuses()
-                await observer.fetch_final(self.launcher.holders())
             began, busy = time.monotonic(), time.process_time() + replica.busy_seconds
             if not finished:
                 await self._background.run(replica.back_up)
-            try:
-                seen = await observer.observe(replica, self._background)
-            except PeerUnreachable as error:
-                await self.launcher.wait_for_error()
-                raise Fatal(ExitCode.LOST, str(error)) from None
+            seen = await observer.observe(replica, self._background, self.launcher.holders() if finished else ())
+            if seen is None:
+                if finished and observer.is_final:
+                    return LIMIT
+                await self.launcher.check_answering()
+                continue
             self._show(observer)
             known = {"train loss": seen.loss, "consensus distance": seen.consensus_distance}
             self.results.track({**known, "samples": seen.samples, "seconds": seen.seconds}, int(seen.rounds))
@@ -339,7 +339,7 @@ class LocalRun:
             pause = pause_after(
                 time.monotonic() - began, time.process_time() + replica.busy_seconds - busy, config.eval_every
             )
-            await self.launcher.until(lambda: self._all_finished(observer), pause)
+            await self.launcher.until(self._all_finished, pause)
 
     async def _compare(self, train: Callable[[IsCancelled], None]) -> None:
         """Train the single-machine baseline. If this fails, the run continues without the comparison. Raise Interrupted."""
@@ -352,7 +352,6 @@ class LocalRun:
     async def _keep_statuses(self, observer: Observer) -> NoReturn:
         while True:
             await observer.refresh_statuses()
-            self.launcher.changed.set()  # `_all_finished` also depends on the statuses
             self.launcher.check()  # `_observe` checks this too, but not while it evaluates a model, which may take long
             self._show(observer)
             await asyncio.sleep(max(STATUS_SECONDS, self.config.peers / STATUSES_A_SECOND))
@@ -363,29 +362,34 @@ class LocalRun:
     def _show(self, observer: Observer) -> None:
         self.view.show(observer.curve, observer.statuses, self._curve_alone())
 
-    def _all_finished(self, observer: Observer) -> bool:
-        """Return whether all running peers have finished their training. Peers that have not answered for a long time are ignored."""
+    def _all_finished(self) -> bool:
+        """Return whether all running peers have finished their training. Silent peers are ignored, unless all are silent."""
         running = [child for child in self.launcher.children if not child.ended]
-        awaited = [child for child in running if observer.unanswered[child.peer] < MAX_UNANSWERED] or running
+        awaited = [child for child in running if not child.is_silent] or running
         return all(child.has_final_model is not None for child in awaited)
 
     # finish
 
-    def _save_model(self, observer: Observer, pack: Pack) -> None:
-        """Write the newest model of the cluster. Do nothing if the peers have not sent one yet."""
-        vector = observer.mean()
+    def _save_without_peers(self, observer: Observer, replica: RemoteReplica) -> None:
+        replica.cut_off()
+        self._save_model(observer.mean(), replica)
+
+    def _save_model(self, vector: Tensor | None, replica: RemoteReplica) -> None:
+        """Write the newest model [d] of the cluster. Do nothing if the peers have not sent one yet."""
         if vector is None:
             return
         found = totals(with_data_shares(self.launcher.summaries, self.config), self.config)
         # If the peers were killed, these values are None.
         facts = {name: found[name] for name in ("rounds", "samples") if found[name] is not None}
-        self.results.save_model(vector, facts, pack)
+        self.results.save_model(vector, facts, replica.pack)
 
-    def _save_parts(self, observer: Observer, replica: RemoteReplica) -> None:
-        """Write the model of each part of a partitioned run."""
+    async def _save_parts(self, observer: Observer, replica: RemoteReplica) -> None:
+        """Write the model of each part of a partitioned run. This overwrites the mean of the whole run."""
+        answered = observer.answered
         for part in sorted({each.part for each in self.launcher.splits}):
-            if peers := [j for j in part if j in observer.answered]:
-                self.results.save_part(peers[0], observer.models[peers].mean(0), partial(replica.pack, peers=peers))
+            peers = [j for j in part if j in answered]
+            if await observer.fetch(peers) and (mean := observer.mean()) is not None:
+                await asyncio.to_thread(self.results.save_part, peers[0], mean, partial(replica.pack, peers=peers))
 
     async def _evaluated(self, run: Run, replica: RemoteReplica) -> dict[str, Any]:
         """Evaluate the final models and return the report. If the user stops the run, the evaluation ends within FINAL_EVALUATION_SECONDS,

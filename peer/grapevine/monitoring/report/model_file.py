@@ -1,26 +1,30 @@
 """Save the final model of a run as a safetensors file (docs/guides/own-task.md).
 
-It contains the tensors of `Task.saved_state`, by default the model's `state_dict()`.
+It contains the tensors of `Task.saved_state`, by default the model's `state_dict()`. It is written in pieces, from any device.
 """
 
 from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 
-from grapevine.checkpoints.packing import DTYPES, pack
+from grapevine.checkpoints.packing import DTYPES, FileLayout, copy_bytes, pieces_of
 from grapevine.options.config import Config
-from grapevine.system.exit_codes import ConfigError
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.output import FileInUse, NoSpace, OutputFile
+from grapevine.system.stopping import has_abandoned_threads
+from grapevine.system.torch_internals import ORIGINAL_MODULE
 from grapevine.system.version import __version__
+from grapevine.training.devices import CPU
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.replica import Replica
@@ -37,18 +41,23 @@ class NotSaved(Exception):
     """The model cannot be saved. The message gives the reason."""
 
 
-class PackedModel(NamedTuple):
-    """The content of a model file.
+class SourceLost(Exception):
+    """The process that has sent the first pieces of a file is lost. Another `PackedModel` can replace it."""
+
+
+@dataclass
+class PackedModel:
+    """The content of a model file. The other attributes are valid after the last piece.
 
     Attributes:
-        data: Its bytes [n].
+        pieces: Its bytes. One thread must read or close them, because they keep the module meanwhile.
         is_state_dict: Whether it has the model's whole `state_dict()`.
         error: Why it does not have what the task wanted to save, or "".
     """
 
-    data: Tensor
-    is_state_dict: bool
-    error: str
+    pieces: Generator[memoryview]
+    is_state_dict: bool = True
+    error: str = ""
 
 
 Pack: TypeAlias = Callable[[Tensor, Mapping[str, object]], PackedModel]
@@ -75,18 +84,29 @@ class ModelFile:
         """Raise NotSaved if a model [d] with this metadata contains NaN or infinite values, or was never trained."""
         if facts.get("rounds") == 0:
             raise NotSaved(f"the model is not saved, because no round was finished; {self.path} is unchanged")
-        if not torch.isfinite(vector).all():
+        if not has_finite_values(vector):
             raise NotSaved(
                 f"the model is not saved, because it contains NaN or infinite values; {self.path} is unchanged"
             )
 
     def write(self, packed: PackedModel) -> None:
-        """Raise Fatal if the file cannot be written."""
-        self._file.write(packed.data.numpy().data)
+        """Raise Fatal if the file cannot be written. Call this again only after SourceLost."""
+        try:
+            with closing(packed.pieces):
+                self._file.write(packed.pieces)
+        except SourceLost:
+            if self._file.is_stream:
+                raise Fatal(ExitCode.LOST, f"{OPTION}: a peer was lost while it wrote {self.path}") from None
+            raise
 
     def close(self) -> None:
         """Close the file, so that other runs can write to it. Idempotent."""
         self._file.close()
+
+
+def has_finite_values(vector: Tensor) -> bool:
+    """Return whether a model [d] has no NaN or infinite value, without a temporary of its size."""
+    return all(piece.isfinite().all() for piece in pieces_of(vector))
 
 
 def expected_bytes(replica: Replica) -> int:
@@ -102,24 +122,56 @@ def expected_bytes(replica: Replica) -> int:
 
 
 def pack_model(config: Config, replica: Replica, vector: Tensor, facts: Mapping[str, object]) -> PackedModel:
-    """Return the file for a model [d] with the replica's local state. Call this after the training."""
+    """Return the file for a model [d] with the replica's local state. Call this after the training.
+
+    Only a task's own `saved_state`, which may change the model, needs a copy of it.
+    """
     metadata = {"format": "pt", "grapevine": __version__, "task": config.task, "algorithm": config.algorithm}
     metadata |= {"run": config.run, "peers": str(config.peers), "seed": str(config.seed)}
     metadata |= {name: str(value) for name, value in facts.items()}
-    replica.end_training()
-    error = ""
-    if overrides(replica.task, "saved_state"):
-        if overrides(replica.task, "evaluate") and share_attribute(replica.task, "evaluate", "saved_state"):
-            with suppress(Exception):  # it may keep the best model; an evaluation reports its errors
-                Evaluator(replica).metrics(vector)
-        try:
-            with replica.lend(vector, on_cpu=True, watches=True):
-                return PackedModel(pack(_saved_state(replica), metadata), False, "")
-        except ConfigError as failed:
-            error = f"{failed}; the file has the model's state_dict() instead"
-    with replica.lend(vector):
-        state = {name: value for name, value in replica.module.state_dict().items() if _is_supported(value)}
-        return PackedModel(pack(state, metadata), True, error)
+
+    def pieces() -> Generator[memoryview]:
+        replica.end_training()
+        if overrides(replica.task, "saved_state"):
+            if overrides(replica.task, "evaluate") and share_attribute(replica.task, "evaluate", "saved_state"):
+                with suppress(Exception):  # it may keep the best model; an evaluation reports its errors
+                    Evaluator(replica).metrics(vector)
+            try:
+                with replica.lend(vector, on_cpu=True, watches=True):
+                    packed.is_state_dict = False
+                    yield from _file_of(_saved_state(replica), metadata)
+                return
+            except ConfigError as failed:
+                packed.is_state_dict, packed.error = True, f"{failed}; the file has the model's state_dict() instead"
+        # An abandoned pass may still write to the working vector.
+        with replica.lend(vector) if has_abandoned_threads() else _loaded(replica, vector):
+            state = replica.module.state_dict()
+            yield from _file_of({name: value for name, value in state.items() if _is_supported(value)}, metadata)
+
+    packed = PackedModel(pieces())
+    return packed
+
+
+@contextmanager
+def _loaded(replica: Replica, vector: Tensor) -> Iterator[None]:
+    """Like `Replica.lend`, but overwrite the working vector, which the training no longer needs."""
+    with replica.model.trial(replica.task):
+        replica.model.load(vector)
+        yield
+
+
+def _file_of(state: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterator[memoryview]:
+    layout = FileLayout(_with_own_names(state), metadata)
+    yield memoryview(layout.header)
+    for piece in itertools.chain.from_iterable(map(pieces_of, layout.tensors.values())):
+        copy_bytes(data := torch.empty(piece.nbytes, dtype=torch.uint8), piece)
+        yield data.numpy().data
+
+
+def _with_own_names(state: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+    """Remove from the names what `torch.compile` adds to them, unless two tensors would then have the same name."""
+    own = {".".join(part for part in name.split(".") if part != ORIGINAL_MODULE): each for name, each in state.items()}
+    return own if len(own) == len(state) else state
 
 
 def restore_replica(
@@ -128,9 +180,10 @@ def restore_replica(
     state: Mapping[str, Any],
     fingerprint: str = "",
     optimizer: Mapping[str, Any] | None = None,
+    device: torch.device = CPU,
 ) -> Replica:
     """Return a new replica with the state of a snapshot, for `pack_model`. It loads no data. Raises TaskError."""
-    replica = Replica.load(config.task, config.seed)
+    replica = Replica.load(config.task, config.seed, device=device)
     replica.written = tuple(
         name for name in state.get("written", ()) if name in dict(replica.module.named_parameters())
     )

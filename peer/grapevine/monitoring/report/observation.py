@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -32,6 +33,18 @@ class Observation:
     samples: int
 
 
+class RemoteModel(NamedTuple):
+    """A model that stays in the process of its peer.
+
+    Attributes:
+        peer: The id of that peer, or None if the model is the result of the run.
+        distance: Its distance from the mean model.
+    """
+
+    peer: int | None
+    distance: float
+
+
 def mean_model(models: Tensor) -> Tensor:
     """Return the mean [d] of n models [n, d]. It is computed in float64, so that the mean of equal models is exactly equal to them."""
     mean = torch.empty(models.shape[1])
@@ -55,6 +68,11 @@ def consensus_distance(models: Tensor, mean: Tensor) -> float:
         torch.sub(model, mean, out=difference)
         squares += float(torch.dot(difference, difference))
     return math.sqrt(squares / len(models))
+
+
+def root_mean_square(distances: Collection[float]) -> float:
+    """Return the consensus distance, given the distance of each model from the mean."""
+    return math.sqrt(sum(each * each for each in distances) / len(distances))
 
 
 def time_at_loss(before: Observation | None, seen: Observation, target: float) -> float:

@@ -15,7 +15,14 @@ from torch import Tensor
 
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.gossip.algorithms import traits_of
-from grapevine.monitoring.report.observation import Observation, compare, consensus_distance, model_of
+from grapevine.monitoring.report.observation import (
+    Observation,
+    RemoteModel,
+    compare,
+    consensus_distance,
+    model_of,
+    root_mean_square,
+)
 from grapevine.options.config import Config
 from grapevine.options.plan import TrainingPlan
 from grapevine.system.logs import plain
@@ -44,6 +51,7 @@ class Run:
         alone: Loss curve of the single-machine baseline, or empty if it was not measured.
         final: The model [d] on which the peers have agreed. If None, the result is computed from `models`.
         plan: That of peer 0, or None for the single-machine baseline.
+        remote: Replaces `models` in a real run, whose evaluator accepts these instead of vectors. The result is then `final`.
     """
 
     config: Config
@@ -59,6 +67,7 @@ class Run:
     alone: Sequence[Observation] = ()
     final: Tensor | None = None
     plan: TrainingPlan | None = None
+    remote: Mapping[int, RemoteModel] = field(default_factory=dict)
 
 
 def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
@@ -67,10 +76,15 @@ def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], b
     The mean model is evaluated first, then the model of each peer, until `cancelled` returns True. If the run has failed, errors of the
     task are ignored, so that the report can still be written."""
     server = parameter_server_of(run.config)
-    models = torch.stack(list(run.models.values())) if run.models else None
-    mean = model_of(models, list(run.models), server) if models is not None else None
+    result, distances = run.final, {peer: model.distance for peer, model in run.remote.items()}
+    if run.models:
+        mean = model_of(torch.stack(list(run.models.values())), list(run.models), server)
+        result = mean if result is None else result
+        distances = {peer: consensus_distance(model[None], mean) for peer, model in run.models.items()}
+    models: dict[int, Tensor | RemoteModel | None] = {**run.models}
+    models |= {peer: result if model.peer is None else model for peer, model in run.remote.items()}
 
-    def evaluated(name: str, model: Tensor | None) -> Any:
+    def evaluated(name: str, model: Tensor | RemoteModel | None) -> Any:
         """Return the result of a method of the evaluator for this model, None if it is unknown."""
         if evaluator is None or model is None or cancelled():
             return None
@@ -84,18 +98,16 @@ def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], b
             raise
 
     def entry(summary: Mapping[str, Any]) -> dict[str, Any]:
-        model = run.models.get(summary["peer"])
-        apart = None if model is None or mean is None else float(torch.linalg.vector_norm(model - mean))
+        model = models.get(summary["peer"])
         return {
             **summary,
             "wall_seconds": summary["seconds"],
             "batch_loss": summary["train_loss"],
             "train_loss": evaluated("loss", model),
             "test_accuracy": evaluated("accuracy", model),
-            "consensus_distance": apart,  # exactly 0.0 if all models are equal
+            "consensus_distance": distances.get(summary["peer"]),  # exactly 0.0 if all models are equal
         }
 
-    result = mean if run.final is None else run.final
     train_loss, test_accuracy = evaluated("loss", result), evaluated("accuracy", result)
     peers = [entry(row) for row in with_data_shares(run.summaries, run.config)]
     compared = compare(run.curve, run.alone, run.config.target_loss or 0.0) or (None, None, None)
@@ -115,7 +127,7 @@ def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], b
         "test_accuracy": test_accuracy,
         "metrics": evaluated("metrics", result) or {},
         "worst_peer_test_accuracy": min(accuracies, default=None),
-        "consensus_distance": consensus_distance(models, mean) if models is not None and mean is not None else None,
+        "consensus_distance": root_mean_square(distances.values()) if distances else None,
         **dict.fromkeys(SIZES),
         **(evaluator.sizes if evaluator is not None else {}),
         "compared_loss": compared[0],
