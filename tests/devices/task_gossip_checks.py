@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import queue
 from collections import Counter
-from collections.abc import Mapping
 from typing import Any
 
 import torch
@@ -30,15 +29,6 @@ class Wide(Plain):
 
     def layer(self) -> nn.Module:
         return nn.Sequential(nn.Linear(8, 2048), nn.Tanh(), nn.Linear(2048, 8))
-
-
-class OwnSGD(torch.optim.SGD):
-    """Unlike an optimizer of torch, it may keep its state on the host."""
-
-
-class OwnOptimizer(Wide):
-    def optimizer(self, parameters: Mapping[str, nn.Parameter], name: str, lr: float) -> torch.optim.Optimizer:
-        return OwnSGD(parameters.values(), lr)
 
 
 class Pair:
@@ -86,6 +76,8 @@ class Pair:
                 return self._gradient(peer, computes), self._answer(peer, own.exchange, other.exchange, computes)
             case effects.Accumulate(), _:
                 return self._gradient(peer, computes)
+            case effects.Exchange(), effects.Exchange():
+                return effects.Inbox({j: other.send[peer].clone() for j in own.send})
             case effects.Mix(), effects.Mix():
                 pairs = {j: self._pair(peer, own, other) for j in own.send}
                 return effects.MixResult(pairs, {}, frozenset(), frozenset(), has_closed=not pairs)
@@ -115,18 +107,12 @@ def change(pair: Pair, rounds: int) -> Tensor:
 
 def check_the_result_is_that_of_the_cpu() -> None:
     adam = {"optimizer": "adam", "partition": "shards"}
-    for transfer, options in ((0.0, {}), (8.0, {}), (3.0, {"wire_dtype": "int8"}), (3.0, adam)):
+    mixed = {"mix_gradients": True}
+    for transfer, options in ((0.0, {}), (8.0, {}), (3.0, {"wire_dtype": "int8"}), (3.0, adam), (0.0, mixed)):
         on_device = Pair(str(DEVICE), transfer, **options)
         assert not on_device.models[0].is_cpu
         result, expected = change(on_device, 6), change(Pair("cpu", transfer, **options), 6)
         assert (result - expected).norm() < 2e-2 * expected.norm(), options
-
-
-def check_a_model_stays_on_the_host_with_an_unknown_optimizer_or_little_memory() -> None:
-    assert Pair(str(DEVICE), 0.0, task="__main__:OwnOptimizer").models[0].is_cpu
-    fake.settings.max_bytes, before = fake.counts["bytes"] + 2_000_000, fake.settings.max_bytes
-    assert Pair(str(DEVICE), 0.0).models[0].is_cpu
-    fake.settings.max_bytes = before
 
 
 def check_only_slices_are_copied_and_no_mixing_waits_for_a_pass() -> None:

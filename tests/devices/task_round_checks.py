@@ -14,6 +14,7 @@ from grapevine.options.config import validated
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
 from grapevine.training.chunks.chunk import Chunk
 from grapevine.training.chunks.trainer import ChunkEvent
+from grapevine.training.vector_pool import VectorPool
 from tests.devices import fake
 from tests.devices.device import open_device
 from tests.training.split_tasks import Plain
@@ -57,7 +58,7 @@ def check_a_model_on_the_host_is_copied_once_in_each_direction() -> None:
 
 
 def check_a_round_closes_without_waiting_for_the_running_pass() -> None:
-    accumulator = Accumulator(3, 2, InFlight.CARRY, device=DEVICE)
+    accumulator = Accumulator(3, 2, InFlight.CARRY, pool=VectorPool(3, DEVICE))
     accumulator.open(0)
     accumulator.count(1, Chunk(torch.ones(3, device=DEVICE), 1, 0.0, True))
     accumulator.start_chunk(1)

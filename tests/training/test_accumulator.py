@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from grapevine.training.chunks.accumulator import Accumulator, InFlight, Samples, Verdict
 from grapevine.training.chunks.chunk import Chunk
+from grapevine.training.vector_pool import IDLE_ROUNDS, VectorPool
 
 
 def _chunk(value: float = 1.0, samples: int = 2, *, finite: bool = True) -> Chunk:
@@ -49,7 +50,20 @@ def test_a_single_buffer_keeps_the_sum_until_the_next_round_opens() -> None:
     accumulator.open(1)
     _run(accumulator, 2.0)
     second = accumulator.close(1, "quota").grad_sum
-    assert (second.tolist(), second.data_ptr()) == ([7, 7, 7], first.data_ptr())
+    assert second.tolist() == [7, 7, 7]
+    accumulator.open(2)
+    _run(accumulator, 2.0)
+    assert accumulator.close(2, "quota").grad_sum is second
+
+
+def test_a_vector_that_only_a_straggler_needed_is_freed() -> None:
+    pool = VectorPool(3, torch.device("cpu"))
+    for vector in [pool.take(), pool.take()]:
+        pool.give_back(vector)
+    for _ in range(4 * IDLE_ROUNDS):
+        pool.give_back(pool.take())
+        pool.end_round()
+    assert pool.num_freed == 1
 
 
 def test_a_carried_chunk_counts_in_the_next_round_and_in_its_quota() -> None:

@@ -146,7 +146,7 @@ def test_a_restored_optimizer_makes_the_same_steps(name: str) -> None:
     master = MasterOptimizer(task, layout, x, name, lr=0.01)
     for gradient in gradients[:2]:
         master.step(gradient, 0)
-    saved, state = x.clone(), master.state_dict()
+    saved, state = x.clone(), copy.deepcopy(master.state_dict())
     resumed = MasterOptimizer(task, layout, saved, name, lr=0.01)
     resumed.load_state_dict(state)
     for gradient in gradients[2:]:

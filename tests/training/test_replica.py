@@ -25,6 +25,7 @@ from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.replica import Replica, StateInUse
+from grapevine.training.vector_pool import VectorPool
 from tests.training.conformance.tasks import Classifier
 
 
@@ -120,11 +121,12 @@ def test_a_scaled_default_rate_suits_adam(factor: float, expected: float) -> Non
 
 
 @pytest.mark.parametrize("single_buffer", [False, True])
-def test_traded_gradients_have_the_sums_of_copied_ones(single_buffer: bool) -> None:
-    def sums(*, trades: bool) -> Iterator[torch.Tensor]:
+def test_kept_gradients_have_the_sums_of_copied_ones(single_buffer: bool) -> None:
+    def sums(*, has_pool: bool) -> Iterator[torch.Tensor]:
         replica = Replica(Classifier())
-        worker = LocalGradientWorker(replica.task, replica.model, replica.train_data, trades=trades)
-        accumulator = Accumulator(worker.dim, 2, InFlight.CARRY, single_buffer=single_buffer)
+        pool = VectorPool(replica.model.layout.dim, replica.model.device) if has_pool else None
+        worker = LocalGradientWorker(replica.task, replica.model, replica.train_data, pool=pool)
+        accumulator = Accumulator(worker.dim, 2, InFlight.CARRY, single_buffer=single_buffer, pool=pool)
         for round, chunks in enumerate(np.arange(32).reshape(4, 2, 4)):
             accumulator.open(round)
             for indices in chunks:
@@ -134,7 +136,7 @@ def test_traded_gradients_have_the_sums_of_copied_ones(single_buffer: bool) -> N
             worker.compute(np.arange(4))  # a straggler's pass must not overwrite the result
             yield done.grad_sum.clone()
 
-    torch.testing.assert_close([*sums(trades=True)], [*sums(trades=False)], rtol=0, atol=0)
+    torch.testing.assert_close([*sums(has_pool=True)], [*sums(has_pool=False)], rtol=0, atol=0)
 
 
 @pytest.mark.parametrize("size", [8, 1 << 14])
@@ -167,8 +169,8 @@ def test_the_best_model_of_a_task_includes_the_final_one() -> None:
 
     replica = Replica(Best())
     packed = pack_model(validated({}), replica, torch.ones_like(replica.model.vector), {})
+    assert load(b"".join(packed.pieces))["0.bias"].eq(1).all()
     assert not packed.error
-    assert load(packed.data.numpy().tobytes())["0.bias"].eq(1).all()
 
 
 def test_a_gradient_hook_sees_the_gradient_of_the_mean() -> None:

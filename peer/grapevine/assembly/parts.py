@@ -9,7 +9,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
@@ -50,11 +49,12 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.chunks.spreading import Spreader
 from grapevine.training.data import DataShare, EveryNth, PartitionError, PrivateSeeds, SampleStream, partition_dataset
-from grapevine.training.devices import CPU
+from grapevine.training.devices import CPU, host_vector
 from grapevine.training.flat import FlatModel
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.stragglers import Slowness, StragglerError, parse
 from grapevine.training.task import Task, TaskError
+from grapevine.training.vector_pool import VectorPool
 from grapevine.wire.compression import WireFormat, wire_format
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import (
@@ -403,7 +403,7 @@ def make_algorithm(
         may_quantize=config.wire_dtype is None,
         plan=plan,
         second_moments=second_moments,
-        staging=None if params.is_cpu else torch.empty(params.shape, pin_memory=True),
+        staging=None if params.is_cpu else host_vector(params.numel(), params.device),
         tensor_sizes=optimizer.tensor_sizes if isinstance(optimizer, MasterOptimizer) else tuple(tensor_sizes),
     )
     if isinstance(optimizer, MasterOptimizer):
@@ -462,8 +462,7 @@ def make_accumulator(
     start: Tensor,
     optimizer: Callable[[Tensor], Optimizer],
     *,
-    owns_worker: bool = False,
-    device: torch.device = CPU,
+    pool: VectorPool | None = None,
     num_params: int = 0,
 ) -> Accumulator:
     """Return the object that accumulates a peer's gradients during a round.
@@ -472,13 +471,12 @@ def make_accumulator(
         config: The options of the run.
         start: The initial parameters [d].
         optimizer: Builds an optimizer for a vector [d]. It is needed for local steps.
-        owns_worker: Whether no other peer uses the gradient worker, whose memory can then hold a carried gradient.
-        device: Where the gradients arrive, and where local steps run.
+        pool: The memory of a real peer's gradients. Local steps run on its device.
         num_params: How many elements of `start` are parameters rather than buffers. 0 means all.
     """
     local = None
     if steps_locally(config):
-        y = start.to(device, copy=True)
+        y = start.to(CPU if pool is None else pool.device, copy=True)
         local = LocalSteps(
             y,
             optimizer(y),
@@ -495,8 +493,8 @@ def make_accumulator(
         local,
         never_stale=isinstance(config.method, SyncSGDOptions) and config.method.backup_workers > 0,
         replaces_failed=not config.method.shares_batches,
-        single_buffer=owns_worker and config.algorithm in ("dpsgd", "matcha"),  # they apply the sum within its round
-        device=device,
+        single_buffer=pool is not None and config.algorithm in ("dpsgd", "matcha"),  # they use a sum in its round
+        pool=pool,
         result_device=start.device,
         spreader=Spreader(num_params or start.numel()) if plan_of(config).spreading else None,
     )

@@ -28,11 +28,18 @@ from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.reading import batch_reader, first_samples
 from grapevine.training.replica import Replica
 from grapevine.training.task import TaskError, num_samples
+from grapevine.training.vector_pool import VectorPool
 
 
-def load_replica(config: Config, private: PrivateSeeds | None = None) -> Replica:
-    """Load the task with its data, and check it. Raises TaskError."""
-    replica = Replica.load(config.task, config.seed, None if private is None else private.order)
+def load_replica(
+    config: Config,
+    private: PrivateSeeds | None = None,
+    device: torch.device = CPU,
+    on_built: Callable[[Replica], None] = lambda replica: None,
+) -> Replica:
+    """Load the task with its data, and check it. `on_built` is called as soon as the module exists. Raises TaskError."""
+    replica = Replica.load(config.task, config.seed, None if private is None else private.order, device)
+    on_built(replica)
     return replica.check(has_common_batch=config.partition != "own" or config.peers == 1)
 
 
@@ -68,13 +75,10 @@ def make_training(
     *,
     num_params: int = 0,
     num_elements: int | None = None,
-    owns_worker: bool = False,
-    device: torch.device = CPU,
+    pool: VectorPool | None = None,
 ) -> tuple[Algorithm, Accumulator]:
     """Return the results of `make_algorithm` and `make_accumulator`, which describe the arguments. They share one call of `optimizer`."""
-    accumulator = make_accumulator(
-        config, params, optimizer, owns_worker=owns_worker, device=device, num_params=num_params
-    )
+    accumulator = make_accumulator(config, params, optimizer, pool=pool, num_params=num_params)
     stepping = accumulator.local_optimizer or optimizer(params)
     algorithm = make_algorithm(config, peer, params, stepping, num_elements)
     if accumulator.local_optimizer is not None:

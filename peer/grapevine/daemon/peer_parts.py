@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -24,15 +24,15 @@ from grapevine.assembly.parts import (
     make_stream,
     nominal_chunk_seconds,
 )
-from grapevine.assembly.planning import plan_of
 from grapevine.assembly.private_seeds import private_seeds
 from grapevine.assembly.splitting import make_planner
 from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
+from grapevine.daemon.memory_check import task_memory, warn_about_memory
+from grapevine.daemon.placement import lacks_second_gradient, place_of_model
 from grapevine.daemon.trainer_choice import (
     TrainerKind,
     first_chunk,
     is_heavy,
-    local_peers,
     make_gradient_worker,
     num_cores,
 )
@@ -40,9 +40,9 @@ from grapevine.gossip.core.algorithm import Algorithm, Optimizer
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.gossip.round_closing.policies import ClosingPolicy
 from grapevine.options.config import Config, flag
-from grapevine.options.plan import Workload
+from grapevine.options.memory import MemoryNeed
 from grapevine.options.scenario import Scenario
-from grapevine.system.allocator import keep_free_memory
+from grapevine.system.allocator import keep_free_memory, release_free_memory
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
 from grapevine.system.torch_internals import BatchNorm
@@ -50,20 +50,15 @@ from grapevine.training.chunks.accumulator import Accumulator, Samples
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
 from grapevine.training.data import ShardedStream, with_shards
-from grapevine.training.devices import CPU, device_of_peer, free_bytes, has_streams
+from grapevine.training.devices import CPU, device_of_peer
 from grapevine.training.loading import load_task_class
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.problem import describe_problem
 from grapevine.training.replica import Replica
-from grapevine.training.rollback import Rollback
 from grapevine.training.task import Task
+from grapevine.training.vector_pool import VectorPool
 from grapevine.transport.base import Identity
 from grapevine_topology import Schedule
-
-#: On an accelerator, the peer's model, the round's gradient and Adam's moments need this many more vectors.
-DEVICE_VECTORS: Final = 4
-#: They stay on the host if they would take more than this fraction of the free memory, which the activations need.
-DEVICE_FRACTION: Final = 0.25
 
 
 class RoundTrainer(Protocol):
@@ -120,6 +115,7 @@ class Parts:
         shapes: The shapes of the trained parameters of a task.
         gradient_worker: Computes the gradients of a task. Once the trainer has started, only the trainer may use it.
         model_bytes: The size of all parameters of a task, including frozen ones.
+        memory: The estimated memory of a task's peer.
     """
 
     replica: Replica | None
@@ -136,6 +132,7 @@ class Parts:
     shapes: tuple[tuple[int, ...], ...] = ()
     gradient_worker: GradientWorker | None = None
     model_bytes: int = 0
+    memory: MemoryNeed | None = None
 
     @property
     def task(self) -> Task | None:
@@ -144,7 +141,7 @@ class Parts:
     @property
     def integers(self) -> Mapping[str, Tensor]:
         """The integer buffers of a task's model, by name."""
-        return {} if self.replica is None else self.replica.model.integers
+        return {} if self.replica is None else self.replica.integers
 
 
 def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str, **more: str) -> Identity:
@@ -169,12 +166,12 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     device = device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
     if private := private_seeds(config, peer):  # the step hook may run where no chunk seeds the generators
         seed_cpu_generators(secrets.randbits(63) | SECRET_BIT)
-    replica = load_replica(config, private)
-    task, module = replica.task, replica.module
-    scenario = make_real_scenario(config)
     schedule = schedule_of_peer(config, make_schedule(config), peer)
     if peer >= config.peers and (obstacle := growth_obstacle(config, schedule)):
         raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}, and {obstacle}")
+    replica = load_replica(config, private, device, partial(warn_about_memory, config, peer, schedule, device))
+    task, module = replica.task, replica.module
+    scenario = make_real_scenario(config)
     # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
     shares = make_shares(config, task, replica.train_data, peer + 1)
     data = with_shards(task, replica.train_data, shares[0])
@@ -184,9 +181,13 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
     gradient_worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order())
     try:
         initialize(config, replica, shares)
-        layout, device = replica.model.layout, device if trainer_kind == "thread" else CPU
+        layout = replica.model.layout
         fingerprint = layout.fingerprint()
-        algorithm, accumulator = _make_training(config, peer, replica, device)
+        min_samples = 1 + any(isinstance(layer, BatchNorm) for layer in module.modules())
+        release_free_memory()  # that of the module's own parameters
+        algorithm, accumulator = _make_training(
+            config, peer, replica, gradient_worker, _own_data(data, peer), min_samples
+        )
         if replica.findings.initialized:
             gradient_worker.load(algorithm.state.params)
         stragglers, chunk_seconds = (
@@ -200,29 +201,29 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
             if layout.written
             else {}
         )
+        trainer = Trainer(
+            gradient_worker, order(), accumulator, stragglers, chunk_seconds, notify, planner=planner, num_threads=cores
+        )
+        optimizer = accumulator.local_optimizer or algorithm.state.optimizer
+        if isinstance(gradient_worker, LocalGradientWorker) and isinstance(optimizer, MasterOptimizer):
+            gradient_worker.make_room = partial(trainer.make_room, optimizer)
+        if lacks_second_gradient(algorithm.state.params):
+            trainer.use_one_gradient()
         return Parts(
             replica=replica,
             schedule=schedule,
             scenario=scenario,
             algorithm=algorithm,
             closing=make_policy(config, peer),
-            trainer=Trainer(
-                gradient_worker,
-                order(),
-                accumulator,
-                stragglers,
-                chunk_seconds,
-                notify,
-                planner=planner,
-                num_threads=cores,
-            ),
+            trainer=trainer,
             gradient_worker=gradient_worker,
             trainer_kind=trainer_kind,
             fingerprint=fingerprint,
             identity=replace(identity(config, peer, schedule, fingerprint, **written), problem=problem),
             data=data,
             model_bytes=sum(each.numel() * each.element_size() for each in module.parameters()),
-            min_samples=1 + any(isinstance(layer, BatchNorm) for layer in module.modules()),
+            memory=task_memory(config, peer, replica, schedule, algorithm.state.plan, device),
+            min_samples=min_samples,
             shapes=tuple((*each.shape,) for each in replica.model.parameters()),
         )
     except BaseException:
@@ -230,32 +231,24 @@ def assemble(config: Config, peer: int, notify: Callable[[ChunkEvent], None]) ->
         raise
 
 
-def _make_training(config: Config, peer: int, replica: Replica, device: torch.device) -> tuple[Algorithm, Accumulator]:
-    """Return the algorithm and the accumulator, with the peer's model on the device if the optimizer supports that."""
-    model = replica.model
-
-    def make(place: torch.device) -> tuple[Algorithm, Accumulator]:
-        vector, optimizer = model.vector.to(place, copy=True), partial(optimizer_of, config, replica)
-        return make_training(
-            config, peer, vector, optimizer, num_params=model.layout.num_params, owns_worker=True, device=device
-        )
-
-    if plan_of(config, Workload(fits_device=True)).mix_on_device and _has_room(config, peer, device, model.vector):
-        before = Rollback([replica.task, model.registry.objects])
-        algorithm, accumulator = make(device)
-        assert isinstance(algorithm.state.optimizer, MasterOptimizer)
-        if algorithm.state.optimizer.supports_any_device:
-            return algorithm, accumulator
-        before.restore()
-    return make(CPU)
+def _make_training(
+    config: Config, peer: int, replica: Replica, worker: GradientWorker, data: Dataset[Any], min_samples: int
+) -> tuple[Algorithm, Accumulator]:
+    """Return the algorithm and the accumulator, with the peer's model on the device if that is possible."""
+    model, layout = replica.model, replica.model.layout
+    pool, place = VectorPool(layout.dim, CPU), CPU
+    if isinstance(worker, LocalGradientWorker) and worker.pool is not None:
+        pool, place = worker.pool, place_of_model(config, peer, model, partial(worker.warm_up, data, min_samples))
+        worker.free_gradient()
+    vector = model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
+    optimizer = partial(optimizer_of, config, replica)
+    return make_training(config, peer, vector, optimizer, num_params=layout.num_params, pool=pool)
 
 
-def _has_room(config: Config, peer: int, device: torch.device, vector: Tensor) -> bool:
-    """Return whether an accelerator can hold the peer's model and optimizer, and run their operations beside the trainer's."""
-    if not has_streams(device):
-        return False
-    num_sharing = sum(device_of_peer(config.device, j) == device for j in local_peers(config, peer))
-    return num_sharing * DEVICE_VECTORS * vector.nbytes <= DEVICE_FRACTION * free_bytes(device)
+def _own_data(data: Dataset[Any], peer: int) -> Dataset[Any]:
+    """Return the part of the training set that a peer can open. Of a stream, it may have only its own shard."""
+    shards = data.shards if isinstance(data, ShardedStream) else ()
+    return shards[peer % len(shards)] if shards else data
 
 
 def warm_up(config: Config, parts: Parts) -> None:
@@ -273,7 +266,5 @@ def warm_up(config: Config, parts: Parts) -> None:
         with suppress(Exception):  # the first chunk of the training reports the error of a task
             if parts.replica.task.loader.get("num_workers") and peer != config.method.idle_peer:
                 worker.start_loader(peer if config.method.shares_batches else 0)  # the position seeds the workers
-            shards = parts.data.shards if isinstance(parts.data, ShardedStream) else ()  # it may have only its own
-            own = shards[peer % len(shards)] if shards else parts.data
-            worker.warm_up(own, len(first_chunk(config, peer, parts.data)))
+            worker.warm_up(_own_data(parts.data, peer), len(first_chunk(config, peer, parts.data)))
     parts.trainer.check_split()

@@ -1,7 +1,7 @@
 """Chooses whether a thread or a separate process computes the gradients of a peer (`--trainer`). See docs/guides/own-task.md.
 
 A process has its own copy of the task, so only `--trainer process` selects one. Even then a thread computes, with a warning, if the task
-has state that the two copies would not share, or if the process fails on a GPU.
+has state that the two copies would not share, or if it uses an accelerator.
 """
 
 from __future__ import annotations
@@ -21,18 +21,13 @@ from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.chunks.gradient_process import (
-    GradientProcess,
-    GradientWorkerDied,
-    GradientWorkerFailed,
-    shared_vector,
-)
+from grapevine.training.chunks.gradient_process import GradientProcess, shared_vector
 from grapevine.training.data import Indices, SampleStream, ShardedStream
-from grapevine.training.devices import device_of_peer
-from grapevine.training.flat import FlatModel
+from grapevine.training.devices import CPU, has_streams, is_accelerator
 from grapevine.training.local_state import UnchangedEntries
 from grapevine.training.replica import Replica
 from grapevine.training.task import has_step_code, num_samples, overrides
+from grapevine.training.vector_pool import VectorPool
 
 log = logging.getLogger("grapevine.peer")
 
@@ -43,9 +38,6 @@ HEAVY_FROM: Final = 2_000_000
 
 #: The cgroup file with a container's CPU quota and period.
 CPU_LIMIT: Final = Path("/sys/fs/cgroup/cpu.max")
-
-#: If the new process uses no processor time for this long during its first chunk, it hangs.
-STALLED_SECONDS: Final = 5.0
 
 
 def make_gradient_worker(
@@ -72,20 +64,24 @@ def make_gradient_worker(
                 replica.local_state, "a separate process would lose that; use --trainer thread"
             ).check
             replica.forget_data()
-            return _start_process(config, peer, worker, model, first_chunk(config, peer, data)), "process"
-        except (OSError, GradientWorkerDied, GradientWorkerFailed) as error:
-            if config.device == "cpu":
-                raise ConfigError(
-                    f"--trainer: can't start a process that computes gradients: {_describe(error)}; use thread"
-                ) from None
-            _log_fallback(peer, _describe(error))
-    return LocalGradientWorker(
-        task, replica.flatten(device_of_peer(config.device, peer)), data, order, trades=True
-    ), "thread"
+            first, seconds = first_chunk(config, peer, data), max(config.round_timeout, config.start_timeout)
+            return GradientProcess(worker, model, first, num_cores(config, peer), seconds), "process"
+        except OSError as error:
+            raise ConfigError(
+                f"--trainer: can't start a process that computes gradients: {error.strerror or error}; use thread"
+            ) from None
+    model = replica.flatten(keeps_masters=False)
+    # Other threads sum and apply the gradients during a pass, which a device without streams does not allow.
+    pool = VectorPool(model.layout.dim, model.device if has_streams(model.device) else CPU)
+    worker = LocalGradientWorker(task, model, data, order, pool=pool)
+    worker.after_pass = replica.note_integers
+    return worker, "thread"
 
 
 def _needs_one_process(replica: Replica) -> str:
     """Return why the passes must run on the same objects as the rest of the task, or ""."""
+    if is_accelerator(replica.device):
+        return f"checks and evaluations use {replica.device}, which a forked process can't use too"
     found = replica.findings
     if names := (*found.initialized, *replica.written, *replica.moving_frozen):
         return f"the forward pass writes to {names[0]!r}"
@@ -97,7 +93,7 @@ def _needs_one_process(replica: Replica) -> str:
 def is_heavy(replica: Replica) -> bool:
     """Return whether a pass is long enough to gain from several cores."""
     is_large = sum(each.numel() for each in replica.module.parameters()) >= HEAVY_FROM
-    return replica.model.vector.is_cpu and (is_large or bool(replica.task.loader.get("num_workers")))
+    return replica.model.device == CPU and (is_large or bool(replica.task.loader.get("num_workers")))
 
 
 def num_cores(config: Config, peer: int) -> int:
@@ -133,25 +129,6 @@ def first_chunk(config: Config, peer: int, data: Dataset[Any]) -> Indices:
     return np.arange(size if isinstance(data, IterableDataset) else min(size, num_samples(data)))
 
 
-def _start_process(
-    config: Config, peer: int, worker: LocalGradientWorker, model: FlatModel, first: Indices
-) -> GradientProcess:
-    """Start a process that computes gradients. On a GPU, wait until it has computed a first gradient.
-
-    Raises OSError, GradientWorkerDied or GradientWorkerFailed."""
-    device = str(device_of_peer(config.device, peer))
-    process = GradientProcess(
-        worker, model, first, num_cores(config, peer), device, max(config.round_timeout, config.start_timeout)
-    )
-    try:
-        if config.device != "cpu":
-            process.test(STALLED_SECONDS, config.start_timeout / 2)
-    except BaseException:
-        process.close()
-        raise
-    return process
-
-
 def _unsupported_system() -> str:
     if sys.platform == "linux" and Path("/proc/self/fd").is_dir():
         return ""
@@ -161,11 +138,3 @@ def _unsupported_system() -> str:
 def _log_fallback(peer: int, reason: str) -> None:
     fields = event("computes-in-thread", reason=reason)
     log.warning("peer %d computes gradients in a thread, not in a separate process: %s", peer, reason, extra=fields)
-
-
-def _describe(error: Exception) -> str:
-    if isinstance(error, TimeoutError):
-        return f"its first chunk made no progress for {STALLED_SECONDS:g} s"
-    if isinstance(error, OSError):
-        return error.strerror or str(error)
-    return f"it {error}" if isinstance(error, GradientWorkerDied) else str(error)

@@ -41,7 +41,7 @@ class Workload(NamedTuple):
         is_adam: Whether there are adaptive optimizers, and all are Adam or AdamW.
         shares_parameters: Whether a parameter has several of these Adams.
         is_opaque: Whether an optimizer must step with its local gradients, which must not leave the peer.
-        fits_device: Whether an accelerator can hold the peer's model and its optimizer.
+        fits_device: Whether an accelerator can hold the peer's model.
     """
 
     is_script: bool = False
@@ -290,14 +290,12 @@ FEATURES: Final[Mapping[str, Feature]] = {
             _DECENTRALIZED,
             _TASK,
             Requirement(
-                "an accelerator with room for the model and a torch optimizer",
+                "an accelerator with streams, and with room for a copy of the model",
                 "",
                 lambda run: run.workload.fits_device,
                 "the peer's model is in host memory",
             ),
             _ONE_STEP,  # the optimizer is then on the device anyway
-            _OWN_GRADIENTS,
-            _NO_CLIPPING,
         ),
     ),
 }

@@ -244,6 +244,9 @@ class SimPeer:
     def is_batch_done(self) -> bool:
         return self._is_batch_done
 
+    def num_started(self) -> int:
+        return self.device.num_started(self._events.now)
+
     def computes_whole_batch(self) -> bool:
         return self.device.computes_whole_batch
 
@@ -384,7 +387,7 @@ class SimPeer:
             for name in donor.saved_attributes:
                 setattr(self.algorithm, name, deepcopy(getattr(donor, name)))
             if isinstance(optimizer := self.algorithm.state.optimizer, MasterOptimizer):
-                optimizer.load_state_dict(cast(MasterOptimizer, donor.state.optimizer).state_dict())
+                optimizer.load_state_dict(deepcopy(cast(MasterOptimizer, donor.state.optimizer).state_dict()))
             self._simulation.copy_local_state(source, self.peer)()
             self.algorithm.state.continue_from(action.round, donor.state.samples_clock)
             self.algorithm.continue_with(donor.model_to_share())

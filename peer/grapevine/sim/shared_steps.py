@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from typing import Any, Final, NamedTuple, cast
 
 import torch
@@ -368,7 +369,7 @@ class SharedSteps:
         state.params.copy_(copied.model)
         copied.load_local_state()
         if copied.optimizer:
-            cast(Any, state.optimizer).load_state_dict(copied.optimizer)
+            cast(Any, state.optimizer).load_state_dict(deepcopy(copied.optimizer))
         self._sim_peer.coordination.round = copied.round
         if self.steps.has_ended:
             self._environment.training_ended(self._sim_peer)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import cache
 from typing import Any, Final
 
@@ -14,6 +14,8 @@ from torch import Tensor
 from grapevine.system.exit_codes import ConfigError
 
 CPU: Final = torch.device("cpu")
+#: Larger vectors are not pinned, because torch rounds a pinned allocation up to a power of two.
+MAX_PINNED_BYTES: Final = 1 << 27
 
 
 def device_of_peer(name: str, peer: int) -> torch.device:
@@ -94,17 +96,29 @@ def has_streams(device: torch.device) -> bool:
     return has_pinned_memory(device) and all(hasattr(backend, name) for name in ("Stream", "Event", "current_stream"))
 
 
+def is_single_threaded(device: torch.device) -> bool:
+    """Return whether only one thread at a time may use a device. That is the thread with `FlatModel.lock`."""
+    return is_accelerator(device) and not has_streams(device)
+
+
 def has_pinned_memory(device: torch.device) -> bool:
     """Return whether the device supports non-blocking copies through pinned memory. MPS does not."""
     return device.type not in ("cpu", "mps")
 
 
+def host_vector(length: int, device: torch.device) -> Tensor:
+    """Return an empty float32 vector on the host, for copies from and to a device."""
+    is_pinned = has_streams(device) and 4 * length <= MAX_PINNED_BYTES
+    return torch.empty(length, dtype=torch.float32, device=CPU, pin_memory=is_pinned)
+
+
 def free_bytes(device: torch.device) -> int:
-    """Return the free memory of an accelerator, or 0 if its backend does not tell."""
-    try:
-        return int(torch.get_device_module(device).mem_get_info(device)[0])
-    except (AttributeError, RuntimeError):
-        return 0
+    """Return the memory of an accelerator that this process can still allocate, or 0 if its backend does not tell."""
+    backend, free = torch.get_device_module(device), 0
+    with suppress(AttributeError, RuntimeError):
+        free = int(backend.mem_get_info(device)[0])
+        free += backend.memory_reserved(device) - backend.memory_allocated(device)  # torch's cache
+    return free
 
 
 def current_stream(device: torch.device) -> Any:

@@ -18,7 +18,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final, NamedTuple
 
@@ -82,6 +82,13 @@ class Layout:
         views = self.views(vector)
         return {name: nn.Parameter(views[name]) for name in self.parameter_slices()}
 
+    def without(self, parameters: Collection[str]) -> Layout:
+        """Return the layout of a vector that lacks these parameters."""
+        kept = [each for each in zip(self.names, self.shapes, self.dtypes, strict=True) if each[0] not in parameters]
+        names, shapes, dtypes = (tuple(each[i] for each in kept) for i in range(3))
+        num_params = sum(map(math.prod, shapes)) - self.num_buffers
+        return replace(self, names=names, shapes=shapes, dtypes=dtypes, num_params=num_params)
+
     def offsets(self, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
         """Return each written parameter in a vector [d] with its offset, as views."""
         views = self.views(vector) if self.written else {}
@@ -108,6 +115,7 @@ class FlatModel:
             are on the module's device.
         written: The trainable parameters that a forward pass may write to.
         others: See `Entries`.
+        keeps_masters: Whether to store the float32 values of bfloat16 parameters too. A peer has them in its own model.
 
     Attributes:
         integers: The persistent integer buffers by name. They are not in the vector, because batch counters must not be averaged.
@@ -132,6 +140,7 @@ class FlatModel:
         written: Sequence[str] = (),
         others: Iterable[Tensor] = (),
         registry: Registry | None = None,
+        keeps_masters: bool = True,
     ) -> None:
         check_tensors(module)
         self.module, self._memory, self.registry = module, memory, registry or Registry()
@@ -154,11 +163,20 @@ class FlatModel:
             num_buffers=sum(t.numel() for t in stored.values()) - num_params,
             written=tuple(written),
         )
-        flat = torch.cat([t.reshape(-1).float() for t in stored.values()])
-        self.vector = flat if memory is None else memory(flat.numel()).copy_(flat)
+        self.device = next(iter(stored.values())).device if memory is None else torch.device("cpu")
+        rounded = {name for name, p in self.named_parameters.items() if p.dtype != torch.float32}
+        self._rounded = set() if keeps_masters else rounded - {*written}
+        self._kept = kept = self.layout.without(self._rounded)
+        self._vector = memory(kept.dim) if memory else torch.empty(kept.dim, dtype=torch.float32, device=self.device)
+        parts = kept.views(self._vector)
+        for name, view in parts.items():
+            view.copy_(stored[name])
+        parts |= {name: stored[name].clone() for name in self._rounded}
+        self._parts = [parts[name] for name in stored]
         self.entries = Entries(module, self.named_parameters | persistent, others)
         self._working = Binding({name: each.data for name, each in self.entries.tensors.items()}, {})
-        self._working = self.bind(self.vector)
+        self._working = self._bind(kept.views(self._vector), self.device)
+        self._working.places.update({name: parts[name] for name in self._rounded})
         for name, each in persistent.items():
             if memory is not None and each.numel() and not each.is_floating_point():
                 shared = memory(2 * each.numel()).view(each.dtype)[: each.numel()]
@@ -174,12 +192,26 @@ class FlatModel:
         self.is_held, self.progress = False, [0, 0]
         self.optimizers: list[object] = []
         self.step_parameters: list[tuple[str, Tensor]] = []
-        self.shared = {storage_of(self.vector), *map(storage_of, self._working.places.values())}
+        self.shared = {storage_of(self._vector), *map(storage_of, self._working.places.values())}
         self.mutable: Collection[int] = ()
+        self._parked: Tensor | None = None  # see `_park`
         self._trial: Callable[[], Rollback | None] = lambda: None
         self._deferred: deque[Callable[[], None]] = deque(maxlen=1)
 
     # the working vector
+
+    @property
+    def vector(self) -> Tensor:
+        """The working vector [d]. Without `keeps_masters`, it can be a copy."""
+        if not self._rounded:
+            return self._vector
+        return self.read_vector(torch.empty(self.layout.dim, dtype=torch.float32, device=self.device))
+
+    def _pairs(self, vector: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
+        """Return the parts of the working vector, each with the same part of another vector [d]."""
+        if not self._rounded:
+            return [(self._vector, vector)]
+        return zip(self._parts, self.layout.views(vector).values(), strict=True)
 
     def load(self, vector: Tensor) -> None:
         """Copy these parameters and buffers [d] into the model."""
@@ -188,9 +220,16 @@ class FlatModel:
 
     def load_vector(self, vector: Tensor) -> None:
         """Like `load`, but without using the module. Call `derive_scales` before the next pass."""
-        self.vector.copy_(vector)
+        for own, other in self._pairs(vector):
+            own.copy_(other)
         for mirror in self._working.mirrors.values():
             mirror.load()
+
+    def read_vector(self, out: Tensor) -> Tensor:
+        """Copy the parameters and buffers of the model to `out` [d], and return it."""
+        for own, other in self._pairs(out):
+            other.copy_(own)
+        return out
 
     def derive_scales(self) -> None:
         for quantizer in self._quantizers:
@@ -215,21 +254,24 @@ class FlatModel:
     def watch_parameters(self) -> tuple[list[str], Checksums]:
         """Return the names and the checksums of the trainable parameters that a pass must not write to."""
         names = [name for name, p in self.named_parameters.items() if p.numel() and name not in self.layout.written]
-        are_views = self._working.mirrors.keys().isdisjoint(self.named_parameters)
+        are_views = not self._rounded and self._working.mirrors.keys().isdisjoint(self.named_parameters)
         return names, Checksums([self._working.places[name] for name in names], self.params if are_views else None)
 
     # other vectors
 
     def bind(self, vector: Tensor, *, as_masters: bool = False) -> Binding:
         """Return a binding for a vector [d]. With `as_masters`, all parameters are float32 views, as an optimizer needs them."""
-        views, binding = self.layout.views(vector), Binding({**self._working.places}, {})
+        return self._bind(self.layout.views(vector), vector.device, as_masters=as_masters)
+
+    def _bind(self, views: dict[str, Tensor], device: torch.device, *, as_masters: bool = False) -> Binding:
+        binding = Binding({**self._working.places}, {})
         for name in views.keys() & binding.places.keys():
             like, view = binding.places[name], views[name]
             is_view = like.dtype == torch.float32 and name not in self._non_finite and name + OFFSET not in views
             if is_view or (as_masters and name in self.named_parameters):
                 binding.places[name] = view
                 continue
-            place = binding.places[name] = torch.empty_like(like, device=vector.device)
+            place = binding.places[name] = torch.empty_like(like, device=device)
             if name in self._non_finite:
                 binding.mirrors[name] = NonFiniteMirror(place, view, self._non_finite[name])
             elif name + OFFSET in views:
@@ -248,7 +290,7 @@ class FlatModel:
         finally:
             if self.lock.is_owned:
                 self.entries.move_to(self._working.places)
-            synchronize(self.vector.device)  # the next user of the module may have another stream
+            synchronize(self.device)  # the next user of the module may have another stream
 
     @contextmanager
     def trial(self, task: Task | None, *, watches: bool = False) -> Iterator[Rollback]:
@@ -263,7 +305,10 @@ class FlatModel:
             mutable = {*self.mutable, *map(id, self.module.buffers())}
             with Rollback(roots, shared=self.shared, mutable=mutable, watches=watches) as rollback:
                 self._trial = weakref.ref(rollback)
-                yield rollback
+                try:
+                    yield rollback
+                finally:
+                    self._unpark()
 
     def recover(self, seconds: float) -> None:
         """Make the module available. A thread that keeps it this long is abandoned, and its trial is undone."""
@@ -273,16 +318,55 @@ class FlatModel:
             if (rollback := self._trial()) is not None:
                 rollback.restore()
             self.entries.move_to(self._working.places)
+            self._unpark()
 
-    def show(self, vector: Tensor) -> None:
-        """Let the module use a vector [d], which it may change, and copies of the integer buffers, until the end of a `trial`."""
-        binding, views = self.bind(vector), self.layout.views(vector)
-        for name in binding.places.keys() - views.keys():
-            binding.places[name] = binding.places[name].to(vector.device, copy=True)
+    def show(self, vector: Tensor, *, on_cpu: bool = False) -> None:
+        """Let the module use copies of a vector [d] and of the integer buffers, until the end of a `trial`.
+
+        This allocates one vector on the host, and none on an accelerator. With `on_cpu`, the copies are on the host.
+        """
+        if on_cpu or self.device.type == "cpu":
+            binding, views = self.bind(on_host := vector.cpu()), self.layout.views(on_host)
+            for name in binding.places.keys() - binding.mirrors.keys():
+                if on_host is vector or name not in views:
+                    binding.places[name] = binding.places[name].to("cpu", copy=True)
+            masters = {name: views[name].clone() for name, _ in self.step_parameters if name in binding.mirrors}
+        else:
+            self._park()
+            self.load_vector(vector)
+            binding, masters = Binding({**self._working.places}, {}), {}
+            for name in binding.places.keys() - self.layout.names:
+                binding.places[name] = binding.places[name].clone()
         self._enter(binding)
         for name, param in self.step_parameters:
-            param.data = views[name]
+            param.data = masters.get(name, binding.places[name])
         self.derive_scales()
+
+    @contextmanager
+    def keeping_vector(self) -> Iterator[None]:
+        """Discard what a `with` block writes to the module's entries in the working vector. The caller holds `lock`."""
+        if self.device.type == "cpu":  # a gradient process may use the working vector
+            with self.bound(self.bind(self.read_vector(torch.empty(self.layout.dim, dtype=torch.float32)))):
+                yield
+            return
+        try:
+            self._park()
+            yield
+            self.entries.keep_assignments(self._working.places)
+        finally:
+            self._unpark()
+
+    def _park(self) -> None:
+        """Copy the working vector to the host, so that the owner of `lock` can overwrite it until `_unpark`."""
+        if self._parked is None:
+            synchronize(self.device)  # the last user may have had another stream
+            self._parked = self.read_vector(torch.empty(self.layout.dim, dtype=torch.float32, device="cpu"))
+
+    def _unpark(self) -> None:
+        if self._parked is not None and self.lock.is_owned:
+            self.load_vector(self._parked)
+            synchronize(self.device)
+            self._parked = None
 
     def _enter(self, binding: Binding) -> None:
         for mirror in binding.mirrors.values():
@@ -320,8 +404,8 @@ class FlatModel:
 
     @cached_property
     def gradient(self) -> Tensor:
-        """The memory for the gradient [d], which a gradient worker fills."""
-        return torch.zeros_like(self.vector) if self._memory is None else self._memory(self.layout.dim)
+        """The memory for the gradient [d], which a gradient worker without a pool fills."""
+        return self._vector.new_zeros(self.layout.dim) if self._memory is None else self._memory(self.layout.dim)
 
     @property
     def params(self) -> Tensor:
@@ -331,7 +415,7 @@ class FlatModel:
     @property
     def buffers(self) -> Tensor:
         """The float buffers [d_buffers] in the vector."""
-        return self.vector[self.layout.num_params :]
+        return self._vector[self._kept.num_params :]
 
     def parameters(self) -> list[nn.Parameter]:
         """Return the trainable parameters of the module, in the order of `vector`."""

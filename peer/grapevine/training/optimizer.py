@@ -6,14 +6,17 @@ import copy
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
-from grapevine.gossip.core.algorithm import SecondMoment
-from grapevine.system.torch_internals import views_like
+from grapevine.gossip.core.algorithm import SecondMoment, blocks_beside
+from grapevine.system.torch_internals import tree_map_only, views_like
+from grapevine.training.devices import CPU, has_streams, is_out_of_memory
 from grapevine.training.flat import FlatModel, Layout
+from grapevine.training.host_step import HostFallback
 from grapevine.training.learning_rates import Schedulers, rates_of, scaled_step
 from grapevine.training.optimizer_reset import reset_state
 from grapevine.training.own_optimizer import build_optimizer, is_plain_torch, replace_parameters
@@ -23,6 +26,8 @@ from grapevine.training.usage import Marks
 
 #: The key of a task's own schedule in the state of its optimizer.
 SCHEDULE: Final = "grapevine schedule"
+#: A larger model is given to the built-in optimizers as separate tensors, because some kernels count elements in 32 bits.
+MAX_WHOLE: Final = 1 << 30
 
 
 class MasterOptimizer:
@@ -38,6 +43,8 @@ class MasterOptimizer:
 
     A step usually overlaps a straggler's pass, so the task gets views of x in place of the module's parameters. But if the step runs code
     of the task that can reach the module, it waits for the pass, and the module itself uses x during the step.
+
+    The optimizer runs on the device of x, or on that of the module if it uses the module. `HostFallback` takes over if it does not fit.
 
     Attributes:
         lr: The given rate, or else the default of the task's optimizer.
@@ -92,8 +99,12 @@ class MasterOptimizer:
         if not self.is_builtin:
             self._build_own(is_lr_given=is_lr_given)
         elif not self.is_plain_sgd:
-            self._optimizer = self._build(is_whole=True)
+            self._optimizer = self._build(is_whole=layout.num_params <= MAX_WHOLE)
         self.lock = self._view.lock
+        self._fallback: HostFallback | None = None
+        if not (self._whole.is_cpu or self.is_plain_sgd):
+            others = [task] if model is None else [task, *model.module.modules(), *model.module.parameters()]
+            self._fallback = HostFallback(self._view.vector, others, is_builtin=self.is_builtin)
 
     @property
     def _named(self) -> dict[str, nn.Parameter]:
@@ -128,7 +139,7 @@ class MasterOptimizer:
         self._optimizer = self._build(is_whole=False)
         for name, param in self._named.items() if state else ():
             self._optimizer.state[param] = {
-                key: (value if key == "step" else self._part(value, name)).clone() for key, value in state.items()
+                key: value.clone() if key == "step" else self._part(value, name) for key, value in state.items()
             }
 
     def _part(self, vector: Tensor, name: str) -> Tensor:
@@ -144,10 +155,9 @@ class MasterOptimizer:
         is_beside_model = not self.is_plain_sgd and self._view.vector is self._x
         return is_beside_model and type(self._optimizer) in (torch.optim.Adam, torch.optim.AdamW)
 
-    @property
-    def supports_any_device(self) -> bool:
-        """Whether the optimizer is one of torch. Another one may keep its state on the host."""
-        return self.is_builtin or self._view.uses_module or type(self._optimizer).__module__.startswith("torch.optim")
+    def make_room(self) -> bool:
+        """Move the optimizer from an accelerator to the host, between two steps. Return False if there is nothing to move."""
+        return self._fallback is not None and self._fallback.move_to_host(self._optimizer)
 
     def second_moments(self) -> Iterator[SecondMoment]:
         """Yield Adam's second moment of each parameter that has had a step."""
@@ -215,18 +225,28 @@ class MasterOptimizer:
             self._whole.grad = gradient
         else:
             self._attach(gradient, unused)
-            _start_momentum(self._optimizer)
         if factor == 1.0:
-            self._optimizer.step()
+            self._run(self._optimizer.step)
         elif None not in rates_of(self._optimizer):
-            scaled_step(self._optimizer, factor)
+            self._run(partial(scaled_step, self._optimizer, factor))
         else:  # without a rate, the factor applies to the change of the parameters
-            before = self._whole.clone()
-            self._optimizer.step()
+            before = self._whole.to(CPU, copy=True)
+            self._run(self._optimizer.step)
             self._view.keep_assignments()
-            self._whole.lerp_(before, 1 - factor)
+            for after, start in blocks_beside(self._whole, before):
+                after.lerp_(start, 1 - factor)
         for param in (self._whole,) if is_whole else self._named.values():
             param.grad = None  # the memory of the gradient is used again elsewhere
+
+    def _run(self, step: Callable[[], object]) -> None:
+        def work() -> None:
+            _start_momentum(self._optimizer)
+            step()
+
+        if self._fallback is None:
+            work()
+        else:
+            self._fallback.step(self._optimizer, work)
 
     def prepare_gradient(self, gradient: Tensor) -> None:
         """Apply the task's `before_optimizer_step` to a mean gradient [d], in place."""
@@ -269,10 +289,14 @@ class MasterOptimizer:
         if self.is_plain_sgd:
             return {"state": {}, "param_groups": []}
         schedule = self._schedulers and self._schedulers.state_dict()
-        return {**self._optimizer.state_dict(), **({SCHEDULE: schedule} if schedule else {})}
+        state = {**self._optimizer.state_dict(), **({SCHEDULE: schedule} if schedule else {})}
+        if self._model is None or self._whole.is_cpu or has_streams(self._whole.device):
+            return state
+        with self._model.lock:  # only one thread at a time may use this device
+            return dict(tree_map_only(Tensor, Tensor.cpu, state))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a state that `state_dict` has returned, for instance in an earlier process.
+        """Load a state that `state_dict` has returned, for instance in an earlier process. The optimizer may keep and change its tensors.
 
         The configured learning rate stays the same, unless the task runs its own schedule.
         Raises ValueError if the state comes from another kind of optimizer. The current state is then unchanged.
@@ -280,13 +304,19 @@ class MasterOptimizer:
         if self.is_plain_sgd:
             return
         with self._view.entered():  # torch casts the state to the dtype of the parameters
-            self._load(state)
+            if not self._load(state):
+                self.make_room()
+                self._load(state)
 
-    def _load(self, state: dict[str, Any]) -> None:
-        optimizer = self._optimizer
-        before = None if self.is_builtin else copy.deepcopy(optimizer.state_dict())
+    def _load(self, state: dict[str, Any]) -> bool:
+        """Load a state. Return False if it does not fit on the device."""
+        optimizer, fallback = self._optimizer, self._fallback
+        placed = nullcontext if fallback is None else fallback.placed
+        before = None if self.is_builtin else optimizer.state_dict()
+        if before is not None and not is_plain_torch(optimizer):  # it may load in place
+            before = copy.deepcopy(before)
         try:
-            state = copy.deepcopy(state)
+            state = {**state} | {key: copy.deepcopy(state[key]) for key in state.keys() & {"param_groups"}}
             if self.is_builtin:
                 optimizer = self._build(is_whole=len(state["param_groups"][0]["params"]) == 1)
             schedule = state.pop(SCHEDULE, {})
@@ -294,15 +324,20 @@ class MasterOptimizer:
             # torch would also restore the implementation that wrote the state.
             for saved, group in zip(state.get("param_groups", ()), optimizer.param_groups, strict=False):
                 saved.update({key: group[key] for key in ("fused", "foreach", *kept) if key in group})
-            optimizer.load_state_dict(state)
+            with placed(optimizer):
+                optimizer.load_state_dict(state)
             _check_fused_state(optimizer)
             if self._schedulers is not None:
                 self._schedulers.load_state_dict(schedule)
         except Exception as error:  # the optimizer of a task may raise any error
             if before is not None:
-                optimizer.load_state_dict(before)
+                with placed(optimizer):
+                    optimizer.load_state_dict(before)
+            if fallback is not None and not fallback.is_on_host and is_out_of_memory(error):
+                return False
             raise ValueError(f"the state of the optimizer is invalid: {error}") from None
         self._optimizer, self._is_reset = optimizer, False
+        return True
 
 
 def _start_momentum(optimizer: Optimizer) -> None:

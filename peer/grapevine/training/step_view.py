@@ -31,7 +31,7 @@ class StepView:
         self._model = model = model if has_step_code(task) else None
         self._binding: Binding | None = None
         if model is not None and model.is_held:
-            self.vector = x.to(model.vector.device)
+            self.vector = x.to(model.device)
             self._binding = model.bind(self.vector, as_masters=True)
             self.parameters = model.named_parameters
         else:

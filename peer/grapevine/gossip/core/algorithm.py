@@ -28,6 +28,8 @@ from grapevine_topology import FixedSchedule, RoundPlan, Schedule, Topology, sta
 
 #: With the weighting `relative`, a full batch gets at most this multiple of the learning rate, however slow the other peers are.
 MAX_RELATIVE_WEIGHT: Final = 2.0
+#: The number of elements that `blocks_beside` copies at a time.
+DEVICE_BLOCK: Final = 1 << 20
 
 
 class Delivery(enum.StrEnum):
@@ -618,6 +620,15 @@ def mix_(params: Tensor, self_weight: float, weights: Mapping[int, float], vecto
         piece = params[start:stop].mul_(self_weight)
         for j in order:
             piece.add_(vectors[j][start:stop], alpha=weights[j])
+
+
+def blocks_beside(target: Tensor, source: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield matching parts of two vectors, both on the device of `target`. Only one block of `source` is copied there at a time."""
+    if target.device == source.device:
+        yield target, source
+        return
+    for mine, theirs in zip(target.split(DEVICE_BLOCK), source.split(DEVICE_BLOCK), strict=True):
+        yield mine, theirs.to(target.device)
 
 
 def is_finite(vector: Tensor) -> bool:

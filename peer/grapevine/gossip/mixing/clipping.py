@@ -78,7 +78,7 @@ class Clipping:
         norms = []
         for start, stop in pieces(self._x.numel()):
             first, second = self._scratch[:, : stop - start]
-            mine = self._x[start:stop] if sent is None else self._piece(sent, start, first)
+            mine = self._x[start:stop].cpu() if sent is None else self._piece(sent, start, first)
             norms.append(float(torch.dist(mine, self._piece(received, start, second))))
         return math.hypot(*norms)
 

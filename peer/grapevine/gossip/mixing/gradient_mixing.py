@@ -81,12 +81,13 @@ class TaskGradientMixing(GradientMixing):
 
     def mix(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Accumulated]:
         state, num_samples = self._state, done.num_samples
-        gradient = done.grad_sum[: state.num_parameters]
+        place = done.grad_sum[: state.num_parameters]
+        gradient = place.cpu()
         weight = num_samples if state.weighting == "samples" else state.num_batches(num_samples)
         if num_samples:
             self._gradients.add([gradient.div_(num_samples)], [PRESENT], weight)
         yield from self._exchange(plan, models)
         if num_samples:
             self._gradients.mix_([gradient], [PRESENT], weight)
-            gradient.mul_(num_samples)
+            place.copy_(gradient.mul_(num_samples))
         return done

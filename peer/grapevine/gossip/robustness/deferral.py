@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Literal
+from typing import Final, Literal
 
 from torch import Tensor
 
+from grapevine.gossip.core.algorithm import blocks_beside
 from grapevine.gossip.robustness.quarantine import STREAK
 from grapevine.members.anomaly import ALL_NORMAL, Screened
 
 Treatment = Literal["keep", "scale", "drop"]
 
+#: BLAS counts the elements of a dot product in 32 bits.
+MAX_DOT: Final = 1 << 30
+
 
 class Deferral:
-    """Holds the remainder of one peer's large updates, and counts what it withholds. It uses memory only while there is a remainder.
+    """Holds the remainder of one peer's large updates, and counts what it withholds. It uses host memory while there is a remainder.
 
     The methods change an update in place. They take it as flat `parts` by slot, because each optimizer of a script has its own parameters.
     `portion` is the largest norm that is added to one update, and `weight` is the factor with which the update enters a sum.
@@ -68,9 +72,9 @@ class Deferral:
             size = norm(parts.values())
             self._dropped += self._held + ((1 - factor) * weight * size if size < math.inf else 0.0)
         elif factor < 1:
-            held = {
-                slot: part.mul((1 - factor) * weight).add_(self._remainder.get(slot, 0)) for slot, part in parts.items()
-            }
+            held = {slot: part.to("cpu", copy=True).mul_((1 - factor) * weight) for slot, part in parts.items()}
+            for slot in held.keys() & self._remainder.keys():
+                held[slot].add_(self._remainder[slot])
             if (size := norm(held.values())) > (most := STREAK * portion * weight):
                 self._dropped += size - most
                 for each in held.values():
@@ -87,7 +91,8 @@ class Deferral:
         size = norm(held.values()) / weight
         share = portion / size if size > portion else 1.0
         for slot, each in held.items():
-            parts[slot].add_(each, alpha=share / weight)
+            for part, remainder in blocks_beside(parts[slot], each):
+                part.add_(remainder, alpha=share / weight)
             if share < 1:
                 each.mul_(1 - share)
             else:
@@ -98,5 +103,9 @@ class Deferral:
 
 def norm(parts: Iterable[Tensor]) -> float:
     """Return the norm of the concatenation of flat tensors, or infinity if it is not finite."""
-    squares = sum(float(part.dot(part)) for part in parts)
+    squares = sum(float(each.dot(each)) for part in parts for each in _blocks(part))
     return math.inf if math.isnan(squares) else math.sqrt(squares)
+
+
+def _blocks(part: Tensor) -> Iterable[Tensor]:
+    return (part,) if part.numel() <= MAX_DOT else part.split(MAX_DOT)

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor
 
+from grapevine.gossip.robustness import deferral
 from grapevine.gossip.robustness.quarantine import SMALL_GRADIENT, WINDOW, Quarantine
 from grapevine.members.anomaly import Anomaly
 
@@ -49,7 +50,7 @@ class Sizes(NamedTuple):
 
 def measure(gradient: Tensor, weight: float, buffers: Tensor | None = None) -> Sizes:
     """Return the sizes of a flat gradient and of the change of the buffers."""
-    if not (weight and (norm := math.sqrt(gradient.dot(gradient)))):
+    if not (weight and (norm := deferral.norm([gradient]))):
         return Sizes()
     if not norm < NOT_FINITE:
         return Sizes(NOT_FINITE)

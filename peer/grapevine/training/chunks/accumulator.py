@@ -36,9 +36,11 @@ from torch import Tensor
 
 from grapevine.gossip.core.algorithm import Optimizer
 from grapevine.gossip.core.effects import Accumulated
+from grapevine.gossip.robustness.deferral import norm
 from grapevine.training.chunks.chunk import Chunk
 from grapevine.training.chunks.spreading import Spreader
-from grapevine.training.devices import CPU, SideStream, has_streams, is_accelerator
+from grapevine.training.devices import CPU, SideStream, host_vector
+from grapevine.training.vector_pool import VectorPool
 
 
 class InFlight(StrEnum):
@@ -101,7 +103,7 @@ class _Pending:
     """The finished chunks that the next call of `close` returns.
 
     Attributes:
-        batch_chunks: The number of chunks that no local step has applied yet. Their gradient sum is in the accumulator's `_front`.
+        batch_chunks: The number of chunks that no local step has applied yet. Their gradient sum is the accumulator's `_sum`.
         batch_samples: The number of samples in those chunks.
         read_rounds: For each chunk, the round in which its parameters were read.
         num_failed: The number of chunks with non-finite gradients that are not replaced.
@@ -146,7 +148,7 @@ class LocalSteps:
         """Begin a round: copy `start`, the peer's model x_i(k) [d], to y. `start` must not change until the round is closed."""
         rate = (samples_clock - self._clock) / self._round_samples if self._round_samples else 0.0
         self._clock_rate, self._round_samples = rate if 0 < rate < self.num_peers else self.num_peers, 0
-        self._start, self._clock = start.to(self.params.device), samples_clock
+        self._start, self._clock = start, samples_clock
         self.params.copy_(self._start)
 
     def step(self, grad_sum: Tensor, num_samples: int, round_samples: int) -> None:
@@ -163,14 +165,17 @@ class LocalSteps:
 
     def displacement(self, out: Tensor) -> Tensor:
         """Write y - x_i(k), the sum of all steps of this round, to `out` [d]. Return `out`."""
-        return torch.sub(self.params, self._start, out=out)
+        if out.device == self.params.device:
+            return torch.sub(self.params, self._start, out=out)
+        return out.copy_(self.params).sub_(self._start)
 
 
 class Accumulator:
     """Sums the gradients of finished chunks for each round.
 
-    It has two buffers [d] and swaps them when a round closes. So the sum that `close` returns stays unchanged while the next round begins.
-    On an accelerator, the sum stays on the device, and `close` copies it to the second buffer without waiting for a running pass.
+    The first gradient of a round becomes the sum, if its worker uses the same `VectorPool`. The result of `close` returns to that pool
+    when it is no longer valid. So a peer with one pass per round copies no gradient, and needs one vector. `close` never waits for a
+    running pass.
 
     Args:
         quota_chunks: The number of chunks in a full round, in all its local steps together.
@@ -179,10 +184,10 @@ class Accumulator:
             contributes.
         replaces_failed: Whether other samples replace those with NaN or infinite gradients. This is impossible if several peers share a
             batch.
-        single_buffer: Whether to save the second buffer. The result of `close` is then valid only until the next `open`. The gradient of a
-            chunk that finishes between two rounds must stay unchanged until then.
-        device: The device of the gradients.
-        result_device: Where the algorithm uses them: the CPU, or `device`.
+        single_buffer: Whether the result of `close` is valid only until the next `open`, which saves a vector. A round without samples may
+            then return an empty vector.
+        pool: The memory of the gradients. By default, it is on the CPU.
+        result_device: Where the algorithm uses the results: on the CPU, or on the device of the pool.
         spreader: Spreads a carried whole batch over several rounds. Local steps do not support it.
     """
 
@@ -196,7 +201,7 @@ class Accumulator:
         never_stale: bool = False,
         replaces_failed: bool = True,
         single_buffer: bool = False,
-        device: torch.device = CPU,
+        pool: VectorPool | None = None,
         result_device: torch.device = CPU,
         spreader: Spreader | None = None,
     ) -> None:
@@ -211,13 +216,13 @@ class Accumulator:
         self._local = local
         self._spreader = spreader
         self._nothing = torch.zeros(0)
-        self._front = torch.empty(dim, device=device)
-        self._stream, self._copies = SideStream(device), is_accelerator(device)
-        self._back = self._front
-        if self._copies or not single_buffer:
-            is_pinned = has_streams(device) and result_device == CPU
-            self._back = torch.empty(dim, device=result_device, pin_memory=is_pinned)
-        self._carried: Tensor | None = None  # a finished gradient that waits for the single buffer
+        self._pool = pool = pool or VectorPool(dim, CPU)
+        self._stream = SideStream(pool.device)
+        self._sum: Tensor | None = None
+        self._published: Tensor | None = None  # the last result of `close`, if it belongs to the pool
+        self._on_host = None if result_device.type == pool.device.type else host_vector(dim, pool.device)
+        self._single_buffer = single_buffer
+        self._has_one_vector = False
         self._round = -1
         self.is_open = False
         self._pending = _Pending()
@@ -238,7 +243,20 @@ class Accumulator:
     def missing_chunks(self) -> int:
         """The number of chunks that the open round still needs."""
         pending = self._pending
+        if self._has_one_vector and self._sum is not None:
+            return 0
         return self.quota_chunks - len(pending.read_rounds) - pending.num_failed + pending.num_extra
+
+    @property
+    def could_save_vector(self) -> bool:
+        """Whether `use_one_vector` would leave more memory to a pass."""
+        has_other = self._sum is not None or self._published is not None or self._pool.has_spare
+        return has_other and not self._has_one_vector
+
+    def use_one_vector(self) -> None:
+        """From now on, a finished gradient completes the round's quota, so that no pass needs a second vector beside it."""
+        self._has_one_vector = True
+        self._pool.clear()
 
     def carried_quota(self, num_chunks: int) -> int:
         """Return how many chunks of a carried pass count towards the quota: all, unless the pass is a whole batch."""
@@ -330,9 +348,10 @@ class Accumulator:
         if self.is_open or round < self._round:
             raise RuntimeError(f"round {round} cannot open: round {self._round} is open or closed already.")
         self._round, self.is_open = round, True
-        if self._carried is not None:
-            self._front.copy_(self._carried)
-            self._carried = None
+        self._pool.end_round()
+        if self._single_buffer:
+            self._pool.give_back(self._published)
+            self._published = None
         if self._local is not None:
             assert params is not None, "local steps begin at the round's parameters"
             self._local.open(params, samples_clock)
@@ -383,15 +402,12 @@ class Accumulator:
         self.nonfinite_in_a_row = 0
         pending = self._pending
         if self._dim:  # A simulation without a model would spend half of its time in these calls of torch.
-            if pending.batch_chunks:
-                self._front.add_(chunk.gradient)
-            elif self._front is self._back and not self.is_open:
-                self._carried = chunk.gradient
-            elif chunk.trade is not None and not self._copies:
-                chunk.trade(self._front)
-                self._front, self._back = chunk.gradient, chunk.gradient if self._back is self._front else self._back
+            if self._sum is not None:
+                self._sum.add_(chunk.gradient)
+            elif chunk.keep is not None:
+                self._sum = chunk.keep()
             else:
-                self._front.copy_(chunk.gradient)
+                self._sum = self._pool.take().copy_(chunk.gradient)
             self._stream.record_input()
         pending.batch_chunks += len(read_rounds)
         pending.batch_samples += chunk.num_samples
@@ -407,9 +423,12 @@ class Accumulator:
         """Make a local step if a batch is complete, or if the round closes."""
         pending = self._pending
         if local is not None and self.is_open and pending.batch_chunks >= (1 if closes else local.batch_chunks):
-            if self._dim and not pending.gradient_norm:
-                pending.gradient_norm = float(torch.dot(self._front, self._front).sqrt()) / local.batch_size
-            local.step(self._front, pending.batch_samples, pending.num_samples)
+            total, self._sum = self._sum, None
+            if total is not None and not pending.gradient_norm:
+                pending.gradient_norm = norm([total]) / local.batch_size
+            local.step(self._nothing if total is None else total, pending.batch_samples, pending.num_samples)
+            self._stream.record_input()
+            self._pool.give_back(total)
             pending.batch_chunks = pending.batch_samples = 0
 
     def drop(self) -> Verdict:
@@ -432,33 +451,40 @@ class Accumulator:
         local = self._local
         self._step(local, closes=True)
         done, self._pending = self._pending, _Pending()
-        if local is not None and done.read_rounds:
-            local.displacement(out=self._front)
-            self._stream.record_input()
         self.is_open = False
         with self._stream:
-            self._publish(is_empty=not done.read_rounds)
-            result = self._result(done, round, reason)
+            result = self._result(self._publish(is_empty=not done.read_rounds), done, round, reason)
         self._samples["applied"] += result.num_samples
         return result
 
-    def _result(self, done: _Pending, round: int, reason: str) -> Accumulated:
+    def _result(self, vector: Tensor, done: _Pending, round: int, reason: str) -> Accumulated:
         num_chunks = len(done.read_rounds)
         fresh = done.read_rounds.count(round) == num_chunks
         staleness = (0,) * num_chunks if fresh else tuple([round - read for read in done.read_rounds])
-        grad_sum, displacement = (self._back, None) if self._local is None else (self._nothing, self._back)
+        grad_sum, displacement = (vector, None) if self._local is None else (self._nothing, vector)
         work = done.num_samples, num_chunks, done.loss_sum, staleness
         result = Accumulated(grad_sum, *work, reason, displacement, gradient_norm=done.gradient_norm)
-        return result if self._spreader is None else self._spreader.portion(result, has_late_batch=done.num_extra > 0)
+        if self._spreader is None or (vector is self._nothing and self._spreader.held_samples and self._dim):
+            return result
+        return self._spreader.portion(result, has_late_batch=done.num_extra > 0)
 
-    def _publish(self, *, is_empty: bool) -> None:
-        """Make `_back` the result of the round."""
-        if not self._copies:
-            self._front, self._back = self._back, self._front
-        elif not is_empty:
-            self._back.copy_(self._front)
+    def _publish(self, *, is_empty: bool) -> Tensor:
+        """Return the vector of the round that closes."""
+        total, self._sum, local = self._sum, None, self._local
+        spreads = self.pending_samples > 0 and not self._has_one_vector
+        if not self._dim or (is_empty and self._single_buffer and local is None and not spreads):
+            return self._nothing
+        if (result := self._on_host) is not None:
+            if total is not None:
+                result.copy_(total)
+            self._pool.give_back(total)
+        else:
+            result = self._pool.take() if total is None else total
+            self._pool.give_back(self._published)
+            self._published = result
         if is_empty:
-            self._back.zero_()
+            return result.zero_()
+        return result if local is None else local.displacement(out=result)
 
     def revoke(self, num_samples: int, fate: str = "abandoned") -> None:
         """Reclassify samples that `close` returned as `abandoned` or `dropped`, because no update used them."""
@@ -474,6 +500,6 @@ class Accumulator:
         """Drop the gradient that is being computed, and all gradients that `close` has not returned, because the run ends."""
         self.abandon_in_flight()
         self._samples["abandoned"] += self.pending_samples
-        self._pending = _Pending()
+        self._pending, self._sum = _Pending(), None
         if self._spreader is not None:
             self._spreader.clear()

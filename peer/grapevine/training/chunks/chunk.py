@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -28,6 +28,7 @@ from grapevine.training.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import Batch, Task, TaskError, hook, num_samples
 from grapevine.training.usage import Marks
+from grapevine.training.vector_pool import VectorPool
 
 #: A gradient with at least this many elements is moved to the vector during the backward pass, which frees its memory early.
 LARGE: Final = 1 << 14
@@ -39,17 +40,21 @@ class Chunk(NamedTuple):
     """The computed gradient of a chunk with b samples.
 
     Attributes:
-        gradient: [d] The SUM of the samples' gradients, on the model's device. For the float buffers, it contains minus b times their
-            change. Only unused parameters are all zero (training/usage.py). The next call of `compute` may overwrite it.
+        gradient: [d] The SUM of the samples' gradients, on the device of the pool or the model. For the float buffers, it contains minus
+            b times their change. Only unused parameters are all zero (training/usage.py). The worker's next call may overwrite it.
         finite: Whether all gradients and losses are finite.
-        trade: Lets the receiver keep `gradient` without a copy, in exchange for another vector [d]. None if that is not possible.
+        keep: Hands `gradient` over to the caller, who later gives it back to the worker's pool. None if the worker has no pool.
     """
 
     gradient: Tensor
     num_samples: int
     loss_sum: float
     finite: bool
-    trade: Callable[[Tensor], None] | None = None
+    keep: Callable[[], Tensor] | None = None
+
+
+class NoRoomForSecondGradient(Exception):
+    """A pass has run out of memory beside the memory of another gradient."""
 
 
 class LocalGradientWorker:
@@ -63,13 +68,18 @@ class LocalGradientWorker:
     of the last `load`. So BatchNorm's running statistics make ONE update per round, as with a single large batch, and not one per chunk: u
     + momentum * (mean of the chunks' statistics - u).
 
-    Memory: 2 d floats for the model and its gradient, and d_buffers for u. If a pass runs out of memory, this and all later
-    passes are computed in smaller parts, which needs another d floats.
+    If a pass runs out of memory, this and all later passes are computed in smaller parts. `make_room` is called first if that would change
+    the gradient, and otherwise only when a single sample does not fit.
 
     Args:
         order: The order in which the peer uses its samples. If it is given, the worker processes of a DataLoader may read samples in
             advance.
-        trades: Whether to offer `Chunk.trade`.
+        pool: The memory of the results, on the model's device or on the host.
+
+    Attributes:
+        make_room: Frees memory on the device, and returns whether it has.
+        is_second_gradient: Returns whether a pass that runs out of memory should raise NoRoomForSecondGradient.
+        part_samples: A pass computes at most this many samples at a time.
     """
 
     def __init__(
@@ -79,13 +89,18 @@ class LocalGradientWorker:
         dataset: Dataset[Any],
         order: SampleStream | None = None,
         *,
-        trades: bool = False,
+        pool: VectorPool | None = None,
     ) -> None:
         self._task, self._dataset = task, dataset
         self._max_samples = math.inf  # of a part that is not known to run out of memory
         self._read = batch_reader(dataset, task.loader, order)
         self.after_pass: Callable[[], None] = lambda: None
-        self._order, self._trades, self._is_closed = order, trades, False
+        self.make_room: Callable[[], bool] = lambda: False
+        self.is_second_gradient: Callable[[], bool] = lambda: False
+        self.part_samples = math.inf
+        self._order, self.pool, self._is_closed = order, pool, False
+        self._gradient: Tensor | None = None  # taken from the pool, and not yet kept by a receiver
+        self._deferred: Tensor | None = None  # the parameters of a `load` during an evaluation
         self._loss_and_outputs = hook(task, "loss_and_outputs")
         self.use(model)
 
@@ -97,8 +112,9 @@ class LocalGradientWorker:
         self._module.zero_grad()
         self.integers = model.integers
         self._buffers = model.buffers.clone()
-        self._device = model.vector.device
-        self._backwards = {id(model.gradient): _Backward(model)}  # for this vector, and those of the accumulator
+        self._device, self._marks = model.device, Marks(model.layout, model.device)
+        self._backwards: dict[int, _Backward] = {}  # by the id of a gradient
+        self._num_freed = 0  # of the pool's vectors, when `_backwards` was last cleared
         self._stream = current_stream(self._device)
         self._watched, self._checksums = model.watch_parameters()
         self._is_loaded = False  # since the last pass
@@ -108,12 +124,55 @@ class LocalGradientWorker:
         return self._model.layout.dim
 
     def load(self, params: Tensor) -> None:
-        """Copy these parameters and buffers [d] into the model. The following gradients are computed with them."""
+        """Copy these parameters and buffers [d] for the following gradients. This overwrites the last gradient, unless it was kept.
+
+        The caller holds the lock of `params`, so this must not wait for an evaluation. If one uses the module, the values wait in the
+        memory of the next gradient.
+        """
         if self._stream is not None:  # the caller may have selected another stream
             current_stream(self._device).wait_stream(self._stream)
+        lock = self._model.lock
+        if lock.acquire(0):
+            try:
+                self._load(params)
+            finally:
+                lock.release()
+            return
+        try:
+            self._deferred = self._result_memory().copy_(params)
+        except torch.OutOfMemoryError:
+            self._deferred = params.to("cpu", copy=True)
+
+    def _load(self, params: Tensor) -> None:
         self._model.load_vector(params)
-        self._is_loaded = True
+        self._is_loaded, self._deferred = True, None
         self._buffers.copy_(self._model.buffers)
+
+    def _result_memory(self) -> Tensor:
+        """Return the vector [d] in which the next `Chunk` has its gradient."""
+        if self.pool is None:
+            return self._model.gradient
+        if self._gradient is None:
+            self._gradient = self.pool.take()
+        if self._num_freed != self.pool.num_freed:
+            self._num_freed, self._backwards = self.pool.num_freed, {}
+        return self._gradient
+
+    def _pass_memory(self) -> Tensor:
+        """Return the vector [d] to which a backward pass writes."""
+        is_beside_model = self.pool is None or self.pool.device.type == self._device.type
+        return self._result_memory() if is_beside_model else self._model.gradient
+
+    def free_gradient(self) -> None:
+        """Free the vector of the last pass, unless it was kept."""
+        if self.pool is not None:
+            self.pool.give_back(self._gradient)
+            self.pool.clear()
+        self._gradient, self._backwards = None, {}
+
+    def _keep(self) -> Tensor:
+        gradient, self._gradient = self._result_memory(), None
+        return gradient
 
     def close(self) -> None:
         """Make a pass that waits for the module raise an exception."""
@@ -142,6 +201,8 @@ class LocalGradientWorker:
             raise InterruptedError("the training has ended")
         try:
             with model.registry.active():
+                if self._deferred is not None:
+                    self._load(self._deferred)
                 model.run_deferred()
                 if self._is_loaded:
                     self._is_loaded = False
@@ -166,85 +227,93 @@ class LocalGradientWorker:
             seed: The seed for the task's random numbers.
             position: The number of samples that the peer consumed before these.
         """
+        may_make_room = True
         while True:
-            num_parts = max(math.ceil(len(indices) / self._max_samples), 1)
-            size = math.ceil(len(indices) / num_parts)
+            num_parts = max(math.ceil(len(indices) / min(self._max_samples, self.part_samples)), 1)
+            size = 1  # smaller parts would not help if the gradient itself does not fit
             try:
                 with (
                     self._turn(),
                     selected(self._device),
                     nullcontext() if self._task.repeatable else seeded(seed, self._device),
                 ):
+                    self._pass_memory()
+                    size = math.ceil(len(indices) / num_parts)
                     self._model.progress[1] += 1
-                    if num_parts == 1:
-                        return self._compute(indices, position)
-                    return self._compute_parts(np.array_split(indices, num_parts), position)
+                    return self._compute([indices] if num_parts == 1 else np.array_split(indices, num_parts), position)
             except Exception as error:
-                if size == 1 or not is_out_of_memory(error):
+                if not is_out_of_memory(error) or (size == 1 and not may_make_room):
                     raise
-            self._halve(size)  # after the handler, whose traceback keeps the activations alive
+            # This follows the handler, whose traceback keeps the activations alive.
+            if self.is_second_gradient():
+                self.free_gradient()
+                raise NoRoomForSecondGradient
+            half = math.ceil(size / 2)
+            warning = self.check_split(quick_check(half)).warning if size > 1 else ""
+            if may_make_room and (warning or size == 1):
+                may_make_room = False
+                if self.make_room():
+                    self._max_samples = math.inf
+                    continue
+            if size > 1:
+                self._limit_parts(size, half, warning)
 
     def check_split(self, request: CheckSplit) -> SplitChecked:
         """Test whether the gradients of a batch's parts add up to the batch's. This overwrites the gradient of the last `compute`."""
         samples = partial(some_samples, self._dataset, self._read)
         try:
             with self._turn(), self._model.step_lock, preserved_generators():
-                return SplitCheck(self._task, self._model, samples, self._backpropagate, self.trial).run(request)
+                return SplitCheck(self._task, self._model, samples, self._gradient_of, self.trial).run(request)
         except (InterruptedError, TaskError):  # the next pass raises it too
             return SplitChecked(is_equal=False)
 
-    def _halve(self, size: int) -> None:
-        """Compute fewer samples at a time from now on, because `size` samples did not fit into memory."""
-        self._max_samples = half = math.ceil(size / 2)
-        warning = self.check_split(quick_check(half)).warning
+    def _limit_parts(self, size: int, half: int, warning: str) -> None:
+        """Compute at most `half` samples at a time from now on, because `size` samples did not fit into memory."""
+        self._max_samples = half
         log.warning(
             "%d samples do not fit into memory, so they are computed in chunks of at most %d%s",
             *(size, half, warning and f". This {warning}"),
             extra=event("out-of-memory", samples=half),
         )
 
-    def _compute_parts(self, parts: list[Indices], position: int) -> Chunk:
-        total = Chunk(torch.zeros_like(self._model.gradient), 0, 0.0, True)
+    def _compute(self, parts: Sequence[Indices], position: int) -> Chunk:
+        gradient, num_samples, losses = self._pass_memory(), 0, []
         for indices in parts:
-            part = self._compute(indices, position + total.num_samples)
-            total = Chunk(
-                total.gradient.add_(part.gradient),
-                total.num_samples + part.num_samples,
-                total.loss_sum + part.loss_sum,
-                total.finite and part.finite,
-            )
-        return total
-
-    def _compute(self, indices: Indices, position: int) -> Chunk:
-        gradient, num_samples = self._model.gradient, len(indices)
-        loss = self._backpropagate(self._read(indices, position).to(self._device), num_samples)
+            batch = self._read(indices, position + num_samples).to(self._device)
+            losses.append(self._backpropagate(batch, len(indices), adds=num_samples > 0).detach())
+            num_samples += len(indices)
         # If any element is infinite or NaN, the sum is too. So one pass over the gradient is enough, without an array of d booleans.
-        mean, total, changed = _read_scalars(loss, gradient.sum(), self._checksums.first_changed())
+        *means, total, changed = _read_scalars(*losses, gradient.sum(), self._checksums.first_changed())
         if changed >= 0:
             raise TaskError(
                 f"the forward or backward pass wrote to the trainable parameter {self._watched[int(changed)]!r}, which it did not at the "
                 "start; write to it in every forward pass, or in before_optimizer_step()."
             )
         self.after_pass()
-        loss_sum = mean * num_samples
+        loss_sum = sum(mean * len(indices) for mean, indices in zip(means, parts, strict=True))
         is_finite = math.isfinite(loss_sum) and math.isfinite(total)
-        return Chunk(gradient, num_samples, loss_sum, is_finite, self._trade if self._trades else None)
+        if (result := self._result_memory()) is not gradient:
+            result.copy_(gradient)
+        return Chunk(result, num_samples, loss_sum, is_finite, None if self.pool is None else self._keep)
 
-    def _trade(self, vector: Tensor) -> None:
-        self._model.gradient = vector
-        if id(vector) not in self._backwards:
-            self._backwards[id(vector)] = _Backward(self._model)
+    def _gradient_of(self, batch: Batch, num_samples: int) -> Tensor:
+        self._backpropagate(batch, num_samples)
+        return self._pass_memory()
 
-    def _backpropagate(self, batch: Batch, num_samples: int) -> Tensor:
-        """Write the gradient of a batch to that of the model, and return the mean loss."""
-        model, gradient = self._model, self._model.gradient
+    def _backpropagate(self, batch: Batch, num_samples: int, *, adds: bool = False) -> Tensor:
+        """Write the gradient of a batch to `_pass_memory`, or add it. Return the mean loss."""
+        model, gradient = self._model, self._pass_memory()
+        if id(gradient) not in self._backwards:
+            self._backwards[id(gradient)] = _Backward(model, gradient, self._marks)
         try:
             loss: Tensor = self._loss_and_outputs(self._module, batch)[0]
-            self._backwards[id(gradient)].run(loss, num_samples)
+            self._backwards[id(gradient)].run(loss, num_samples, adds=adds)
             model.store_buffers()
             if model.layout.num_buffers:
-                change = torch.sub(self._buffers, model.buffers, out=gradient[model.layout.num_params :])
-                change.mul_(num_samples)
+                place = gradient[model.layout.num_params :]
+                change = torch.sub(self._buffers, model.buffers, out=None if adds else place).mul_(num_samples)
+                if adds:
+                    place.add_(change)
         finally:
             if model.layout.num_buffers:
                 model.load_buffers(self._buffers)
@@ -259,18 +328,18 @@ def _read_scalars(*values: Tensor | int) -> list[float]:
 
 
 class _Backward:
-    """Runs backward passes, and writes the gradients of the parameters to `FlatModel.gradient` in a single pass over it."""
+    """Runs backward passes, and writes the gradients of the parameters to a vector [d] in a single pass over it."""
 
-    def __init__(self, model: FlatModel) -> None:
-        self._gradient = model.gradient
-        views = zip(model.parameters(), model.layout.views(model.gradient).values(), strict=False)
+    def __init__(self, model: FlatModel, gradient: Tensor, marks: Marks) -> None:
+        self._gradient, self._marks = gradient, marks
+        views = zip(model.parameters(), model.layout.views(gradient).values(), strict=False)
         self._parts = [(param, view) for param, view in views if view.numel()]
         self._large = [(i, param) for i, (param, view) in enumerate(self._parts) if view.numel() >= LARGE]
-        self._marks = Marks(model.layout, model.vector.device)
+        self._used: set[int] = set()  # the parts with a gradient
 
-    def run(self, loss: Tensor, num_samples: int) -> None:
-        """Write the gradient of `num_samples * loss`. The hooks of the task see that of the mean, as in a plain loop."""
-        used: set[int] = set()
+    def run(self, loss: Tensor, num_samples: int, *, adds: bool) -> None:
+        """Write or add the gradient of `num_samples * loss`. The hooks of the task see that of the mean, as in a plain loop."""
+        used = self._used = self._used if adds else set()
         hooks = [
             param.register_post_accumulate_grad_hook(partial(self._move, used, num_samples, i))  # type: ignore[no-untyped-call]
             for i, param in self._large

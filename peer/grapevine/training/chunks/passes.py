@@ -50,6 +50,11 @@ class PassPlanner:
         """The number of chunks in the next pass, if the batch still needs that many."""
         return self._preferred() if self.is_equal or self._splitting is Splitting.ALWAYS else self.batch_chunks
 
+    def stop_splitting(self) -> bool:
+        """Compute whole batches from now on. Return whether the options demand chunks, which a pass must then compute in turn."""
+        demands_chunks, self._splitting = self._splitting is Splitting.ALWAYS, Splitting.NEVER
+        return demands_chunks
+
     def round_closed(self, num_chunks: int) -> None:
         """Record how many chunks this peer has contributed to a round."""
         if num_chunks or self._recent:  # the first pass is slow on any device

@@ -19,10 +19,11 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
+from grapevine.gossip.core.algorithm import blocks_beside
 from grapevine.system.torch_internals import BatchNorm, loaded_compiler
 from grapevine.training.chunks.split_watch import SplitWatch
 from grapevine.training.data import generator
-from grapevine.training.devices import selected
+from grapevine.training.devices import CPU, selected
 from grapevine.training.flat import FlatModel
 from grapevine.training.reading import copied
 from grapevine.training.rollback import Rollback
@@ -51,7 +52,7 @@ class SplitCheck:
 
     Args:
         samples: `some_samples` for the training set.
-        backpropagate: Writes the sum of the gradients in a batch with this many samples to `model.gradient`.
+        backpropagate: Returns the sum [d] of the gradients in a batch with this many samples. The next call overwrites it.
         trial: Returns a context that undoes the changes of a pass.
     """
 
@@ -60,11 +61,11 @@ class SplitCheck:
         task: Task,
         model: FlatModel,
         samples: Callable[[int, int], Dataset[Any]],
-        backpropagate: Callable[[Batch, int], object],
+        backpropagate: Callable[[Batch, int], Tensor],
         trial: Callable[[], AbstractContextManager[Rollback]],
     ) -> None:
         self._task, self._model, self._samples, self._backpropagate = task, model, samples, backpropagate
-        self._device, self._trial = model.vector.device, trial
+        self._device, self._trial = model.device, trial
         self._watch = SplitWatch()
 
     def run(self, request: CheckSplit) -> SplitChecked:
@@ -96,17 +97,18 @@ class SplitCheck:
     def _compare(self, samples: Sequence[Any], part_samples: int) -> str:
         """Return why the parts of this batch have another gradient, or "" if they have not shown that."""
         watch = self._watch
-        difference = self._gradient_of(samples, seed=0).clone()
+        difference = self._gradient_of(samples, seed=0).to(CPU, copy=True)
         if watch.cause:
             return watch.cause
         norm = float(difference.norm())
         for number, start in enumerate(range(0, len(samples), part_samples), 1):
-            difference -= self._gradient_of(samples[start : start + part_samples], seed=number)
+            _subtract_(difference, self._gradient_of(samples[start : start + part_samples], seed=number))
         error = float(difference.norm()) / norm if norm else math.nan
         watch.has_doubt |= not error <= EQUAL
         if not error > (DIFFERENT_IF_COARSE if watch.rounds_coarsely else DIFFERENT):
             return ""
-        difference.copy_(self._gradient_of(samples, seed=0)).sub_(self._gradient_of(samples, seed=1))
+        difference.copy_(self._gradient_of(samples, seed=0))
+        _subtract_(difference, self._gradient_of(samples, seed=1))
         if float(difference.norm()) > 0.1 * error * norm:
             watch.suspicion = "it differed in a test, but random numbers from outside torch could explain that"
             return ""
@@ -118,13 +120,18 @@ class SplitCheck:
             generators = _generator_states()
             batch = Batch.of(collate(copied(samples))).to(self._device)
             self._watch.begin_pass(batch, len(samples))
-            self._backpropagate(batch, len(samples))
+            total = self._backpropagate(batch, len(samples))
             self._watch.has_doubt |= generators != _generator_states()  # they may choose another branch later
         layout = self._model.layout
-        gradient, buffer_change = torch.split(self._model.gradient, [layout.num_params, layout.num_buffers])
+        gradient, buffer_change = torch.split(total, [layout.num_params, layout.num_buffers])
         # With state, the result may depend on the number of passes.
         self._watch.has_doubt |= rollback.has_changed or bool(buffer_change.any()) or bool(self._model.mutable)
         return gradient
+
+
+def _subtract_(target: Tensor, source: Tensor) -> None:
+    for mine, theirs in blocks_beside(target, source):
+        mine.sub_(theirs)
 
 
 def _generator_states() -> object:

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import math
 
-import torch
-
+from grapevine.gossip.core.algorithm import blocks_beside
 from grapevine.gossip.core.effects import Accumulated
 
 
 class Spreader:
-    """Holds back the later portions of a batch.
+    """Holds back the later portions of a batch, in host memory.
 
     Args:
         num_params: The number of parameters in a vector. The change of the buffers is not repeated, because it would overshoot.
@@ -43,7 +42,8 @@ class Spreader:
             self._rounds_since_work = 0
         gradient, held, self._held = done.grad_sum[: self._num_params], self._held, None
         if held is not None:
-            gradient.add_(held.grad_sum)
+            for part, earlier in blocks_beside(gradient, held.grad_sum):
+                part.add_(earlier)
             done = done._replace(
                 num_samples=held.num_samples + done.num_samples,
                 num_chunks=held.num_chunks + done.num_chunks,
@@ -54,7 +54,8 @@ class Spreader:
         if count == done.num_chunks:
             return done
         share = count / done.num_chunks
-        self._held = _chunks_of(done, slice(count, None))._replace(grad_sum=torch.mul(gradient, 1 - share))
+        rest = gradient.to("cpu", copy=True).mul_(1 - share)
+        self._held = _chunks_of(done, slice(count, None))._replace(grad_sum=rest)
         done.grad_sum.mul_(share)
         return _chunks_of(done, slice(count))
 

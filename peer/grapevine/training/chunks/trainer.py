@@ -22,6 +22,7 @@ that one. So small errors of the clock do not add up.
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -34,9 +35,10 @@ from torch import Tensor
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.gossip.core.algorithm import Optimizer
 from grapevine.gossip.core.effects import Accumulated
+from grapevine.system.logs import event
 from grapevine.system.stopping import abandon
 from grapevine.training.chunks.accumulator import Accumulator, Samples, Verdict
-from grapevine.training.chunks.chunk import Chunk
+from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker, NoRoomForSecondGradient
 from grapevine.training.chunks.gradient_process import GradientProcess
 from grapevine.training.chunks.passes import PassPlanner
 from grapevine.training.data import Indices, SampleStream
@@ -44,6 +46,8 @@ from grapevine.training.devices import use_cores
 from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.seeding import release_generators
 from grapevine.training.stragglers import Slowness
+
+log = logging.getLogger("grapevine.peer")
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +172,8 @@ class Trainer:
         self._planner = planner or PassPlanner()
         self._pass_chunks = self._planner.chunks
         self._gradient_worker = gradient_worker
+        if isinstance(gradient_worker, LocalGradientWorker):
+            gradient_worker.is_second_gradient = lambda: accumulator.could_save_vector
         self._stream = stream
         self._accumulator = accumulator
         self._slowness = slowness
@@ -182,6 +188,7 @@ class Trainer:
         self._has_opened = False
         # The parameters [d] of the next gradient, until the thread has copied them. It holds the lock meanwhile.
         self._published: tuple[Tensor, AbstractContextManager[object]] | None = None
+        self._model_lock: AbstractContextManager[object] = nullcontext()  # the last one of these locks
         self._nominal_end: float | None = None
         self._holding = False
         self._num_started = 0
@@ -190,6 +197,23 @@ class Trainer:
         self._chunk_samples = stream.chunk_samples  # the size of a chunk that takes `chunk_seconds`
         self._stopping = self._stopped_in_pass = False
         self._thread = threading.Thread(target=self._run, args=(num_threads,), name="trainer", daemon=True)
+
+    def make_room(self, optimizer: MasterOptimizer) -> bool:
+        """Move the optimizer to the host, because a pass has run out of memory. Only the thread may call this."""
+        with self._step_lock, self._model_lock:
+            return optimizer.make_room()
+
+    def use_one_gradient(self) -> None:
+        """Save the memory of a second gradient, by computing each batch in one pass. After `start`, only the thread may call this."""
+        assert isinstance(self._gradient_worker, LocalGradientWorker)
+        with self._condition:
+            self._accumulator.use_one_vector()
+            if self._planner.stop_splitting():
+                self._gradient_worker.part_samples = self._chunk_samples
+        log.warning(
+            "a second gradient does not fit, so this peer contributes only whole batches. As a straggler, it counts in fewer rounds",
+            extra=event("one-gradient"),
+        )
 
     def start(self) -> None:
         """Start the thread. It computes nothing before the first call of `open`."""
@@ -335,9 +359,8 @@ class Trainer:
             use_cores(num_threads)
         with suppress(SystemExit):  # see `abandon`
             while (work := self._next()) is not None:
-                event = self._train(work)
-                if event is not None:
-                    self._notify(event)
+                if (report := self._train(work)) is not None:
+                    self._notify(report)
 
     def _next(self) -> _Work | None:
         """Wait until the computation of the next chunk can begin. Copy its parameters and return it. Return None if the trainer stops."""
@@ -348,8 +371,8 @@ class Trainer:
             with self._condition:
                 published, self._published = self._published, None
             if published is not None:
-                params, lock = published
-                with lock:
+                params, self._model_lock = published
+                with self._model_lock:
                     self._gradient_worker.load(params)
             with self._condition:
                 if self._has_work() and self._published is None:  # the copied parameters belong to the open round
@@ -406,6 +429,11 @@ class Trainer:
         try:
             chunk = self._gradient_worker.compute(work.indices, work.seed, work.position)
             return self._finish(work, chunk, self._seconds_of(work, self._clock.now()))
+        except NoRoomForSecondGradient:
+            self.use_one_gradient()
+            with self._condition:
+                self._stream.push_back(work.indices)
+                return None if self._stopping else self._event(work, self._accumulator.drop(), 0, 0.0)
         except BaseException as error:  # the daemon must get every error of the task, also those in a local step
             with self._condition:
                 if self._stopping:
