@@ -51,6 +51,17 @@ torch.optim.SGD = joining
 runpy.run_path(script)
 clusters[0].close()
 """
+SHARDED_JOIN = """
+import sys, torch, grapevine, torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+model = fully_shard(torch.nn.Linear(3, 3))
+for given, options in (model, {}), (model, {"split": "loader"}), ([], {"algorithm": "dpsgd", "peers": 2, "min_peers": 1}):
+    try:
+        grapevine.join(given, torch.optim.SGD(model.parameters()), sys.argv[1], metrics_port=-1, **options).close()
+    except grapevine.ClusterError as error:
+        print(error)
+"""
 
 
 def alone(machine: Start, *names: str) -> Results:
@@ -108,6 +119,11 @@ class TestProcesses:
         output = machine(*TWO, "--torchrun", SCRIPT, name).finish(ExitCode.CONFIG)
         assert output.count("the model uses torch.distributed.fsdp") == 1
         assert "Traceback" not in output
+
+    def test_join_refuses_fsdp_with_each_engine(self, machine: Start, tmp_path: Path) -> None:
+        (tmp_path / "train.py").write_text(SHARDED_JOIN)
+        output = machine("train.py", free_address()).finish()
+        assert output.count("the model uses torch.distributed.fsdp") == 3
 
     @pytest.mark.skipif(not Path("/proc/net/tcp").exists(), reason="needs Linux")
     def test_a_script_needs_no_free_port_and_listens_only_on_loopback(self, machine: Start, tmp_path: Path) -> None:

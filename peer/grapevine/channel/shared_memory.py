@@ -20,16 +20,16 @@ MEMORY_FOLDER: Final = "/dev/shm"
 SPARE_BYTES: Final = 1 << 30
 
 
-def make_file(num_bytes: int = 0) -> Path:
-    """Create a temporary file of `num_bytes` zeros.
+def make_file(num_bytes: int = 0, *, is_filled: bool = True) -> Path:
+    """Create a temporary file of `num_bytes` zeros. Unless `is_filled`, it is empty, but its folder has room for them.
 
     Fall back to /dev/shm if the temporary folder is full or missing. Raises OSError if that fails too.
     """
     try:
-        return _make_file(None, num_bytes)
+        return _make_file(None, num_bytes, is_filled=is_filled)
     except OSError as error:
         with contextlib.suppress(OSError):
-            return _make_file(MEMORY_FOLDER, num_bytes)
+            return _make_file(MEMORY_FOLDER, num_bytes, is_filled=is_filled)
         why = f"{error.strerror}: the folder for temporary files needs {num_bytes / 1e6:,.0f} MB; set TMPDIR to another folder"
         raise OSError(error.errno, why) from None
 
@@ -46,13 +46,13 @@ def make_vector_file(num_elements: int) -> Path:
     return make_file(num_bytes)
 
 
-def _make_file(folder: str | None, num_bytes: int) -> Path:
+def _make_file(folder: str | None, num_bytes: int, *, is_filled: bool = True) -> Path:
     if num_bytes > shutil.disk_usage(folder or tempfile.gettempdir()).free:  # the size can come from a remote peer
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     descriptor, name = tempfile.mkstemp(prefix="grapevine-", dir=folder)
     try:
         with os.fdopen(descriptor, "wb") as file:
-            for start in range(0, num_bytes, 1 << 20):  # a sparse file could run out of disk space later
+            for start in range(0, is_filled * num_bytes, 1 << 20):  # a sparse file could run out of disk space later
                 file.write(bytes(min(1 << 20, num_bytes - start)))
     except OSError:
         remove_file(Path(name))

@@ -17,6 +17,9 @@ from torch.optim import Optimizer
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.cluster import Cluster
 from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.scripts.runtime.group_of_one import refuse_other_parallelism
+from grapevine.scripts.runtime.state.model_buffers import models_of
+from grapevine.scripts.runtime.state.optimizer_state import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import command, print_notice
 
@@ -124,7 +127,8 @@ def join(
         The active `Cluster`. At the end of the `with` block, the peer leaves the cluster and prints a summary.
 
     Raises:
-        ClusterError: If an argument is invalid, the optimizer has no trainable parameter, or the peer can't join the cluster.
+        ClusterError: If an argument is invalid, the optimizer has no trainable parameter, the model uses FSDP, or the peer can't join
+            the cluster.
 
     Example:
         ```python
@@ -152,6 +156,8 @@ def join(
     arguments = [[address] if isinstance(address, str) else list(address), config, options]
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
+    for each in (*models, *models_of(p for one in optimizers for p in parameters_of(one))):
+        refuse_other_parallelism(each)
     return _start(arguments, models, optimizers, began_at)
 
 

@@ -13,6 +13,7 @@ from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.balancing.shards import ShardAssignment
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
+from grapevine.options.memory import Footprint
 from grapevine.options.plan import Choice
 
 #: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
@@ -77,6 +78,7 @@ class PhaseModel(NamedTuple):
         mix_gradients: The loop resolves this part of the plan, which depends on its optimizers. The value must be a bool.
         mix_moments: Likewise.
         sizes: The number of elements of each tensor in the vector.
+        footprint: The sizes of the trained parameters and of the optimizers, for the estimate of the memory.
     """
 
     path: str
@@ -94,6 +96,7 @@ class PhaseModel(NamedTuple):
     mix_gradients: Choice = Choice(value=False)
     mix_moments: Choice = Choice(value=False)
     sizes: tuple[int, ...] = ()
+    footprint: Footprint = Footprint()
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
@@ -101,6 +104,8 @@ OLD_RUN: Final = SitePlan(former_steps=-1)
 #: Identifies an all-reduce: (the step, counted from 1; the all-reduce's index within that step).
 SumKey: TypeAlias = tuple[int, int]
 NUM_MARKS: Final = 16
+#: The ranges of the model vector whose tensors have less precision than float32, as (start, stop, name of the dtype).
+Rounded: TypeAlias = tuple[tuple[int, int, str], ...]
 
 
 class MixGradient(NamedTuple):
@@ -200,6 +205,7 @@ class StepsReport(NamedTuple):
         step_seconds: The typical duration of these steps. The longest is excluded, because it can include a validation.
         num_ahead: How many batches its loaders have requested in advance.
         gradient_norm: If it wrote a part of Adam's second moments, the norm of the first moments. Otherwise 0.
+        rounded: Where it rounded the model from which its update starts. That rounding is not a part of the update.
     """
 
     steps: int = 0
@@ -223,6 +229,7 @@ class StepsReport(NamedTuple):
     step_seconds: float = 0.0
     num_ahead: int = 0
     gradient_norm: float = 0.0
+    rounded: Rounded = ()
 
 
 class MeanReport(NamedTuple):
@@ -315,6 +322,10 @@ class ReportRequest(NamedTuple):
     """From the daemon: send a report after the current step, for instance because a round began."""
 
 
+class WritingState(NamedTuple):
+    """From the loop: it makes progress with the state that `SaveState` has requested."""
+
+
 GossipMessage: TypeAlias = (
     FrozenWeightsFile
     | LoopEnded
@@ -327,4 +338,5 @@ GossipMessage: TypeAlias = (
     | ReportRequest
     | MeanRequest
     | MeanReply
+    | WritingState
 )

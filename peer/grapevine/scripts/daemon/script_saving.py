@@ -6,6 +6,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -22,7 +23,7 @@ COST, CHOSEN_COST = 20.0, 2.0
 TAKEOVER_PAUSES: Final = 1.5
 #: At a stop, it takes over if that host writes no checkpoint within this many seconds.
 TAKEOVER_AT_STOP_SECONDS: Final = 3.0
-#: A script that has ended waits at least this many seconds for its last checkpoint.
+#: A script that has ended waits for its last checkpoint until the folder has not changed for at least this many seconds.
 FINISH_SECONDS: Final = 600.0
 NO_STATE: Final = "the script can't save its state"
 
@@ -121,13 +122,22 @@ class ScriptSaver:
         return (now := files.newest_header(self.folder)) is not None and now[0] == newest
 
     async def finish(self) -> None:
-        """Wait until the last checkpoint is on the disk, or overdue."""
-        if self._writing is not None:
-            seconds = max(self.health.limit, FINISH_SECONDS)
-            try:
-                await asyncio.wait_for(asyncio.shield(self._writing), seconds)
-            except TimeoutError:
-                print_notice(f"warning: the last checkpoint was not written within {seconds:.0f} s; check the disk")
+        """Wait until the last checkpoint is on the disk, or makes no progress."""
+        if self._writing is None:
+            return
+        seconds, size = max(self.health.limit, FINISH_SECONDS), None
+        with suppress(OSError):  # includes TimeoutError
+            while not (await asyncio.wait([self._writing], timeout=seconds))[0]:
+                if size == (size := await asyncio.wait_for(detached(_num_bytes, self.folder), seconds)):
+                    break
+        if self._writing.done():
+            self._writing.result()
+        else:
+            print_notice(f"warning: the last checkpoint made no progress for {seconds:.0f} s; check the disk")
+
+
+def _num_bytes(folder: Path) -> int:
+    return sum(each.stat().st_size for each in folder.iterdir())
 
 
 def _identity(header: files.Header) -> object:

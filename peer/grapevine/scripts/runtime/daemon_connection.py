@@ -196,10 +196,6 @@ class DaemonConnection:
     def send_checkpoint(self, state: CheckpointState, packed: Tensor | None) -> None:
         self.send(state._replace(path="" if packed is None else _write(packed, "no checkpoint")))
 
-    def send_optimizers(self, packed: Tensor | None, steps: int) -> None:
-        """Send the state of the optimizers after this many steps, for a snapshot of a gossip algorithm."""
-        self.send(StateWritten("" if packed is None else _write(packed, "the optimizers are not saved"), steps))
-
     def send_frozen(self, request: FrozenWeightsFile, packed: Tensor) -> None:
         self.send(request._replace(path=_write(packed, "another peer can't join yet")))
 

@@ -125,6 +125,7 @@ class GossipPeer(Peer):
         else:
             self._trainer = GradientTrainer(vector, model, notify)
         trainer, closing = self._trainer, make_policy(config, peer)
+        trainer.reuses_at_open = config.algorithm in ("dpsgd", "matcha")
         schedule = schedule_of_peer(config, make_schedule(config), peer)
         moments = trainer.moments = SharedMoments(model) if model.moments_path else None
         algorithm = make_algorithm(
@@ -220,6 +221,7 @@ class GossipPeer(Peer):
                 await self.snapshots.between_rounds(self._checkpoints, is_last=True)
             await link.end.wait_until_needless()
             self.left = await self.phase_end.finish()
+            await self._checkpoints.finish()  # after its reply, `grapevine.join` gives the daemon only seconds
         self.is_complete = not self._is_stopped()
         if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
             self._script.send(self.left)

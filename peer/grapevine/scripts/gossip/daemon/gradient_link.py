@@ -18,12 +18,13 @@ from grapevine.checkpoints.snapshot import unpack_tree
 from grapevine.daemon.peer import Peer
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.scripts.channel.gossip import GradientReady, MixedModel, StepsReport
+from grapevine.scripts.channel.state_files import move_to_file
 from grapevine.scripts.gossip.daemon.gradient_log import AFTER
 from grapevine.scripts.gossip.daemon.gradient_ring import GradientRing
 from grapevine.scripts.gossip.daemon.gradient_trainer import GradientTrainer
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_end import STUCK_SECONDS, other_loops
-from grapevine.scripts.gossip.daemon.script_link import ScriptLink, as_file
+from grapevine.scripts.gossip.daemon.script_link import ScriptLink
 from grapevine.scripts.gossip.daemon.state_copy import StateCopy
 from grapevine.scripts.gossip.protocol.pacing import Pace, common_shard
 
@@ -98,7 +99,8 @@ class GradientLink(ScriptLink):
             saved.is_new, trainer.steps = False, trainer.position
             trainer.give()
             reply = MixedModel(has_model=True, position=position, state_steps=trainer.position, began_at=saved.began_at)
-            return reply._replace(state=as_file(saved.state), moments=as_file(saved.moments), applied=saved.key)
+            (state, saved.state), (moments, saved.moments) = move_to_file(saved.state), move_to_file(saved.moments)
+            return reply._replace(state=state, moments=moments, applied=saved.key)
         trainer.steps = max(trainer.steps, offer.key[0])
         return MixedModel(position=position, sum=trainer.deliver(offer.key))
 
@@ -141,7 +143,7 @@ class GradientLink(ScriptLink):
         if sums.is_stale and all(each.is_skipping or each.num_ended > each.mean for each in others):
             await self._peer.runner.off_loop(lambda: sums.skip_to(sums.newest))  # no peer has newer weights
         if sums.has_moved_on and not sums.is_stale:
-            await self._request_state()
+            await self._request_state(may_be_older=is_own and sums.since_saved is not None)
         if (storing := self._storing) is not None:
             self._storing = None
             await asyncio.shield(storing)
@@ -152,7 +154,7 @@ class GradientLink(ScriptLink):
 
         def store() -> None:
             if packed is not None and not (saved.is_new or trainer.log.is_stale):
-                tree = unpack_tree(packed.numpy().tobytes())
+                tree = unpack_tree(packed.numpy().data, copy=False)
                 with master.lock:
                     master.params.copy_(tree["model"])
                 saved.key = max(trainer.log.applied, (tree["key"][0], tree["key"][1]))

@@ -7,6 +7,7 @@ that have arrived during its step, and its own one is sent in the next round. So
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -21,13 +22,14 @@ from grapevine.gossip.mixing.gradient_mixing import GradientMixing
 from grapevine.gossip.mixing.neighbor_gradients import NeighborGradients
 from grapevine.gossip.robustness.gradient_screen import Screens
 from grapevine.options.config import Config
-from grapevine.scripts.channel.gossip import MixGradient, PhaseModel
+from grapevine.scripts.channel.gossip import MixGradient, PhaseModel, StepsReport
 from grapevine.scripts.channel.slots import map_slots
 from grapevine.scripts.gossip.daemon.script_trainer import ScriptTrainer
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine_topology import RoundPlan
 
-#: Without a barrier, a round waits this many seconds for the optimizer step. A slower step counts towards the next round.
+#: Without a barrier, a round waits this many seconds for the optimizer step, plus twice the duration of the last one. A slower step
+#: counts towards the next round.
 STEP_SECONDS: Final = 1.0
 
 
@@ -51,6 +53,7 @@ class NeighborTrainer(ScriptTrainer):
 
     Attributes:
         waiting: The weight of the script's gradient while the script waits for this round's exchange; otherwise 0.
+        step_seconds: The time from the last mixed gradient to the report of its step.
     """
 
     def __init__(self, vector: Tensor, model: PhaseModel, config: Config, notify: Callable[[ChunkEvent], None]) -> None:
@@ -62,7 +65,8 @@ class NeighborTrainer(ScriptTrainer):
             [*map(len, self._slots)], make_wire(config), reuses=config.partition == "own"
         )
         self.local_optimizer = _ScreenedOptimizer(model.names, self.gradients.screens)
-        self.waiting = 0.0
+        self.waiting = self.step_seconds = 0.0
+        self._mixed_at: float | None = None
         self._counts_samples = config.weighting == "samples"
         self._has_exchanged = self._awaits_step = False
 
@@ -92,6 +96,12 @@ class NeighborTrainer(ScriptTrainer):
     def _mix(self, weight: float) -> None:
         self.gradients.mix_(self._slots, flags := self._flags.tolist(), weight)
         self._flags.numpy()[:] = flags
+        self._mixed_at = time.monotonic()
+
+    def count(self, report: StepsReport, *, is_valid: bool, is_last: bool) -> None:
+        if self._mixed_at is not None:
+            self.step_seconds, self._mixed_at = time.monotonic() - self._mixed_at, None
+        super().count(report, is_valid=is_valid, is_last=is_last)
 
     def close(self, round: int, reason: str) -> Accumulated:
         self._has_exchanged = False
@@ -115,7 +125,7 @@ class ScriptGradientMixing(GradientMixing):
     def __init__(self, algorithm: Algorithm, config: Config, trainer: NeighborTrainer) -> None:
         super().__init__(trainer.gradients)
         self._algorithm, self._trainer = algorithm, trainer
-        self._step = FinishStep(config.round_timeout if config.closing == "barrier" else STEP_SECONDS)
+        self._step_seconds = config.round_timeout if config.closing == "barrier" else STEP_SECONDS
 
     def mix(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Accumulated]:
         state = self._algorithm.state
@@ -129,6 +139,6 @@ class ScriptGradientMixing(GradientMixing):
             self._gradients.screen(plan.round, plan.peer, state.num_peers)
             self._algorithm.anomaly = self._gradients.screens.verdict(plan.peer)
         self._trainer.end_exchange()
-        stepped: Accumulated = yield self._step
+        stepped: Accumulated = yield FinishStep(self._step_seconds + 2 * self._trainer.step_seconds)
         self._algorithm.screened = self._gradients.screened
         return stepped

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from grapevine.channel.shared_memory import take_bytes
 from grapevine.scripts.channel.connection import ENCODING, Message
-from grapevine.scripts.channel.gossip import FrozenWeightsFile, LoopEnded
+from grapevine.scripts.channel.gossip import FrozenWeightsFile, LoopEnded, WritingState
 from grapevine.scripts.channel.messages import Interrupt, ProgressReport, StateWritten
 from grapevine.scripts.daemon.script_socket import ScriptSocket
 
@@ -26,11 +26,12 @@ class ScriptConnection:
     Attributes:
         on_advanced: Called with each progress report.
         on_saved: Called with the script's packed optimizer state (or None) and its step count.
+        num_written: How often the script has reported progress with writing a state.
         was_interrupted: Whether it has sent `Interrupt`.
     """
 
     def __init__(self, connection: Connection) -> None:
-        self.was_interrupted = False
+        self.was_interrupted, self.num_written = False, 0
         self.on_advanced: Callable[[ProgressReport], object] = lambda advanced: None
         self.on_saved: Callable[[Tensor | None, int], object] = lambda state, steps: None
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda reply: None
@@ -84,6 +85,8 @@ class ScriptConnection:
                 self.on_ended(message)
             case Interrupt():
                 self.was_interrupted = True
+            case WritingState():
+                self.num_written += 1
             case StateWritten(path, steps):
                 state = take_bytes(path) if path else None
                 self.on_saved(state, steps)

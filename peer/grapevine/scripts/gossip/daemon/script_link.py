@@ -18,7 +18,6 @@ from typing import Any, Final
 from torch import Tensor
 
 from grapevine.balancing.shards import ShardAssignment, ShardRange
-from grapevine.channel.shared_memory import make_file
 from grapevine.daemon.control_links import Change
 from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.daemon.peer import Peer
@@ -29,6 +28,7 @@ from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.scripts.channel.connection import Message
 from grapevine.scripts.channel.gossip import OLD_RUN, MeanReply, MeanRequest, MixedModel, ReportRequest, StepsReport
 from grapevine.scripts.channel.messages import Finish, SaveState
+from grapevine.scripts.channel.state_files import move_to_file
 from grapevine.scripts.gossip.daemon.interim_means import InterimMeans, Replica
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_end import STUCK_SECONDS, ScriptEnd, all_loops, other_loops
@@ -42,8 +42,8 @@ log = logging.getLogger("grapevine.peer")
 
 #: The peer updates its `LoopProgress` this many times between two periodic records.
 UPDATES: Final = 5
-#: How long a snapshot waits for the script's state if the script is computing, and if it is waiting for the daemon. After that, the
-#: previously saved state is used.
+#: How long a snapshot waits for progress with the script's state if the script is computing, and if it is waiting for the daemon or
+#: already writing. After that, the previously saved state is used.
 STATE_SECONDS, WAITING_STATE_SECONDS = 1.0, 60.0
 #: In asynchronous algorithms, a peer with an idle script ends each round after this many seconds, to keep its model up to date.
 IDLE_SECONDS: Final = 0.1
@@ -52,14 +52,6 @@ FIRST_STEP_SECONDS, JITTER_SECONDS = 1.0, 0.05
 #: The maximum weight of a site's update in neighbour averaging. The site applies the weighted update to its own model, so the weight acts
 #: like a larger learning rate.
 MAX_OWN_WEIGHT: Final = 2.0
-
-
-def as_file(packed: Tensor | None) -> str:
-    """Write a packed state to a temporary file for the script, and return its path. Return "" for None."""
-    if packed is None:
-        return ""
-    (path := make_file()).write_bytes(packed.numpy().data)
-    return str(path)
 
 
 class ScriptLink:
@@ -237,7 +229,7 @@ class ScriptLink:
         reply = MixedModel(
             round_id or report.round_id, bool(round_id) or self._is_over, self.share, trainer.steps, self._is_over
         )
-        return reply if report.steps or report.has_update else self._with_state(reply)
+        return reply if report.steps or report.has_update else await self._with_state(reply)
 
     async def _add(self, report: StepsReport) -> bool:
         config, trainer = self._peer.config, self._trainer
@@ -294,16 +286,18 @@ class ScriptLink:
         self._trainer.steps = max(self._trainer.steps, self.progress.began)
         return MixedModel(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
 
-    def _with_state(self, reply: MixedModel) -> MixedModel:
+    async def _with_state(self, reply: MixedModel) -> MixedModel:
         """Attach the optimizer state from a snapshot to a reply.
 
         A script that was in the middle of a step saved its state after that step, so the position may advance.
         """
         saved = self._trainer.local_optimizer
-        if saved.state is not None and reply.position:
-            self._trainer.seek(max(self._trainer.steps, saved.steps))
-            reply = reply._replace(position=self._trainer.steps, state=as_file(saved.state), state_steps=saved.steps)
         position, num_stepped = saved.reached
+        if (state := saved.state) is not None and reply.position:
+            self._trainer.seek(max(self._trainer.steps, saved.steps))
+            reply = reply._replace(position=self._trainer.steps, state_steps=saved.steps)
+            path, mapped = await asyncio.to_thread(move_to_file, state)
+            reply, saved.state = reply._replace(state=path), mapped if saved.state is state else saved.state
         return reply._replace(num_stepped=num_stepped if position == reply.position else 0, began_at=saved.began_at)
 
     def _divide(self, others: Mapping[int, LoopProgress]) -> float:
@@ -402,7 +396,7 @@ class ScriptLink:
             is_own: Whether the snapshot is a local checkpoint, and is not sent to another peer.
         """
         if (is_own or not self._is_site) and self.last.steps and not self.is_skipping:
-            await self._request_state()
+            await self._request_state(may_be_older=is_own and self._trainer.local_optimizer.state is not None)
         return partial(self._state_for, is_own)
 
     def _state_for(self, is_own: bool) -> dict[str, Any]:
@@ -410,15 +404,22 @@ class ScriptLink:
         state = self._trainer.local_optimizer.state_dict()
         return state | {"state": None} if self._is_site and not is_own else state
 
-    async def _request_state(self) -> None:
+    async def _request_state(self, *, may_be_older: bool) -> None:
+        """Wait for the script's state. Unless `may_be_older`, also wait for the end of the script's current step."""
         if self._script.is_closed:
             return
         if self._saved.is_set():
             self._saved.clear()
             self._script.send(SaveState())
         seconds = WAITING_STATE_SECONDS if self._is_waiting or self.is_state_needed else STATE_SECONDS
-        with suppress(TimeoutError):
-            await asyncio.wait_for(first_of(self._saved.wait(), self._script.closed.wait()), seconds)
+        if self.is_state_needed or not may_be_older:
+            seconds += 2 * (self._pacing.step_seconds or 0.0)
+        num_written = None
+        while num_written != (num_written := self._script.num_written):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(first_of(self._saved.wait(), self._script.closed.wait()), seconds)
+                return
+            seconds = WAITING_STATE_SECONDS
 
     def _on_saved(self, packed: Tensor | None, steps: int) -> None:
         saved = self._trainer.local_optimizer

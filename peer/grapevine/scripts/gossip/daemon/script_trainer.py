@@ -3,6 +3,9 @@
 The script writes its model into a shared vector, and waits until the daemon has read it. So a round can close at any time, with the steps
 that the script has reported. Later ones count in the next round. When a round has opened, the script finds the mixed model in the vector.
 
+The daemon keeps the model in float32. A script with bfloat16 or float16 weights trains a rounded copy, and only its change counts. So
+the mean of several updates is kept even if it is too small for the script's dtype.
+
 All methods that use vectors run through `RoundRunner.off_loop`, one after the other.
 """
 
@@ -20,10 +23,18 @@ from torch import Tensor
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.gossip.core.algorithm import is_finite, scaled, zeros
 from grapevine.gossip.core.effects import Accumulated
-from grapevine.scripts.channel.gossip import StepsReport
+from grapevine.scripts.channel.gossip import Rounded, StepsReport
 from grapevine.scripts.gossip.daemon.shared_moments import SharedMoments
 from grapevine.training.chunks.accumulator import Samples, Verdict
 from grapevine.training.chunks.trainer import ChunkEvent
+from grapevine.wire.compression import pieces
+
+
+def _round_(vector: Tensor, rounded: Rounded) -> None:
+    for start, stop, name in rounded:
+        for low, high in pieces(stop - start):
+            piece = vector[start + low : start + high]
+            piece.copy_(piece.to(getattr(torch, name)))
 
 
 @dataclass(slots=True)
@@ -55,6 +66,9 @@ class _Pending:
 class ScriptTrainer:
     """Turns a script's local steps into one model displacement per round.
 
+    Its own vectors have three roles: the script's starting point, the pending update, and the displacement of the closed round. Two
+    vectors are enough if `reuses_at_open`, unless the script reports between two rounds and continues without a new model.
+
     Args:
         vector: The model vector [d], in memory shared with the script.
         notify: Called with an event for each report.
@@ -67,45 +81,67 @@ class ScriptTrainer:
         on_change: Called from any thread when a round opens, or starts waiting for the script's current step.
         last_step: The step at which another site finished, if any. Later steps are discarded.
         moments: Adam's second moments, if neighbours average them.
+        reuses_at_open: Whether the algorithm is done with a displacement when the next round opens. Otherwise it may use it until that
+            round closes.
     """
 
     def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
         self.quota_chunks = quota_chunks
         self.local_optimizer = ScriptOptimizer(names)
         self.round_id = self.steps = self._position = 0
-        self.is_open = self.wants_model = self.in_flight = self.is_computing = False
+        self.is_open = self.wants_model = self.in_flight = self.is_computing = self.reuses_at_open = False
         self.last_step: int | None = None
         self.moments: SharedMoments | None = None
         self.is_idle: Callable[[], bool] = lambda: False
         self.on_change: Callable[[], object] = lambda: None
         self._vector, self._notify = vector, notify
-        self._base = vector.clone()  # the model from which the script has continued after its last report
-        self._front, self._back = zeros(len(vector)), zeros(len(vector))
-        self._params: tuple[Tensor, AbstractContextManager[object]] = self._base, nullcontext()
+        self._base: Tensor | None = vector.clone()  # the script's starting point; None while it waits for `give`
+        self._update: Tensor | None = None  # that of the pending steps
+        self._displacement: Tensor | None = None
+        self._unused: list[Tensor] = []
+        self._params: tuple[Tensor, AbstractContextManager[object]] = vector, nullcontext()
         self._pending = _Pending()
         self._samples = dict.fromkeys(Samples._fields, 0)
         self._round = self._num_nonfinite = 0
         self._began_at, self._computing, self._idle = math.inf, 0.0, 0.0
+
+    def _allocate(self) -> Tensor:
+        return self._unused.pop() if self._unused else torch.empty_like(self._vector)
+
+    def _release(self, vector: Tensor | None) -> None:
+        """Keep a vector for reuse, because page faults cost more than a copy. One that is rarely needed is freed."""
+        num_used = sum(each is not None for each in (self._base, self._update, self._displacement))
+        if vector is not None and num_used + len(self._unused) < (2 if self.reuses_at_open else 3):
+            self._unused.append(vector)
+
+    def _set_base(self) -> None:
+        self._base = (self._allocate() if self._base is None else self._base).copy_(self._vector)
 
     # for the script
 
     def add(self, report: StepsReport, weight: float, *, is_last: bool) -> bool:
         """Accumulate the weighted change of the script's model. Return False if it is not finite; the script must then reload the model.
 
+        After a report with `is_full`, the script must not continue before `give` has written a model.
+
         Args:
             is_last: Whether the script has made all steps of the open round.
         """
-        change = torch.sub(self._vector, self._base, out=self._base)
+        change, self._base = self._base, None
+        assert change is not None
+        _round_(change, report.rounded)
+        torch.sub(self._vector, change, out=change)
         if is_valid := is_finite(change):
             self._pending.weight = max(self._pending.weight, weight)
-            if self.has_steps:
-                self._front.add_(change, alpha=weight)
+            if self.has_steps and self._update is not None:
+                self._update.add_(change, alpha=weight)
             else:
-                self._front, self._base = scaled(change, weight), self._front
+                self._update, change = scaled(change, weight), None
             if self.moments is not None:
                 self.moments.take(report, min(weight, 1.0))
-        if not report.is_full:  # otherwise the script waits for `give`, which sets the base
-            self._base.copy_(self._vector)
+        self._release(change)
+        if not report.is_full:
+            self._set_base()
         self.count(report, is_valid=is_valid, is_last=is_last)
         return is_valid
 
@@ -142,8 +178,9 @@ class ScriptTrainer:
 
     def with_pending(self, params: Tensor, admits: Callable[[Accumulated], bool]) -> Tensor:
         """Return a copy of a model [d], plus the pending local update if `admits` accepts it."""
-        is_added = self.has_steps and admits(self._pending.as_update(self._front, ""))
-        return params + self._front if is_added else params.clone()
+        if self.has_steps and self._update is not None and admits(self._pending.as_update(self._update, "")):
+            return params + self._update
+        return params.clone()
 
     def show(self, model: Tensor) -> None:
         """Write a model [d] to the script's vector, from which the script does not continue its training."""
@@ -163,36 +200,44 @@ class ScriptTrainer:
         elif self.is_open:
             params, lock = self._params
             with lock:
-                if self._pending.staleness:
-                    torch.add(params, self._front, out=self._vector)
+                if self.has_steps and self._update is not None:
+                    torch.add(params, self._update, out=self._vector)
                 else:
                     self._vector.copy_(params)
             if self.moments is not None:
                 self.moments.give()
-        self._base.copy_(self._vector)
-        return self.round_id if self.is_open or model is not None else 0
+        else:
+            return 0
+        self._set_base()
+        return self.round_id
 
     # for the rounds
 
     def open(self, round: int, params: Tensor, lock: AbstractContextManager[object], samples_clock: int = 0) -> None:
         self._round, self._params, self.is_open = round, (params, lock), True
         self.round_id += 1
+        if self.reuses_at_open:
+            self._take_back()
         if self.wants_model:  # now, because the round may close at once
             self.give()
             self.wants_model = False
         self.on_change()
 
     def close(self, round: int, reason: str) -> Accumulated:
+        self._take_back()
+        update = self._update if self.has_steps and self._update is not None else self._allocate().zero_()
+        self._displacement, self._update = update, None
         if (last := self.last_step) is not None and self.steps > max(last, self._position):
-            self._front.mul_(max(last - self._position, 0) / (self.steps - self._position))
+            update.mul_(max(last - self._position, 0) / (self.steps - self._position))
         self.is_open, self._position = False, self.steps
         done, self._pending = self._pending, _Pending()
         self.local_optimizer.reached = max(self.local_optimizer.reached, done.reached)
-        if not done.staleness:
-            self._front.zero_()
-        self._front, self._back = self._back, self._front
         self._samples["applied"] += done.samples
-        return done.as_update(self._back, reason)
+        return done.as_update(update, reason)
+
+    def _take_back(self) -> None:
+        displacement, self._displacement = self._displacement, None
+        self._release(displacement)
 
     def hold(self) -> bool:
         """Ask the script to report after its current step. Return whether a step is in progress."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from typing import Final
 
 from grapevine.checkpoints.snapshot import BadSnapshot
 from grapevine.daemon.snapshots import Snapshots
@@ -12,6 +13,9 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
+
+#: A peer makes at least this many attempts, because a single one can take hours on a slow link.
+MIN_ATTEMPTS: Final = 3
 
 
 class StateCopy:
@@ -40,7 +44,7 @@ class StateCopy:
         except (PeerUnreachable, BadSnapshot) as error:
             log.info("peer %d did not get the state of peer %d: %s", peer, source, error)
             self._since, self._num_failed = min(self._since, now), self._num_failed + 1
-            if now >= self._since + self._timeout:
+            if now >= self._since + self._timeout and self._num_failed >= MIN_ATTEMPTS:
                 problem = f"peer {peer} did not get the state of peer {source} in {self._num_failed} attempts ({error})"
                 raise Fatal(ExitCode.LOST, f"{problem}; check their link, and restart this peer") from None
         else:

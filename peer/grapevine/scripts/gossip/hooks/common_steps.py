@@ -5,16 +5,16 @@ from __future__ import annotations
 import time
 from typing import Any, Final
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.scripts.channel.gossip import GradientReady, MixedModel
+from grapevine.scripts.channel.state_files import StateWriter
 from grapevine.scripts.gossip.hooks.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import WITH_MEAN
 from grapevine.scripts.gossip.hooks.participant import Participant
-from grapevine.scripts.gossip.hooks.saved_state import packed_apart
+from grapevine.scripts.gossip.hooks.saved_state import state_apart
 from grapevine.scripts.runtime.state.step_settings import rate_of
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 
@@ -113,7 +113,7 @@ class CommonSteps(Participant):
     def end_loop(self) -> None:
         if not self.skips:
             self._catch_up()
-            self.model.vector.copy_(self.model.copy())
+            self.model.read_parameters()
         super().end_loop()
 
     def _catch_up(self) -> None:
@@ -129,10 +129,10 @@ class CommonSteps(Participant):
             self.say_once(SMALL_SITE_DRIFTED if self.count.plan.stride > 1 else DRIFTED)
         super()._load(reply)
 
-    def _pack(self, *, ends_phase: bool) -> Tensor | None:
+    def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any] | None:
         if self._state is not None and not ends_phase:  # the daemon has a newer state
             return None
-        model = self.model.vector if self.life_cycle in WITH_MEAN else self.model.copy()
-        return packed_apart(
-            self._gradients, model, self._applied, lambda: self._replayed(ends_phase), has_own=not ends_phase
-        )
+        model = self.model
+        weights = model.vector if self.life_cycle in WITH_MEAN else writer.joined(model.parts())
+        rest = state_apart(writer, self._gradients, model, lambda: self._replayed(ends_phase), has_own=not ends_phase)
+        return {"model": weights, "key": [*self._applied], **rest}

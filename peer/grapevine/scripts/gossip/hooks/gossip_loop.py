@@ -44,6 +44,7 @@ from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.scripts.runtime.step_gradients.site_hooks import SiteGradients
 from grapevine.system.own_process import print_notice, print_warning
+from grapevine.training.footprint import script_footprint
 
 #: After the other peers finish, a loop skips steps up to twice their count plus this margin. It may be waiting for a target loss.
 SPARE_STEPS: Final = 100
@@ -83,6 +84,7 @@ class GossipLoop(Engine):
         gradients.losses.declared_reduction = request.loss_reduction
         gradients.losses.num_batches = lambda: self.batches.num_in_step
         gradients.sums_buffers = False
+        gradients.skips = lambda: self._script is not None and self._script.skips
         daemon.on_lost = self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop, self._see_line)
         self._times = StepTimes(request, self.batches)
@@ -407,6 +409,7 @@ class GossipLoop(Engine):
                 model = ModelVector(optimizers, earlier, has_own_data=request.has_own_data)
                 files.callback(remove_file, Path((message := model.message).path))
                 message = message._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
+                message = message._replace(footprint=script_footprint(model.parameters, optimizers))
                 if slots := GradientSlots(model) if exchanges else None:
                     files.callback(remove_file, slots.path)
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)

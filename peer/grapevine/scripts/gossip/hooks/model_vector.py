@@ -6,7 +6,7 @@ import hashlib
 import json
 import math
 from collections.abc import Sequence
-from itertools import accumulate
+from itertools import accumulate, groupby
 from typing import Final
 
 import torch
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.channel.shared_memory import make_vector_file, map_vector
-from grapevine.scripts.channel.gossip import PhaseModel
+from grapevine.scripts.channel.gossip import PhaseModel, Rounded
 from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
 from grapevine.scripts.runtime.patching import unpatched
 from grapevine.scripts.runtime.state.model_buffers import Buffer, ModelBuffers, models_of
@@ -30,7 +30,7 @@ NUM_SAMPLED: Final = 8
 
 def are_equal(one: Tensor, other: Tensor) -> bool:
     """Compare two tensors in the precision of the vector. The result is not recorded as a read of the script."""
-    return bool(unpatched(torch, "equal")(one.detach().float().cpu(), other.detach().float().cpu()))
+    return bool(unpatched(torch, "equal")(one.detach().cpu().float(), other.detach().cpu().float()))
 
 
 def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -67,6 +67,7 @@ class ModelVector:
     Attributes:
         message: Describes the vector to the daemon.
         starts: The offset of each parameter in the vector, by its id.
+        rounded: Where the last `write` has rounded the vector.
 
     Raises:
         OSError: There is no room for the vector's file.
@@ -95,6 +96,7 @@ class ModelVector:
         self.message = PhaseModel(
             str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names), sizes=sizes
         )
+        self.rounded: Rounded = ()
         self.read()
 
     @property
@@ -140,9 +142,17 @@ class ModelVector:
         return [as_real(each).detach().flatten()[:: each.numel() // NUM_SAMPLED + 1].clone() for each in chosen]
 
     def swap_in(self, other: Tensor) -> list[Tensor]:
-        """Load another vector [d] into the model, and return the model's values for `swap_out`."""
-        tensors = [*map(as_real, self.tensors())]
-        own, pairs = [each.detach().to("cpu", copy=True) for each in tensors], pairs_of(other, tensors)
+        """Load another vector [d] into the model, and return the model's values for `swap_out`.
+
+        The vector must hold the current parameters until then, because most of the returned tensors are views of it.
+        """
+        own = [
+            on_host.view(tensor.shape)
+            if number < len(self.parameters) and tensor.itemsize <= on_host.itemsize
+            else tensor.detach().to("cpu", copy=True)
+            for number, (on_host, tensor) in enumerate(self._pairs())
+        ]
+        pairs = pairs_of(other, [*map(as_real, self.tensors())])
         self._repair_variances(pairs[len(self.parameters) :])
         copy_from_host(pairs)
         torch.clear_autocast_cache()
@@ -153,7 +163,7 @@ class ModelVector:
         if self.fits:
             for (shown, tensor), before in zip(pairs_of(other, [*map(as_real, self.tensors())]), own, strict=True):
                 now = tensor.detach().cpu()
-                overwrite(tensor, before.where(now == shown.view(now.shape).to(now.dtype), now))
+                overwrite(tensor, before.to(now.dtype).where(now == shown.view(now.shape).to(now.dtype), now))
             torch.clear_autocast_cache()
 
     def read(self) -> None:
@@ -164,12 +174,14 @@ class ModelVector:
         """Copy the vector into the model."""
         copy_from_host(self._pairs()[: len(self.parameters)])
         self.write_buffers()
+        self.rounded = _rounded([*map(as_real, self.tensors())])
 
-    def copy(self) -> Tensor:
-        """Return a new vector with the parameters of the model, and with the buffers of this vector."""
-        copy = self.vector.clone()
-        copy_to_host(pairs_of(copy[: self.message.num_params], [*map(as_real, self.parameters)]))
-        return copy
+    def parts(self) -> list[Tensor]:
+        """Return the parameters of the model, followed by the buffers of this vector."""
+        return [*map(as_real, self.parameters), self.vector[self.message.num_params :]]
+
+    def read_parameters(self) -> None:
+        copy_to_host(self._pairs()[: len(self.parameters)])
 
     def read_buffers(self, target: Tensor) -> Tensor:
         copy_to_host(pairs_of(target, self.tensors()[len(self.parameters) :]))
@@ -192,6 +204,15 @@ class ModelVector:
 
     def _pairs(self) -> list[Pair]:
         return pairs_of(self.vector, [*map(as_real, self.tensors())])
+
+
+def _rounded(tensors: Sequence[Tensor]) -> Rounded:
+    ranges, stop = [], 0
+    for dtype, group in groupby(tensors, lambda each: each.dtype):
+        start, stop = stop, stop + sum(each.numel() for each in group)
+        if dtype.itemsize < torch.float32.itemsize:
+            ranges.append((start, stop, str(dtype).removeprefix("torch.")))
+    return tuple(ranges)
 
 
 def _can_be_mixed(buffer: Tensor) -> bool:

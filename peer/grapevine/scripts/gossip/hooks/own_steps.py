@@ -17,11 +17,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
-from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient
+from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient, StepsReport
+from grapevine.scripts.channel.state_files import StateWriter
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.model_vector import are_equal
 from grapevine.scripts.gossip.hooks.participant import Participant
-from grapevine.scripts.gossip.hooks.saved_state import own_state, packed
+from grapevine.scripts.gossip.hooks.saved_state import own_state
 from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.runtime import stop_signals
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
@@ -74,10 +75,11 @@ class OwnSteps(Participant):
         if has_update:
             self.model.read()
         with torch.inference_mode(False):
-            vector, own = self.model.vector, self.model.vector.clone()
             reply = self.ask(MeanRequest(self._take_report(has_update=has_update), seconds))
-            mean = vector.clone() if isinstance(reply, MeanReply) and reply.has_mean else None
-            vector.copy_(own)
+            if not (isinstance(reply, MeanReply) and reply.has_mean):
+                return None
+            mean = self.model.vector.clone()
+            self.model.read()
         return mean
 
     @property
@@ -149,11 +151,16 @@ class OwnSteps(Participant):
         if not self.skips:
             self._report_at = time.monotonic() + self._report_seconds / REPORTING
 
+    def _take_report(self, **fields: Any) -> StepsReport:
+        if fields.get("has_update"):
+            fields["rounded"], self.model.rounded = self.model.rounded, ()
+        return super()._take_report(**fields)
+
     def _load(self, reply: MixedModel) -> None:
         super()._load(reply)
         if reply.has_second_moments and self.moments is not None:
             self.moments.read()
 
-    def _pack(self, *, ends_phase: bool) -> Tensor | None:
-        own = partial(own_state, self._gradients, is_right_after_step=self._is_right_after_step)
-        return packed(lambda: self._replayed(ends_phase) | ({} if ends_phase else own()))
+    def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any]:
+        own = partial(own_state, self._gradients, self.model, is_right_after_step=self._is_right_after_step)
+        return self._replayed(ends_phase) | ({} if ends_phase else own())

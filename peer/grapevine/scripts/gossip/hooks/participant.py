@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import time
 from abc import ABC, abstractmethod
-from functools import cache
+from functools import cache, partial
 from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -21,14 +21,23 @@ from grapevine.members.loop_progress import MAX_RATES
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.connection import Message
-from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient, ReportRequest, StepsReport
-from grapevine.scripts.channel.messages import SaveState
+from grapevine.scripts.channel.gossip import (
+    MeanReply,
+    MeanRequest,
+    MixedModel,
+    MixGradient,
+    ReportRequest,
+    StepsReport,
+    WritingState,
+)
+from grapevine.scripts.channel.messages import SaveState, StateWritten
+from grapevine.scripts.channel.state_files import StateWriter
 from grapevine.scripts.gossip.hooks.base_settings import SettingsHistory
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector
 from grapevine.scripts.gossip.hooks.provenance import Provenance
-from grapevine.scripts.gossip.hooks.saved_state import Received
+from grapevine.scripts.gossip.hooks.saved_state import Received, write_state
 from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import Moment, SkippedState
@@ -240,7 +249,9 @@ class Participant(ABC):
     @one_scan()
     def save(self, *, ends_phase: bool = False) -> None:
         """Save the optimizer state. With `ends_phase`, omit the hyperparameters, which already belong to the next phase."""
-        self._daemon.send_optimizers(self._pack(ends_phase=ends_phase), self.count.steps)
+        (report_progress := partial(self._daemon.send, WritingState()))()
+        path = write_state(partial(self._state_to_save, ends_phase=ends_phase), report_progress)
+        self._daemon.send(StateWritten(path, self.count.steps))
 
     def _replayed(self, ends_phase: bool) -> dict[str, Any]:
         """Return what a script needs to skip the steps so far. After the end of a phase, the next one has the inventory."""
@@ -248,7 +259,7 @@ class Participant(ABC):
         return {"reads": self._reads.state(), "means": json.dumps([*self.provenance.means]), **inventory}
 
     @abstractmethod
-    def _pack(self, *, ends_phase: bool) -> Tensor | None: ...
+    def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any] | None: ...
 
     def _restore(self, *, is_in_step: bool) -> bool:
         """Load the state from the daemon if the loop has reached it, and return whether it has."""

@@ -7,38 +7,62 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from grapevine.channel.shared_memory import remove_file
-from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
-from grapevine.scripts.channel.gossip import MixedModel, SumKey
+from grapevine.checkpoints.packing import pieces_of
+from grapevine.checkpoints.snapshot import BadSnapshot, Tree, unpack_tree
+from grapevine.scripts.channel.gossip import MixedModel
+from grapevine.scripts.channel.state_files import StateWriter, take_state
+from grapevine.scripts.gossip.hooks.model_vector import ModelVector
 from grapevine.scripts.gossip.hooks.provenance import Provenance
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import SkippedState
-from grapevine.scripts.runtime.state.optimizer_state import StateError, schedulers_of
+from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of, schedulers_of
 from grapevine.scripts.runtime.state.training_state import TrainingState
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
-from grapevine.system.own_process import print_warning
+from grapevine.system.own_process import print_notice, print_warning
+
+T = TypeVar("T")
 
 _warn_once: Final = cache(print_warning)
 
 
-def packed(read: Callable[[], Any]) -> Tensor | None:
+def write_state(read: Callable[[StateWriter], Tree], on_progress: Callable[[], object]) -> str:
+    """Write a state to a file, and return its path. Return "" if `read` returns None, or after a warning if that fails."""
+    writer = StateWriter()
+    try:
+        return _or_none(lambda: (tree := read(writer)) and str(writer.write(tree, on_progress))) or ""
+    except OSError as error:
+        print_notice(f"the optimizers are not saved: can't write the training state: {error.strerror}")
+        return ""
+
+
+def _or_none(serialize: Callable[[], T]) -> T | None:
     """Serialize a state. If this returns None, the receiving peer or resumed process starts with fresh optimizers."""
     try:
-        return pack_tree(read())
+        return serialize()
     except (StateError, BadSnapshot) as error:
         _warn_once(f"a resumed run or a late peer gets only the model, without optimizers and variables: {error}")
         return None
 
 
-def own_state(gradients: Gradients, *, is_right_after_step: bool) -> TrainingState:
+def own_state(gradients: Gradients, model: ModelVector, *, is_right_after_step: bool) -> TrainingState:
     """Return the state of a script that takes local steps. The receiver loads it right after a step, before its scheduler's step."""
-    return gradients.state() if is_right_after_step else _without_schedules(gradients.state(), gradients)
+    state = _without_weights(gradients, model)
+    return state if is_right_after_step else _without_schedules(state, gradients)
+
+
+def _without_weights(gradients: Gradients, model: ModelVector) -> TrainingState:
+    """Return the script's state without the parameters of the model vector, which a snapshot already has."""
+    state = gradients.state()
+    for optimizer, saved in zip(gradients.optimizers, state["optimizers"], strict=True):
+        for number, parameter in enumerate(parameters_of(optimizer)):
+            if model.holds(parameter):
+                saved["tensors"][number] = None
+    return state
 
 
 def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingState:
@@ -52,51 +76,47 @@ def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingSt
     return state | {"schedulers": [], "optimizers": [each | {"settings": []} for each in state["optimizers"]]}
 
 
-def packed_apart(
-    gradients: Gradients, model: Tensor, key: SumKey, replayed: Callable[[], TrainingState], *, has_own: bool = True
-) -> Tensor:
-    """Serialize the state of a script that exchanges gradients, with the optimizer moments separate from the site's private state.
+def state_apart(
+    writer: StateWriter, gradients: Gradients, model: ModelVector, replayed: Callable[[], Tree], *, has_own: bool
+) -> dict[str, Tensor | None]:
+    """Return the state of a script that exchanges gradients, with the optimizer moments separate from the site's private state.
 
     The moments are equal at all sites, so they may be sent to other sites. The private state may not.
     """
 
     def own() -> Any:
-        state = gradients.state()
+        state = _without_weights(gradients, model)
         for each in state["optimizers"]:
             each["states"] = []
         return state
 
-    private = packed(lambda: replayed() | (own() if has_own else {}))
-    return pack_tree(
-        {
-            "model": model,
-            "key": [*key],
-            "own": private,
-            "moments": packed(gradients.moments),
-        }
-    )
+    return {
+        "own": _or_none(lambda: writer.packed(replayed() | (own() if has_own else {}))),
+        "moments": _or_none(lambda: writer.packed(gradients.moments())),
+    }
 
 
 class Received:
     """A state that the script loads when it reaches `steps`."""
 
     def __init__(self, reply: MixedModel) -> None:
-        self.steps, self._own, self._moments = reply.state_steps, _take(reply.state), _take(reply.moments)
+        self.steps, self._own, self._moments = reply.state_steps, take_state(reply.state), take_state(reply.moments)
 
     def replay(self, reads: SkippedReads, skipped: SkippedState, provenance: Provenance) -> None:
         """Pass on the tensor reads, the known means and the inventory. Checkpoints up to version 0.3 have none. Raises ClusterError."""
         with suppress(BadSnapshot, LookupError, TypeError, AttributeError, ValueError):
             if self._own:
-                reads.replay((state := unpack_tree(self._own))["reads"])
+                reads.replay(_copied((state := unpack_tree(self._own, copy=False))["reads"]))
                 provenance.means.extend(map(int, json.loads(state.get("means", "[]"))))
-                skipped.expect(state["inventory"])
+                skipped.expect(_copied(state["inventory"]))
 
     def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:
         """Load the state. `is_in_step` is whether the script has already computed a gradient."""
         try:
             if self._moments:
-                gradients.restore_moments(_without_nan(unpack_tree(self._moments)))
-            if self._own and "optimizers" in (state := unpack_tree(self._own)):  # the end of a phase has none
+                gradients.restore_moments(_without_nan(unpack_tree(self._moments, copy=False)))
+            state = unpack_tree(self._own, copy=False) if self._own else {}
+            if "optimizers" in state:  # the end of a phase has none
                 _without_nan([(each["states"], each["settings"]) for each in state["optimizers"]])
                 if is_in_step:  # the current gradient has the old scale
                     state = _without_schedules(state, gradients) | {"scalers": []}
@@ -110,14 +130,21 @@ def _without_nan(tree: Any) -> Any:
     if isinstance(tree, dict | list | tuple):
         for each in tree.values() if isinstance(tree, dict) else tree:
             _without_nan(each)
-    elif tree.isnan().any() if isinstance(tree, Tensor) else isinstance(tree, float) and math.isnan(tree):
+    elif _has_nan(tree):
         raise StateError("it contains NaN")
     return tree
 
 
-def _take(path: str) -> bytes:
-    if not path:
-        return b""
-    data = Path(path).read_bytes()
-    remove_file(Path(path))
-    return data
+def _has_nan(value: object) -> bool:
+    if isinstance(value, Tensor):
+        return any(piece.isnan().any() for piece in pieces_of(value))
+    return isinstance(value, float) and math.isnan(value)
+
+
+def _copied(tree: Tree) -> Tree:
+    """Return a tree with new tensors, which the script can keep without keeping the whole file."""
+    if isinstance(tree, dict):
+        return {key: _copied(each) for key, each in tree.items()}
+    if isinstance(tree, list):
+        return [*map(_copied, tree)]
+    return tree.clone() if isinstance(tree, Tensor) else tree

@@ -56,7 +56,7 @@ class SkippedState:
         if self._saved is not None:
             return self._saved
         if self._at_loop_end is not None:
-            return dict(unpack_tree(self._at_loop_end.numpy().tobytes()))
+            return dict(unpack_tree(self._at_loop_end.numpy().data, copy=False))
         return self._inventory.read(self._gradients.trained, is_final=has_left_loop) | {
             "point": [*map(float, self._point)],
             "lines": [*self._lines],

@@ -6,7 +6,7 @@ mixed dtypes. Models and gradients are copied in single-dtype buckets through pi
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Final, NamedTuple, TypeVar
@@ -19,6 +19,8 @@ from grapevine.training.devices import has_pinned_memory, has_streams, is_accele
 
 #: A bucket of several tensors has at most this many bytes. This limits the additional memory on the device.
 BUCKET_BYTES: Final = 1 << 25
+#: A larger copy synchronizes again after this many bytes. This limits the pinned memory on the host.
+PINNED_BYTES: Final = 1 << 28
 
 T = TypeVar("T")
 
@@ -138,7 +140,7 @@ class _Bucket(NamedTuple):
     """Tensors with the same dtype and device.
 
     Attributes:
-        is_last: Whether this is the last bucket on its device.
+        is_last: Whether this is the last bucket on its device before a synchronization.
     """
 
     pairs: list[Pair]
@@ -169,17 +171,29 @@ def _buckets(pairs: Iterable[Pair]) -> list[_Bucket]:
         group.append(pair)
         filling[tensor.device, tensor.dtype] = group, num_bytes + tensor.nbytes
     last = {group[0].of_script.device: group for group in groups}
-    return [_Bucket(group, group is last[group[0].of_script.device]) for group in groups]
+    buckets, in_flight = [], Counter[torch.device]()
+    for group in groups:
+        device = group[0].of_script.device
+        in_flight[device] += sum(pair.of_script.nbytes for pair in group)
+        if is_last := group is last[device] or in_flight[device] >= PINNED_BYTES:
+            del in_flight[device]
+        buckets.append(_Bucket(group, is_last))
+    return buckets
 
 
 @torch.no_grad()
 def copy_to_host(pairs: Sequence[Pair]) -> None:
-    arrived: list[tuple[Pair, Tensor]] = []
+    in_flight = defaultdict[torch.device, list[tuple[Pair, Tensor]]](list)
     for bucket in _buckets(pair for pair in pairs if pair.is_remote):
         flat = [pair.of_script.reshape(-1) for pair in bucket.pairs]
         memory = bucket.new_memory().copy_(torch.cat(flat) if len(flat) > 1 else flat[0], bucket.can_overlap())
-        arrived += bucket.parts(memory)
-    arrived += [(pair, pair.of_script) for pair in pairs if not pair.is_remote]
+        in_flight[flat[0].device] += bucket.parts(memory)
+        if bucket.is_last:
+            _store(in_flight.pop(flat[0].device))
+    _store((pair, pair.of_script) for pair in pairs if not pair.is_remote)
+
+
+def _store(arrived: Iterable[tuple[Pair, Tensor]]) -> None:
     for pair, values in arrived:
         pair.on_host.view(values.shape).copy_(values)
 

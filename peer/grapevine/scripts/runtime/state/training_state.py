@@ -54,7 +54,11 @@ def read_state(optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], b
 def restore_state(
     state: TrainingState, optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler], buffers: ModelBuffers
 ) -> None:
-    """Copy the state into these optimizers and their models. Raises StateError, before anything has changed."""
+    """Copy the state into these optimizers and their models. A tensor whose entry is None stays as it is.
+
+    Raises:
+        StateError: If the state does not match. Nothing has changed then.
+    """
     if len(state["optimizers"]) != len(optimizers):
         raise StateError(
             f"this script has {len(optimizers)} optimizers, but the other peer's has {len(state['optimizers'])}; run the same "
@@ -70,7 +74,7 @@ def restore_state(
     if untrained and len(untrained) == len(state["untrained"]) and all(map(_has_shape, untrained, state["untrained"])):
         pairs += [*zip(untrained, state["untrained"], strict=True)]
     for tensor, value in pairs:
-        if not isinstance(value, Tensor):
+        if not isinstance(value, Tensor | None):
             check_constant(tensor, value)
     buffers.changing.clear()
     with torch.no_grad():

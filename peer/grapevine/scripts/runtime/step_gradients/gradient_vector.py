@@ -76,7 +76,7 @@ class GradientVector:
             return False
         return [*map(id, parameters)] == self._ids and [parameter.shape for parameter in parameters] == self.shapes
 
-    def write(self, scale: float, density: float, loss: float) -> tuple[int, bool]:
+    def write(self, scale: float, density: float, loss: float, *, is_skipped: bool = False) -> tuple[int, bool]:
         """Copy the gradients, the buffers and the loss into the vector.
 
         Args:
@@ -84,11 +84,15 @@ class GradientVector:
             density: The weight of each sample, such as its mean number of tokens. The all-reduce weights only by samples, so gradients
                 and loss are multiplied by the density here, and `read` divides them by its mean over all peers.
             loss: This peer's estimate of the loss.
+            is_skipped: Whether nothing will use the gradients. They are then not copied, so their memory need not become resident.
 
         Returns:
             A bit mask of the parameters that have a gradient, and whether all gradients are finite.
         """
         present, pairs = self._prepare()
+        if is_skipped and not self._num_shared:
+            self.tail[-2], self.tail[-1] = 1.0, loss
+            return 0, True
         copy_to_host([*pairs, *self.buffers.outgoing()])
         if not density:  # a mean of no tokens is NaN
             self.flat.zero_()

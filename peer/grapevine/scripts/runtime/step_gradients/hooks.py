@@ -129,6 +129,7 @@ class Gradients:
         ratio: The compression ratio of `--compress`, or 0.
         factors: The PowerSGD factors of the current all-reduce.
         sums_buffers: Whether float buffers are all-reduced with the gradients.
+        skips: Returns whether `adder` will skip the current step without reading its gradient.
         summing: The optimizer of the last all-reduce.
         agreement: Checks for divergence in each all-reduce, or None.
         loss: The loss of the last global batch as estimated from this peer's shard, or None if unknown.
@@ -151,6 +152,7 @@ class Gradients:
         self.is_whole_process, self.ratio = False, 0.0
         self.factors: Factors | None = None
         self.sums_buffers = True
+        self.skips: Callable[[], bool] = lambda: False
         self.summing: Optimizer | None = None
         self.agreement: Agreement | None = None
         self.loss: float | None = None
@@ -489,7 +491,7 @@ class Gradients:
         self.loss = None if loss is None else loss * factor if weight and density else 0.0
         factor *= relative / scale()
         with self.copy_time.measured(vector.parameters), one_thread(vector.vector):
-            present, is_finite = vector.write(factor, density, self.loss or 0.0)
+            present, is_finite = vector.write(factor, density, self.loss or 0.0, is_skipped=self.skips())
         if self.agreement is not None:
             self.agreement.write(vector.marks, vector.parameters)
         contribution = Contribution(
