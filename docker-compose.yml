@@ -117,18 +117,18 @@ x-peer: &peer
     - token:/token # the read token of the metrics, for Prometheus
     - checkpoints:/checkpoints
   tmpfs: ["/tmp:mode=1777,exec"] # it counts toward PEER_MEMORY. torch.compile builds libraries there, and loads them
-  shm_size: ${PEER_MEMORY:-8g}
+  shm_size: ${PEER_MEMORY:-256g} # only a bound; unused pages cost nothing
   # Only on loopback. Each peer gets one port of the range, and another one after a restart.
   ports: ["127.0.0.1:${PEER_PORTS:-7000-7063}:7000"]
   healthcheck: &health
     test: [CMD, sh, /opt/grapevine/docker/ready.sh, "127.0.0.1:9100", /readyz] # `up --wait` waits until all peers train
     interval: 10s
-    timeout: 120s # on a busy host, all peers together need minutes to import PyTorch
+    timeout: 61m # the first check waits while the peer loads or copies its model
     retries: 3
     start_period: 5s
     start_interval: 2s
   restart: *restart # docker/supervisor.py keeps a finished run or a lasting error from looping
-  stop_grace_period: 60s
+  stop_grace_period: 1h # the peer exits by its own deadline, which grows with the model
 
 x-script: &script
   <<: *confined
@@ -154,13 +154,13 @@ x-script: &script
     - *data
     - secret:/secret
     - token:/token
-  shm_size: 4g
+  shm_size: ${PEER_MEMORY:-256g}
   networks: {default: {aliases: [peer, script]}} # Prometheus looks for `peer`
   healthcheck:
     <<: *health
     test: [CMD-SHELL, "sh /opt/grapevine/docker/ready.sh $$HOSTNAME:9100"]
   restart: *script-restart # docker/script.py restarts a script after a crash
-  stop_grace_period: 60s
+  stop_grace_period: 15m # for a long step and its checkpoint
 
 services:
   peer:
@@ -199,7 +199,7 @@ services:
     deploy:
       replicas: ${GRAPEVINE_PEERS:-4}
       resources:
-        limits: {cpus: "${PEER_CPUS:-4}", memory: "${PEER_MEMORY:-8g}", pids: 1024}
+        limits: {cpus: "${PEER_CPUS:-4}", memory: "${PEER_MEMORY:-0}", pids: 1024} # 0: no limit
         reservations:
           devices: [{driver: nvidia, count: all, capabilities: [gpu]}]
 
@@ -230,7 +230,7 @@ services:
       PEER_CPUS: ${PEER_CPUS:-0}
     deploy:
       resources:
-        limits: {cpus: "${PEER_CPUS:-0}", memory: "${PEER_MEMORY:-64g}", pids: 8192}
+        limits: {cpus: "${PEER_CPUS:-0}", memory: "${PEER_MEMORY:-0}", pids: 8192}
         reservations:
           devices: [{driver: nvidia, count: all, capabilities: [gpu]}]
 

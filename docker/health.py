@@ -1,4 +1,5 @@
 """The health check of the container: exit with code 0 if the event loop of a peer answers an HTTP request, otherwise with code 1.
+With /readyz, the code is 3 if the peer has a problem, which is no reason to wait for it.
 
     python -I -S health.py HOST:PORT            the address of the peer's --metrics-port; HOST is an IPv4 address
     python -I -S health.py HOST:PORT /readyz    the peer must also train, without hung work or failing checkpoints
@@ -12,6 +13,7 @@ import _socket  # importing `socket` takes twice as long as starting Python
 import sys
 
 SECONDS = 4.0  # the time limit for each step
+UNHEALTHY = "is unhealthy"
 
 
 def check(host: str, port: int, seconds: float = SECONDS, path: str = "/healthz") -> str:
@@ -25,7 +27,10 @@ def check(host: str, port: int, seconds: float = SECONDS, path: str = "/healthz"
         connection.settimeout(seconds)
         connection.connect((host, port))
         connection.sendall(f"GET {path} HTTP/1.0\r\n\r\n".encode())
-        status = connection.recv(64).split(b" ")
+        response = connection.recv(4096)
+        status = response.split(b" ")
+        while status[1:2] == [b"503"] and len(response) < 4096 and (more := connection.recv(4096)):
+            response += more
     except TimeoutError:
         return f"did not answer within {seconds:g} s"
     except OSError as error:
@@ -33,7 +38,7 @@ def check(host: str, port: int, seconds: float = SECONDS, path: str = "/healthz"
     finally:
         connection.close()
     if status[1:2] == [b"503"]:
-        return "is not ready"
+        return "is not ready" if b"not training" in response else UNHEALTHY
     return "" if status[1:2] == [b"200"] else "is not the metrics port of a peer"
 
 
@@ -42,4 +47,4 @@ if __name__ == "__main__":
     problem = check(address.rpartition(":")[0], int(address.rpartition(":")[2]), SECONDS, *sys.argv[2:])
     if problem:
         print(f"{address} {problem}", file=sys.stderr)
-        sys.exit(1)
+        sys.exit(3 if problem == UNHEALTHY else 1)

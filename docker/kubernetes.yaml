@@ -41,7 +41,7 @@ spec:
     spec:
       subdomain: grapevine
       restartPolicy: Never
-      terminationGracePeriodSeconds: 60 # for the checkpoint at a stop
+      terminationGracePeriodSeconds: 3600 # the peer exits by its own deadline, which grows with the model
       enableServiceLinks: false
       automountServiceAccountToken: false
       securityContext:
@@ -66,12 +66,12 @@ spec:
           ports:
             - {name: peers, containerPort: 7000}
             - {name: metrics, containerPort: 9100}
-          # The web server starts when the pod has found the run, for which it waits up to ten minutes.
-          startupProbe: {httpGet: &health {path: /healthz, port: metrics}, timeoutSeconds: 5, periodSeconds: 5, failureThreshold: 180}
+          # The web server starts when the pod has found the run and loaded its model. The probe allows two hours for that.
+          startupProbe: {httpGet: &health {path: /healthz, port: metrics}, timeoutSeconds: 5, periodSeconds: 5, failureThreshold: 1440}
           readinessProbe: {httpGet: *health, timeoutSeconds: 5}
           livenessProbe: {httpGet: *health, timeoutSeconds: 5, periodSeconds: 30, failureThreshold: 10}
           resources:
-            limits: {cpu: 2, memory: 4Gi} # with a GPU, add `nvidia.com/gpu: 1`
+            limits: {cpu: 2, memory: 4Gi} # with a GPU, add `nvidia.com/gpu: 1`; the plan in the log shows the needed memory
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -42,6 +42,7 @@ async def test_an_unhealthy_peer_is_alive_but_not_ready() -> None:
     async with running_server(monitor) as server:
         assert (await server.get("/healthz"))[0] == 200
         status, _, body = await server.get("/readyz")
+        assert (await asyncio.to_thread(run, server.port, "/readyz")).returncode == 3
     assert status == 503
     assert "checkpoint_failed" in str(body)
     assert "private" not in str(body)

@@ -52,12 +52,13 @@ groups:
           runbook: docs/guides/monitoring.md#grapevinepeerrefused
 
       # Compared with the mean length of the earlier rounds. There is none before the first round has ended. A script that has ended or
-      # trains outside the cluster reports no steps.
+      # trains outside the cluster reports no steps. On a slow link, the first round of a large model can take hours.
       - alert: GrapevineNoProgress
         expr: |
           (
             sum by (run, peer) (grapevine_round_age_seconds) > 5 * run_peer:grapevine_round_seconds:mean > 0
             or sum by (run, peer) (grapevine_round_age_seconds) > 3600 unless run_peer:grapevine_round_seconds:mean > 0
+            unless on (run) max by (run) (rate(grapevine_neighbor_received_bytes_total[5m])) > 1e5
           ) > 180
           and on (run, peer) grapevine_state{state="training"} == 1
           unless on (run, peer) grapevine_script_state{state=~"ended|differs|left_out"} == 1
@@ -175,10 +176,11 @@ groups:
           runbook: docs/guides/monitoring.md#grapevinefaultypeer
 
       # The distance always grows in the first minutes, so the alert compares it with its value five minutes earlier. The second condition
-      # detects NaN, which is not equal to itself.
+      # detects NaN, which is not equal to itself. With long steps, the first rounds last longer than that, so they do not count.
       - alert: GrapevineConsensusDistanceGrows
         expr: |
           run:grapevine_neighbor_distance:rms1m > 2 * run:grapevine_neighbor_distance:rms1m offset 5m
+          unless on (run) max by (run) (grapevine_round_seconds_count) < 30
           or run:grapevine_neighbor_distance:rms1m != run:grapevine_neighbor_distance:rms1m
         for: 2m
         labels:

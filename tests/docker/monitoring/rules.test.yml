@@ -162,6 +162,27 @@ tests:
               description: Its state is training, but its last round or step ended 5m 55s ago.
               runbook: docs/guides/monitoring.md#grapevinenoprogress
 
+  - name: a long transfer in the first round, and a growing distance in the first long rounds, cause no alert
+    interval: 15s
+    input_series:
+      - series: grapevine_round_age_seconds{run="a",peer="0",instance="h:0"}
+        values: 0+15x280
+      - series: grapevine_state{run="a",peer="0",state="training",instance="h:0"}
+        values: 1x280
+      - series: grapevine_neighbor_received_bytes_total{run="a",peer="0",neighbor="1",instance="h:0"}
+        values: 0+37500000x280
+      - series: grapevine_round_seconds_count{run="b",peer="0",instance="h:1"}
+        values: 0+0.25x40
+      - series: grapevine_neighbor_distance{run="b",peer="0",instance="h:1"}
+        values: 1+1x40
+    alert_rule_test:
+      - eval_time: 62m
+        alertname: GrapevineNoProgress
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: GrapevineConsensusDistanceGrows
+        exp_alerts: []
+
   - name: a peer that never finishes its first round causes an alert after an hour
     interval: 1m
     input_series:
