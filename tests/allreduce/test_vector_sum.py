@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +13,8 @@ from torch import Tensor
 
 from grapevine.allreduce.decision import AllReducePlan, WireName
 from grapevine.allreduce.rounding import INT8, Int8Codec
-from grapevine.allreduce.vector_sum import EXCHANGE_SECONDS, VectorAllReduce, _VectorHistory
+from grapevine.allreduce.vector_sum import EXCHANGE_SECONDS, VectorAllReduce, _VectorHistory, wait_for
+from grapevine.transport.base import ExchangeHandle, ExchangeKey
 from tests.transport.rig import Rig
 from tests.virtual.trainer import in_virtual_time
 
@@ -185,3 +188,16 @@ def test_an_overflow_is_refused_and_does_not_reach_the_next_vector() -> None:
     with pytest.raises(ValueError, match="invalid vector"):
         rounded.decode(rounded.encode(torch.full((2000,), torch.inf)), torch.empty(2000))
     torch.testing.assert_close(rounded.decode(rounded.encode(torch.ones(2000)), torch.empty(2000)), torch.ones(2000))
+
+
+@pytest.mark.parametrize("stalls_at", [500, math.inf])
+@in_virtual_time
+async def test_a_transfer_continues_beyond_its_time_while_it_advances(stalls_at: float) -> None:
+    handle = ExchangeHandle(1, ExchangeKey(0, 0), None, None, atomic=False)
+    waiting, began = asyncio.create_task(wait_for({1: handle}, 60.0, stalled=100.0)), time.monotonic()
+    for second in range(0, 1000, 50):
+        if second <= stalls_at:
+            handle.progress_at = began + second
+        await asyncio.sleep(50)
+    handle.update()
+    assert await waiting == (None if stalls_at == math.inf else 1)

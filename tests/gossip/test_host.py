@@ -58,7 +58,7 @@ class Scene:
         chosen = config(algorithm="dpsgd", peers=3, topology="ring", closing="barrier", mixing_order="mix-first")
         schedule, algorithm = make_schedule(chosen), make_algorithm(chosen, 0, torch.zeros(2), Mock())
         self.exchanges: dict[int, FakeExchange] = {}
-        self.driver = Mock(typical_round_seconds=lambda: 0.0, is_batch_done=lambda: False)
+        self.driver = Mock(typical_round_seconds=lambda: 0.0, is_batch_done=lambda: False, num_started=lambda: 0)
         self.coordination = Coordination(
             0, schedule, make_policy(chosen, 0), Mock(), payload_means_closed=False, round_timeout=100.0, all_train=True
         )
@@ -67,7 +67,7 @@ class Scene:
         carrier = Mock(open_exchanges=self._open)
         self.interpreter = RoundInterpreter(algorithm, schedule, self.coordination, self.driver, carrier, SETTINGS)
         self.interpreter.begin()
-        assert self.resume(0.0) == WaitForChange(100.0)
+        assert self.resume(0.0) == WaitForChange(25.0)  # the first check of its progress
 
     def _open(self, round: int, effect: Exchange, peers: Iterable[int]) -> list[FakeExchange]:
         self.exchanges = {peer: FakeExchange(peer, round) for peer in peers}

@@ -8,6 +8,7 @@ import torch
 
 from grapevine.gossip.algorithms.relay import message as relay_message
 from grapevine.gossip.algorithms.relay.message import LARGEST, LEAST_VALUES, SparseChange, decode, encode
+from grapevine.transport.link import MAX_DATA
 
 ACKNOWLEDGED = (bytes(range(16)), 7)
 #: The number of bytes before the changes in a message.
@@ -124,3 +125,10 @@ def test_damaged_messages_are_rejected_or_finite() -> None:
             target = torch.zeros(300)
             decoded.parts[0].add_to(target)
             assert torch.isfinite(target).all()
+
+
+@pytest.mark.parametrize("size", [1_000_000_000, 3_000_000_000])
+def test_the_largest_message_of_a_large_model_fits_into_one_of_the_transport(size: int) -> None:
+    positions = torch.arange(2 * relay_message.usual_count(size))
+    positions[-1] = size - 1  # one long gap needs the most bytes
+    assert len(relay_message.encode_part(positions, torch.ones(len(positions)))[0]) < MAX_DATA

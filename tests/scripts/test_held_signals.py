@@ -22,6 +22,8 @@ held_signals.CHECKPOINT_AT_STOP_SECONDS = 1000 if case in ("twice", "untrained")
 held_signals.SAME_SIGNAL_SECONDS = 0.01
 held_signals.HeldSignals("", lambda: case != "untrained").activate()
 assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+if case in ("handler", "later"):
+    daemon.send_bytes(b"1000" if case == "handler" else b"0.6")
 if case == "handler":
     assert signal.signal(signal.SIGTERM, lambda *_: sys.exit(5)) is signal.SIG_DFL
 if case == "twice":
@@ -46,6 +48,7 @@ while True:
     ("case", "code", "text"),
     [
         ("handler", 5, "was not ready"),
+        ("later", -signal.SIGTERM, "was not ready within 1 s"),
         ("native", 128 + signal.SIGTERM, "was not ready"),
         ("twice", 6, "held"),
         ("untrained", -signal.SIGTERM, ""),

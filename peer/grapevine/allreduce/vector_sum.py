@@ -9,6 +9,7 @@ The vector is split into segments. While one is in transit, the next is computed
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from itertools import pairwise
@@ -321,13 +322,22 @@ def time_limit(num_bytes: int) -> float:
     return EXCHANGE_SECONDS + num_bytes / SLOWEST_BYTES
 
 
-async def wait_for(handles: Mapping[int, ExchangeHandle], seconds: float) -> int | None:
-    """Wait for these exchanges, and cancel them after `seconds`. Return the id of a peer whose exchange failed, or None."""
+async def wait_for(handles: Mapping[int, ExchangeHandle], seconds: float, stalled: float = 0.0) -> int | None:
+    """Wait for these exchanges, and cancel them after `seconds`. Return the id of a peer whose exchange failed, or None.
+
+    Args:
+        stalled: They continue beyond that time until none has made progress for this many seconds.
+    """
     waiting = [handle.outcome for handle in handles.values()]
     if waiting:
         unfinished: Collection[object] = waiting
         try:
             _, unfinished = await asyncio.wait(waiting, timeout=seconds)
+            while unfinished and stalled:
+                idle = time.monotonic() - max(handle.progress_at for handle in handles.values())
+                if idle >= stalled:
+                    break
+                _, unfinished = await asyncio.wait(waiting, timeout=max(stalled - idle, MIN_LATE_SECONDS))
         finally:
             if unfinished:  # nothing may write to their memory any more
                 for handle in handles.values():

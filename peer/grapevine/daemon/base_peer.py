@@ -27,7 +27,7 @@ from grapevine.daemon.peer_parts import Parts
 from grapevine.gossip.core.broadcast import Broadcast
 from grapevine.gossip.core.coordination import Status
 from grapevine.gossip.partitions import component
-from grapevine.members.deadlines import PRESETS
+from grapevine.members.deadlines import PRESETS, start_seconds
 from grapevine.members.digest import Digest
 from grapevine.members.findings import finding_of, findings
 from grapevine.members.outcome import NO_LIMITS, Limits
@@ -262,6 +262,10 @@ class BasePeer(ABC):
         if self.peer in self.control.evictions.orders:
             self._raise_fatal()
 
+    def allow_for_loading(self, seconds: float) -> None:
+        """Wait longer for the other peers at the start, given how long this one needed to load its model and data."""
+        self._joining.timeout = start_seconds(self.config.start_timeout, seconds)
+
     async def _defend_slot(self) -> None:
         """Whenever another process uses the id of this peer during the training, check which of the two keeps it."""
         try:
@@ -399,6 +403,11 @@ class BasePeer(ABC):
     def seconds(self) -> float:
         """Return how many seconds this peer has trained so far."""
         return max(min(self._ended_at, self._loop.time()) - self._started_at, 0.0)
+
+    def checkpoint_seconds(self) -> float:
+        """Return how long it usually takes to finish a step and to write a checkpoint."""
+        checkpoints = self.health.checkpoints
+        return self.totals.typical_round_seconds + (0.0 if checkpoints is None else checkpoints.write_seconds)
 
     def num_ready(self) -> int:
         """Return how many peers train or are ready to train, including this one."""

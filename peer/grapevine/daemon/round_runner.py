@@ -291,6 +291,9 @@ class RoundRunner:
     def is_batch_done(self) -> bool:
         return self._trainer.quota_done or self._is_batch_cut
 
+    def num_started(self) -> int:
+        return self._trainer.samples.started
+
     def computes_whole_batch(self) -> bool:
         return isinstance(self._trainer, Trainer) and self._trainer.computes_whole_batch
 

@@ -24,7 +24,9 @@ from grapevine.shared_batch.events import Begin, Copy, Donate, Failed, Result, S
 from grapevine.shared_batch.leader import SMALL_BYTES
 from grapevine.shared_batch.leading.roster import OTHER_MODEL
 from grapevine.shared_batch.messages import Done, Gradient, Message, Offer, Origin, decode, encode
+from grapevine.shared_batch.rules import MAX_MISSED
 from grapevine.shared_batch.steps import Steps
+from grapevine.system.stopping import SLOW_DISK_BYTES
 from grapevine.transport.base import ExchangeKey, Transport
 
 log = logging.getLogger("grapevine.peer")
@@ -34,7 +36,12 @@ STATE_PHASE: Final = 1 << 30
 #: The final state is sent after the exchanges of all steps.
 FINAL_STATE: Final = Origin(1 << 52)
 SEND_STATE: Final = "send the state"
-#: How long a finished peer waits for others that need its final state, and the polling interval, in seconds.
+#: The transfer of a state fails after this many seconds without progress.
+STALLED_SECONDS: Final = 300.0
+#: A state with Adam's moments has this many bytes for each element of the gradient.
+STATE_BYTES: Final = 12
+#: How long a finished peer waits for others that need its final state, and the polling interval, in seconds. It also waits for the
+#: duration of MAX_MISSED of its own passes, because a straggler first has to finish its pass.
 FINAL_SECONDS: Final = 60.0
 FINAL_PAUSE_SECONDS: Final = 0.02
 
@@ -61,6 +68,7 @@ class StepDriver:
     Attributes:
         pace: The measured speed of the steps.
         small_bytes: Gradients up to this size are sent to the leader.
+        num_elements: The size of the largest gradient, from which the time to save a state is estimated.
     """
 
     def __init__(
@@ -75,6 +83,7 @@ class StepDriver:
         self.steps = steps
         self.pace = SpeedupMeter(fix=slow_link_fix(steps.ratio))
         self.small_bytes = SMALL_BYTES
+        self.num_elements = 0
         self.has_quantized = False  # whether any vector was quantized to int8
         self._asked: tuple[float, Gradient, int] | None = None  # (time, gradient, steps run alone before it)
         self._transport = transport
@@ -132,6 +141,7 @@ class StepDriver:
         self, after: str, origin: Origin | None = None, whole_seconds: float = 0.0, num_elements: int = 0
     ) -> None:
         """Join the training once the loop has a model. The arguments are passed to `Steps.begin`."""
+        self.num_elements = max(self.num_elements, num_elements)
         self.steps.begin(self.now, after, origin, whole_seconds, num_elements)
         if whole_seconds:
             self.pace.whole_seconds.append(whole_seconds)
@@ -143,7 +153,7 @@ class StepDriver:
         Args:
             vector: Must not change before the event `Result`.
         """
-        self._vector = vector
+        self._vector, self.num_elements = vector, max(self.num_elements, vector.numel())
         self._asked = self.now, gradient, gradient.step - self.steps.next_step
         is_small = vector.nbytes <= self.small_bytes and not (gradient.about.shapes and self._factors.project)
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
@@ -165,8 +175,8 @@ class StepDriver:
         self._handle()
 
     async def wait_until_needless(self) -> None:
-        """Wait until no other peer needs this peer's final state, for up to FINAL_SECONDS. A running transfer has its own deadline."""
-        until = self.now + FINAL_SECONDS
+        """Wait until no other peer needs this peer's final state, or until a deadline. A running transfer has its own deadline."""
+        until = self.now + FINAL_SECONDS + (0.0 if self._asked is None else MAX_MISSED * self._asked[1].seconds)
         while self.steps.is_needed and (self.now < until or self._sending):  # noqa: ASYNC110
             await asyncio.sleep(FINAL_PAUSE_SECONDS)
         if self._sending and not self.steps.has_ended:  # a peer that has just joined continues with this state
@@ -284,7 +294,7 @@ class StepDriver:
             self._send(peer, Offer(origin.step, state.numel()))
         key = ExchangeKey(origin.step, STATE_PHASE)
         handles = {j: self._transport.exchange(j, key, state, None, atomic=False) for j in peers}
-        await wait_for(handles, time_limit(len(peers) * state.numel()))
+        await wait_for(handles, time_limit(len(peers) * state.numel()), STALLED_SECONDS)
 
     def _receive_offer(self, peer: int, offer: Offer) -> None:
         self._offers[peer] = offer
@@ -293,12 +303,14 @@ class StepDriver:
     async def _copy(self, copy: Copy) -> None:
         """Receive the state of another peer for the loop."""
         try:
-            async with asyncio.timeout(time_limit(0)):
+            # Nothing arrives while the donor saves its state.
+            async with asyncio.timeout(time_limit(0) + STATE_BYTES * self.num_elements / SLOW_DISK_BYTES):
                 offer = await self._wait_for_offer(copy)
             state = await self._loop.allocate(offer.num_bytes)
             key = ExchangeKey(offer.step, STATE_PHASE)
             handle = self._transport.exchange(copy.donor, key, None, state, atomic=False)
-            lost = await wait_for({copy.donor: handle}, time_limit(len(self.steps.links) * offer.num_bytes))
+            seconds = min(time_limit(offer.num_bytes), STALLED_SECONDS)
+            lost = await wait_for({copy.donor: handle}, seconds, STALLED_SECONDS)
         except (TimeoutError, OSError, ValueError) as error:
             log.warning(
                 "peer %d can't copy the state of peer %d: %s", self.steps.slot, copy.donor, str(error) or "no answer"

@@ -99,6 +99,9 @@ class Driver(Protocol):
     def is_batch_done(self) -> bool:
         """Return whether the trainer has finished all chunks of the open round."""
 
+    def num_started(self) -> int:
+        """Return a number that grows with each pass of the trainer."""
+
     def computes_whole_batch(self) -> bool:
         """Return whether the trainer's current pass is a whole batch of a task."""
 
@@ -187,8 +190,10 @@ class RoundInterpreter:
     ) -> None:
         self.settings = settings
         self.exchanger = Exchanger(algorithm, coordination, carrier)
+        progress = coordination.progress
+        progress.num_started = driver.num_started
         self.waits = Waits(
-            algorithm, self.exchanger, settings.bounds, settings.round_timeout, driver.typical_round_seconds
+            algorithm, self.exchanger, settings.bounds, settings.round_timeout, progress, driver.typical_round_seconds
         )
         self.carried = CarriedExchanges(self.exchanger, settings.max_staleness, algorithm.state.size_on_wire)
         self.screening = Screening(algorithm, Witnesses(coordination))
@@ -418,7 +423,7 @@ class RoundInterpreter:
 
     def _lag(self, batch: _Batch, until: Callable[[], bool] = lambda: False) -> Actions[bool]:
         """Let a peer for which nobody waits finish its pass in the last closed round. Return whether `until` has interrupted that."""
-        seconds = min(self._grace.lagging_seconds(), self.settings.round_timeout / 2)
+        seconds = min(self._grace.lagging_seconds(), self._coordination.allowance.limit)
         if batch.lags_until is None:
             lags = batch.may_lag and self._is_pass_cut(batch) and self._coordination.ahead < 1
             batch.lags_until = self.waits.now + lags * seconds
@@ -456,7 +461,7 @@ class RoundInterpreter:
             coordination.allowance.batch_seconds(coordination.round) or self.waits.now - opened_at
         )
         if batch.is_in_time and not batch.may_lag and self._is_pass_cut(batch):
-            seconds = min(self._grace.seconds(delays_others=not has_sent), self.settings.round_timeout / 2)
+            seconds = min(self._grace.seconds(delays_others=not has_sent), coordination.allowance.limit)
             if seconds and (yield FinishChunk(self.waits.now + seconds)):
                 computed_until = self.waits.now
         done = yield from self._close_batch(str(reason), opened_at, computed_until)
@@ -483,6 +488,8 @@ class RoundInterpreter:
         self.accumulating += self.waits.now - opened_at
         done: Accumulated = yield CloseBatch(reason)
         self.gradients = done
+        if done.num_samples and reason != CloseReason.TIMEOUT:
+            self.waits.batch_seconds = computed_until - opened_at
         done = done._replace(closed_at=self.waits.now)
         if done.num_samples and self.screening.is_enabled:
             done = self.gradients = yield from self._screen(done)

@@ -42,6 +42,16 @@ PRESETS: Mapping[str, DeadlineBounds] = {
 }
 
 
+#: `--start-timeout` covers a model that loads within USUAL_LOAD_SECONDS. Another host may need LOAD_FACTOR times as long for the rest.
+USUAL_LOAD_SECONDS: Final = 20.0
+LOAD_FACTOR: Final = 3.0
+
+
+def start_seconds(timeout: float, load_seconds: float) -> float:
+    """Return how long a peer waits for the others at the start, given its own time to load. A peer is unreachable until it has loaded."""
+    return timeout + round(LOAD_FACTOR * max(load_seconds - USUAL_LOAD_SECONDS, 0.0))
+
+
 class NeighborDeadlines:
     """Computes how long a peer waits for each neighbour, from the delays of its last 32 vectors."""
 

@@ -53,6 +53,7 @@ _urgent_fields = attrgetter(
         "extra_links",
         "is_copying",
         "gives_from",
+        "progress",
         "stalled_edges",
         "anomaly",
         "screened.is_notable",
@@ -163,6 +164,7 @@ class Member(NamedTuple):
     limits: Limits = NO_LIMITS
     outcome: Outcome = NO_OUTCOME
     gives_from: int = 0
+    progress: int = 0
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 

@@ -365,7 +365,7 @@ SECTIONS["Rounds"] = [
         "grapevine_rounds_total",
         "Finished rounds, by the reason why they ended. Quota: this peer finished its batch. Word: a message of another peer ended the "
         "round. Quorum, deadline, barrier: the policy of --closing ended it. Missed: the model did not arrive, so this peer computed "
-        "nothing. Gradient: the parameter server of async-sgd applied a gradient. Timeout: the round took longer than --round-timeout",
+        "nothing. Gradient: the parameter server of async-sgd applied a gradient. Timeout: the round made no progress for --round-timeout",
         {"reason": ", ".join(CLOSE_REASONS)},
         read=lambda peer: {reason: peer.totals.rounds_by_reason[reason] for reason in CLOSE_REASONS},
     ),

@@ -12,7 +12,7 @@ from grapevine.shared_batch.rules import Rules
 #: The `SilenceLimit` for the leader. It shrinks with each step.
 MAX_SILENT_SECONDS: Final = 4.8
 SILENT_DECAY: Final = 0.999
-#: The peer of a script sends a heartbeat to the leader after this many seconds without a gradient.
+#: The peer of a script, and a peer whose copy holds a step, send a heartbeat after this many seconds without a gradient.
 HEARTBEAT_SECONDS: Final = 0.2
 
 
@@ -32,7 +32,8 @@ class Heartbeats:
 
     @property
     def beat_at(self) -> float | None:
-        return self._beat_at if self._rules.stragglers == "wait" and self._replica.is_member else None
+        is_awaited = self._rules.stragglers == "wait" or self._replica.is_held
+        return self._beat_at if is_awaited and self._replica.is_member else None
 
     @property
     def silent_at(self) -> float | None:

@@ -253,7 +253,13 @@ class Refused(NamedTuple):
 
 
 class Beat(NamedTuple):
-    """A heartbeat: of the leader while a step takes long, or of a script's peer to the leader."""
+    """A heartbeat: of the leader while a step takes long, or of a peer to the leader.
+
+    Attributes:
+        is_copying: Whether the sender is copying a state for which the step waits.
+    """
+
+    is_copying: bool = False
 
 
 class Dropped(NamedTuple):

@@ -23,7 +23,7 @@ from grapevine.shared_batch.messages import (
 from grapevine.shared_batch.rules import MAX_MISSED
 from grapevine.shared_batch.sums import AllReduceResults
 
-#: Results that the loop has not asked for yet take at most this many bytes.
+#: Results that the loop has not asked for yet take at most this many bytes, but one result is always kept.
 MAX_KEPT_BYTES: Final = 1 << 29
 
 
@@ -76,6 +76,11 @@ class Replica:
         """Whether the loop will still get results or a state."""
         return bool(self.kept or self.sums.early) or self.copy is not CopyState.NONE
 
+    @property
+    def is_held(self) -> bool:
+        """Whether the steps must wait for the current copy."""
+        return self.needs_hold and self.copy is CopyState.FETCHING
+
     # membership
 
     def enter(self) -> None:
@@ -124,7 +129,7 @@ class Replica:
     def keep(self, done: Done) -> None:
         self.kept.append(done)
         num_bytes = 0 if done.vector is None else done.vector.nbytes
-        if len(self.kept) > MAX_MISSED or len(self.kept) * num_bytes > MAX_KEPT_BYTES:
+        if len(self.kept) > MAX_MISSED or len(self.kept) * num_bytes > max(MAX_KEPT_BYTES, num_bytes):
             self.drop_out()
 
     # copies

@@ -191,6 +191,12 @@ class Device:
             count -= 1
         return count
 
+    def num_started(self, now: float) -> int:
+        """Return how many passes the device has begun since the start of the run."""
+        if self.quota_at == math.inf or now <= self._first_begin:
+            return self._num_started
+        return self._num_started + min(self._num_finished(now) + 1, self._num_needed)
+
     def hold(self, now: float, until: float = math.inf) -> float:
         """Start no more chunks in this round. Return when the current chunk ends (`now` if there is none), but at most `until`."""
         if now >= self.quota_at:

@@ -29,6 +29,7 @@ _COMMON = (
     "revision",
     "watch",
     "gives_from",
+    "progress",
 )
 _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
 _STATES = {int(state): state for state in State}

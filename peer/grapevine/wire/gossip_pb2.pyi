@@ -1239,6 +1239,7 @@ class Member(_message.Message):
     CHECKSUMS_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     IS_COPYING_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
     STALLED_EDGES_FIELD_NUMBER: _builtins.int
     PROPOSAL_FIELD_NUMBER: _builtins.int
@@ -1273,6 +1274,8 @@ class Member(_message.Message):
     """Grows whenever the member asks for the statistics of all others; see peer/grapevine/members/watchers.py."""
     is_copying: _builtins.bool
     """Whether the member is copying a state, and the copy makes progress. Peers that wait for it do not time out meanwhile."""
+    progress: _builtins.int
+    """Grows while a long batch or transfer of the member advances; see peer/grapevine/gossip/core/progress.py."""
     is_complete: _builtins.bool
     """Whether the member has left because its training reached a limit or its target."""
     age_seconds: _builtins.float
@@ -1359,6 +1362,7 @@ class Member(_message.Message):
         checksums: _abc.Iterable[_builtins.int] | None = ...,
         digest: Global___Digest | None = ...,
         is_copying: _builtins.bool = ...,
+        progress: _builtins.int = ...,
         is_complete: _builtins.bool = ...,
         stalled_edges: _abc.Iterable[_builtins.int] | None = ...,
         proposal: Global___Proposal | None = ...,
@@ -1374,7 +1378,7 @@ class Member(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "digest", b"digest", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -81,7 +81,7 @@ class RingAgreement:
         self._repeats = self._coordination.round, count + 1 if round == self._coordination.round else 1
         if self._repeats[1] > MAX_REPEATS:
             why = f"the exchange with peer {failed.peer} failed {MAX_REPEATS + 1} times ({failed.reason})"
-            advice = "if the link is slow, use a longer --round-timeout"
+            advice = "if that peer is only slow, use a longer --round-timeout"
             raise Fatal(ExitCode.LOST, f"peer {self._coordination.peer}: {why}; {advice}")
 
     def _agree(self) -> Actions[bool]:

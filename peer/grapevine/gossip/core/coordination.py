@@ -11,12 +11,14 @@ The daemon and the simulator pass in each event with the time, and a `Sender` fo
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, InitVar, dataclass, field
 from typing import Any, Final, Literal, Protocol
 
 from grapevine.gossip.core.catching_up import CatchingUp
 from grapevine.gossip.core.healer import Healer
+from grapevine.gossip.core.progress import Progress
 from grapevine.gossip.round_closing.allowance import Allowance
 from grapevine.gossip.round_closing.policies import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
 from grapevine.members.anomaly import Anomaly, Screened
@@ -95,6 +97,7 @@ class Coordination:
     all_train: InitVar[bool] = False
 
     allowance: Allowance = field(init=False)
+    progress: Progress = field(init=False)
     members: Members = field(init=False)
     dissemination: Dissemination = field(init=False)
     closed: ClosedRounds = field(init=False)
@@ -147,6 +150,7 @@ class Coordination:
         self.closed_by, self._last_awaited = self.peer, (self.peer,)
         self.dissemination = Dissemination(self.members, self.links, self.sender)
         self.allowance = Allowance(self.round_timeout / 2)
+        self.progress = Progress(self.round_timeout, self._report_progress)
         self._has_rounds = self.closing.closed_sent_at != "never"
 
     # the round
@@ -154,6 +158,7 @@ class Coordination:
     def open(self, now: float) -> None:
         """Begin the current round. Call this when the computation of the first gradient starts."""
         self.opened_at, self.is_open, self._sent_closed, self._was_first = now, True, False, False
+        self.progress.open(now)
         graph = self.schedule.control_graph(self.round)
         if graph is not self._graph:
             self._graph = graph
@@ -171,6 +176,9 @@ class Coordination:
         Args:
             own_done: None for a peer that computes no gradients. Its batch counts as finished when all other peers have closed the round.
         """
+        progress, is_computing = self.progress, own_done is False
+        progress.check_batch(now, is_done=not is_computing)
+        check_at = progress.check_at if is_computing else math.inf
         if own_done is None:
             own_done = not self.waits()
         if not self._has_rounds and self.suspects:
@@ -186,17 +194,19 @@ class Coordination:
             until = self.allowance.extend(self.round, self.opened_at, now)
             if now < until:
                 wake_at = self.closing.wake_at(self)
-                return None, wake_at if wake_at is not None and now < wake_at < until else until
+                return None, min(wake_at if wake_at is not None and now < wake_at < until else until, check_at)
         last_awaited = self._last_awaited
         if reason is None:
-            give_up_at = self.opened_at + self.round_timeout
+            give_up_at = max(self.opened_at, progress.own_at if is_computing else progress.any_at) + self.round_timeout
             if now < give_up_at:
                 wake_at = self.closing.wake_at(self)
-                return None, give_up_at if wake_at is None else min(wake_at, give_up_at)
+                return None, min(give_up_at, check_at, math.inf if wake_at is None else wake_at)
             reason = CloseReason.TIMEOUT
             last_awaited = tuple(sorted(self.silent())) if self._has_rounds else ()
             for silent in last_awaited:
                 self.mark_timed_out(silent)
+        else:
+            self.allowance.observe_round(now - self.opened_at)
         if not self._sent_closed and reason is not CloseReason.PEER_CLOSED and self._has_rounds:
             self._send_own_closed(now)
         self.is_open = False
@@ -320,6 +330,9 @@ class Coordination:
     def _last_seen(self, peer: int) -> float:
         published_at = self.members.held[peer].published_at
         return max(published_at, self._reachable_at.get(peer, published_at))
+
+    def _report_progress(self, now: float) -> None:
+        self._publish(self.members.own._replace(progress=self.members.own.progress + 1), now)
 
     def publish_loop(self, loop: LoopProgress, now: float) -> None:
         self._publish(self.members.own._replace(loop=loop), now)
@@ -552,6 +565,8 @@ class Coordination:
         changes = self.members.merge(sender, members, now)
         urgent = [change for change in changes if change.is_urgent]
         for before, after in urgent:
+            if after.progress > (0 if before is None else before.progress):
+                self.progress.any_at = now
             if before is not None and before.process != after.process:
                 self.closed.forget(after.slot)
                 self.suspects.mark_alive(after.slot)

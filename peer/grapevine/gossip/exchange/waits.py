@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 
 from grapevine.gossip.actions import Actions, Stopped, WaitForExchanges
 from grapevine.gossip.core.algorithm import Algorithm
+from grapevine.gossip.core.progress import Progress
 from grapevine.gossip.exchange.exchanges import Exchanger, PeerExchange
 from grapevine.members.deadlines import DeadlineBounds, NeighborDeadlines
 
@@ -21,6 +22,7 @@ class Waits:
         shortest: The lower bound of all deadlines, in seconds.
         current: When the current wait began, and a function that returns the awaited peers. None between waits.
         seconds: Seconds of this round spent exchanging vectors.
+        batch_seconds: How long this peer computed in its last round with samples.
         waited: The total seconds spent waiting for each neighbour. A wait is attributed to the neighbour whose exchange ended last.
     """
 
@@ -30,15 +32,17 @@ class Waits:
         exchanger: Exchanger,
         bounds: DeadlineBounds,
         round_timeout: float,
+        progress: Progress,
         typical_round_seconds: Callable[[], float],
     ) -> None:
-        self.now = self.seconds = 0.0
+        self.now = self.seconds = self.batch_seconds = 0.0
         self.is_stopping = self.is_sum_broken = False
         self.deadlines = NeighborDeadlines(bounds)
         self.shortest = bounds.shortest
         self.current: tuple[float, Callable[[], Collection[int]]] | None = None
         self.waited: dict[int, float] = {}
         self._longest = max(bounds.most, round_timeout)
+        self._progress = progress
         self._algorithm = algorithm
         self._exchanger = exchanger
         self._typical_round_seconds = typical_round_seconds
@@ -59,11 +63,14 @@ class Waits:
         """Return how many seconds this peer waits for a silent neighbour after it has finished its own computations of the round."""
         if self._algorithm.waits_whole_round_for(peer):
             return self._longest
-        return self.deadlines.seconds(peer, self._typical_round_seconds())
+        # A healthy neighbour may be a batch behind, however long that is.
+        return max(self.deadlines.seconds(peer, self._typical_round_seconds()), 2 * self.batch_seconds)
 
     def deadline(self, exchange: PeerExchange, since: float) -> float:
         """Return when an exchange times out that this peer has needed since that time. A transfer that makes progress never does."""
         stalled_at = exchange.progress_at + self._longest
+        if self._algorithm.waits_whole_round_for(exchange.peer):
+            since = max(since, self._progress.any_at)
         return max(since + self.deadline_seconds(exchange.peer), stalled_at)
 
     def for_pending(self) -> Actions[None]:
@@ -75,12 +82,15 @@ class Waits:
         while not has_ended:
             reason = "left" if self.is_stopping else "stale" if self.is_sum_broken else "deadline"
             until = math.inf
+            self._progress.check_transfers(
+                self.now, max((each.progress_at for each in pending.values()), default=-math.inf)
+            )
             for _, exchange in sorted(pending.items()):
                 deadline = self.deadline(exchange, started)
                 if reason != "deadline" or self.now >= deadline:
                     exchange.cancel(reason)
                 else:
-                    until = min(until, deadline)
+                    until = min(until, deadline, self._progress.check_at)
             has_ended = yield WaitForExchanges(until)
         self.current = None
         self.check_stop()

@@ -23,11 +23,14 @@ class Allowance:
     """Computes for how long a late peer keeps a round open that other peers have closed.
 
     Args:
+        limit: The value of the attribute while rounds are short.
+
+    Attributes:
         limit: The longest duration, in seconds, to which a round is extended.
     """
 
     def __init__(self, limit: float) -> None:
-        self._limit = limit
+        self.limit = self._least_limit = limit
         self._batch_seconds: dict[int, float] = {}  # the shortest known batch of each recent round
         self._wait_seconds = 0.0
 
@@ -35,9 +38,13 @@ class Allowance:
         """Record how long any peer needed for its batch. 0 means unknown."""
         if seconds > 0:
             known = self._batch_seconds
-            known[round] = min(seconds, known.get(round, self._limit))
+            known[round] = min(seconds, known.get(round, self.limit))
             if len(known) > MAX_ROUNDS:
                 del known[next(iter(known))]
+
+    def observe_round(self, seconds: float) -> None:
+        """Record for how long a round was open that did not time out."""
+        self.limit = max(self._least_limit, DECAY * self.limit, 2 * seconds)
 
     def observe_wait(self, seconds: float) -> None:
         """Record how long this peer has waited for exchanges in a round."""
@@ -48,7 +55,7 @@ class Allowance:
         batch = self.batch_seconds(round)
         if self._wait_seconds <= NEGLIGIBLE * batch:
             return now
-        return opened_at + min(batch * (1 + 1e-6), self._limit)  # rounding must not cost an equal peer its last chunk
+        return opened_at + min(batch * (1 + 1e-6), self.limit)  # rounding must not cost an equal peer its last chunk
 
     def batch_seconds(self, round: int) -> float:
         """Return the shortest known duration of a batch in this round, or else in the latest one. 0 means unknown."""

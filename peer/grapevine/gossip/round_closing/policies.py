@@ -10,7 +10,7 @@ A policy gets the state of the open round (`RoundView`) and the time. It returns
 
 A peer that finishes its batch sends a CLOSED message, and the first one of a round is forwarded to all peers. Two rules can let a peer
 compute a little longer than `first` or `quorum` decides. It gets extra time if a slow link delayed its start (allowance.py), and may finish
-a batch that it computes in one pass (grace.py). `--round-timeout` ends a round with any policy.
+a batch that it computes in one pass (grace.py). With any policy, a round ends after `--round-timeout` without progress.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class CloseReason(enum.StrEnum):
     BARRIER = "barrier"  # all peers have finished their batches
     MISSED = "missed"  # the parameters of the round did not arrive, so this peer computed nothing
     GRADIENT = "gradient"  # the parameter server of async-sgd has applied a gradient
-    TIMEOUT = "timeout"  # the round lasted for `round_timeout` seconds
+    TIMEOUT = "timeout"  # the round made no progress for `round_timeout` seconds
 
 
 #: When a peer sends its CLOSED message: when it has finished its batch, although its round may continue; when its round ends; or never.

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import signal
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -76,7 +77,9 @@ def check_open_files(links: int, children: int = 0) -> None:
 
 
 @asynccontextmanager
-async def open_peer(slot: Slot, make_peer: Callable[..., P], *, warns: bool = True) -> AsyncIterator[P]:
+async def open_peer(
+    slot: Slot, make_peer: Callable[..., P], *, warns: bool = True, loaded_in: float = 0.0
+) -> AsyncIterator[P]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
     All errors are raised as Fatal.
@@ -84,6 +87,7 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P], *, warns: bool = Tr
     Args:
         make_peer: A factory that takes the arguments of `Peer`.
         warns: Whether this peer warns about the task. Peers that share a terminal leave that to one of them.
+        loaded_in: The seconds that a script needed until its first step.
     """
     config, peer = slot.config, slot.number
 
@@ -91,6 +95,7 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P], *, warns: bool = Tr
         return grpc_transport(slot, local_peer, _slow_network(local_peer.parts.scenario, config.seed + peer))
 
     prepare_process(config)
+    began = time.monotonic()
     async with AsyncExitStack() as opened:
         try:
             local_peer = make_peer(config, peer, make_transport, begins=slot.begins)
@@ -101,6 +106,7 @@ async def open_peer(slot: Slot, make_peer: Callable[..., P], *, warns: bool = Tr
                 warn_about_split(config, local_peer.parts.gradient_worker)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
+        local_peer.allow_for_loading(loaded_in + time.monotonic() - began)
         if local_peer.parts.task is not None:
             release_free_memory()  # building and warming up the model has left about two copies of it
         if (

@@ -2,6 +2,9 @@
 
 An engine can save its state only at a step. So the training continues, while a thread asks the daemon for the checkpoint. After the answer
 or CHECKPOINT_AT_STOP_SECONDS, the script gets the signal as it would under `python`. The script sees only its own handlers.
+
+With long steps or a large state, the daemon sends a later deadline. It does not delay a handler of the script, because a scheduler may kill
+the process before then.
 """
 
 from __future__ import annotations
@@ -138,7 +141,7 @@ class HeldSignals:
                     hint = "; press Ctrl-C again to skip it" * (sign is signal.SIGINT)
                     print_notice(f"{sign.name}: stopping after a checkpoint{hint}")
                 with suppress(OSError, ClusterError):
-                    self._wait_for_checkpoint()
+                    self._wait_for_checkpoint(sign)
             self._is_due = True
             # Until then, the main thread has yet to run `_hold`, which now delivers at once.
             if sign in self._held and sign in self._handlers:
@@ -147,9 +150,17 @@ class HeldSignals:
             if self._handlers.get(sign) is signal.SIG_DFL:
                 os._exit(128 + sign)
 
-    def _wait_for_checkpoint(self) -> None:
-        with connect(self._address, STOP_REQUEST) as request:
-            if not request.poll(CHECKPOINT_AT_STOP_SECONDS) and self._handlers:
+    def _wait_for_checkpoint(self, sign: int) -> None:
+        with (
+            connect(self._address, STOP_REQUEST) as request,
+            suppress(EOFError),
+        ):  # the daemon closes it when it has saved
+            seconds = CHECKPOINT_AT_STOP_SECONDS
+            while request.poll(seconds):
+                later = float(request.recv_bytes())
+                if self._handlers.get(sign) in (signal.SIG_DFL, signal.default_int_handler):
+                    seconds = later
+            if self._handlers:
                 print_warning(
-                    f"the checkpoint was not ready within {CHECKPOINT_AT_STOP_SECONDS:g} s; a restart uses the last complete one"
+                    f"the checkpoint was not ready within {seconds:.0f} s; a restart uses the last complete one"
                 )

@@ -17,11 +17,12 @@ NO_HEARTBEAT_SECONDS: Final = 1.0
 #: A peer may be late by the fraction GRACE of a typical step, but at least by MIN_GRACE_SECONDS, in addition to its usual network delay.
 GRACE: Final = 0.3
 MIN_GRACE_SECONDS: Final = 0.02
-#: In the first steps, the leader waits this many seconds for a late peer.
+#: In the first steps, the leader waits this many seconds for a late peer, or FIRST_FACTOR times as long as the others have needed.
 FIRST_SECONDS: Final = 30.0
+FIRST_FACTOR: Final = 2.0
 #: A peer that saves its state for another one may be late by this many more seconds. Otherwise each new peer would change the result.
 SAVE_SECONDS: Final = 5.0
-#: If fewer than half of the gradients have arrived, the step ends after this many seconds, and the others get the shards of the lost peers.
+#: If fewer than half of the gradients have arrived, the step waits at least this many seconds. Then the others get the missing shards.
 IDLE_SECONDS: Final = 1.0
 
 
@@ -67,13 +68,14 @@ class Deadlines:
         if step.backups.claims:
             return step.backups.until + self.grace() + max(map(roster.speeds.delay, step.backups.claims))
         if (history.origin.step if self._rules.stragglers == "redo" else history.num_steps) < FIRST_STEPS:
-            return (step.first_at if step.half_at is None else step.half_at) + FIRST_SECONDS
+            since = step.first_at if step.half_at is None else step.half_at
+            return since + max(FIRST_SECONDS, FIRST_FACTOR * max(each.seconds for each in step.gradients.values()))
         # Reassigning a straggler's samples discards its own gradient. So first wait as long as recomputing them would take.
         backup = 0.0
         if self._rules.stragglers == "redo":
             backup = backup_seconds(step.gradients, roster.speeds.of(roster.peers), self._rules.min_samples)
         if step.half_at is None:  # the peers with the largest shards may be lost
-            return step.first_at + max(IDLE_SECONDS, backup) + saving
+            return step.first_at + max(IDLE_SECONDS, self.grace(), backup) + saving
         # A peer that needs as long as planned is not late, even if others have become faster.
         speeds = roster.speeds.of(missing)
         planned = max((self._planner.samples_of(slot) / speeds[slot] for slot in missing), default=0.0)

@@ -13,7 +13,7 @@ from grapevine.shared_batch.messages import (
 #: transfer time of HOLD_GRADIENTS int8 gradients, which covers float32 weights, two optimizer moments and a margin.
 HOLD_SECONDS: Final = 60.0
 HOLD_GRADIENTS: Final = 24
-#: The upper bound of that time, because the peer reports its own gradient size.
+#: The upper bound of that time, because the peer reports its own gradient size. A copy that goes on extends the wait beyond it.
 MAX_HOLD_SECONDS: Final = 600.0
 
 
@@ -38,6 +38,11 @@ class Holds:
             seconds = HOLD_SECONDS + HOLD_GRADIENTS * join.shrinkage * link_seconds
             self.until[slot] = now + min(seconds, MAX_HOLD_SECONDS)
             self._was_held.add(slot)
+
+    def extend(self, slot: int, step_seconds: float, now: float) -> None:
+        """Handle a peer that is still copying. It ends a stalled copy by itself, and then needs time to load it and to compute a shard."""
+        if slot in self.until:
+            self.until[slot] = max(self.until[slot], now + HOLD_SECONDS + 2 * step_seconds)
 
     def arrived(self, slot: int, opened_at: float, now: float) -> None:
         """Handle a gradient that is in time.

@@ -12,6 +12,7 @@
         positions       [k], ascending. Each is the gap to the one before, in one byte. A byte 255 adds 255, and the gap continues.
 
 A message contains about one of FRACTION values, which is 0.25 % of the model's bytes, but at least LEAST_VALUES values (about 8 KB).
+From 0.8 billion parameters on, MOST_BYTES makes the fraction smaller.
 Whether a message is valid depends only on its bytes and on the layout of the model. So all peers accept or refuse the same messages."""
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ from torch import Tensor
 
 FRACTION: Final = 240
 LEAST_VALUES: Final = 1 << 12
+#: The changes of the parameters take at most this many bytes, so that a message fits into one of the transport.
+MOST_BYTES: Final = 15 << 20
 #: The largest valid change of one value in a message. Larger changes are sent in several messages.
 LARGEST: Final = 1e4
 #: The largest valid `progress` of a message, and the largest valid `seconds`.
@@ -73,16 +76,21 @@ def threshold(sample: Tensor, size: int) -> float:
     Args:
         sample: Random elements of the vector of `size` unsent changes.
     """
-    most = max(size // FRACTION, LEAST_VALUES)
+    most = usual_count(size)
     if size <= most:
         return 0.0
     rank = round(len(sample) * (1 - most / size))
     return max(float(sample.abs().kthvalue(max(rank, 1)).values), SMALLEST)
 
 
+def usual_count(size: int) -> int:
+    """Return how many of `size` values a message usually has. It can have twice as many, with two bytes each and the bytes of long gaps."""
+    return max(min(size // FRACTION, (MOST_BYTES - size // _GAP) // 4), LEAST_VALUES)
+
+
 def limit_positions(positions: NDArray[np.int64], size: int) -> NDArray[np.int64]:
     """Subsample the positions if there are more than twice the usual number, as when a sign-based optimizer makes all changes equal."""
-    most = 2 * max(size // FRACTION, LEAST_VALUES)
+    most = 2 * usual_count(size)
     return positions if len(positions) <= most else positions[:: -(-len(positions) // most)]
 
 

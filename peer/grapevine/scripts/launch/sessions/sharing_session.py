@@ -34,6 +34,7 @@ from grapevine.scripts.forward.protocol.member import Member
 from grapevine.scripts.forward.protocol.replica import LogReplica
 from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.launch.sessions.session import COUNT_SECONDS, Session
+from grapevine.scripts.launch.sessions.stop_requests import Saver
 from grapevine.scripts.loader.daemon.checkpoints import LoopCheckpoints
 from grapevine.scripts.loader.daemon.loop_link import LoopLink
 from grapevine.scripts.sharing_peer import SharingPeer
@@ -99,7 +100,7 @@ class SharingSession(Session):
             loop.run()
             call_driver.serve(calls)
             if not number and (checkpoints := call_driver.checkpoints or loop.checkpoints):
-                self._stops.savers[number] = checkpoints.saver.save_soon
+                self._stops.savers[number] = Saver(checkpoints.saver.save_soon, peer.checkpoint_seconds)
             peer.on_evicted = lambda fatal: loop.send(self._failure(fatal))  # or the script would continue alone
             _report_others(peer, loop, message.num_others)
 
