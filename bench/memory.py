@@ -7,6 +7,7 @@ killed, and rejoins with the model of a neighbour. Then they compute the final m
 
 A figure is the largest peak of any peer, minus that of the same run with a tiny model. Buffers of a fixed size that only a large model
 fills still count, so the figures fall with the size of the model. The peaks are sampled, except that of the fake device.
+The stops of checkpoints are given for an interval of 30 s. The default interval is never shorter, and grows with the stops.
 
 It needs Linux, root, and the Debian package iproute2. 100M parameters need about 16 GB.
 """
@@ -59,25 +60,24 @@ class Setup:
     seconds: float = 0.0
     options: str = ""
 
-    def environment(self, number: int) -> list[str]:
+    def environment(self) -> list[str]:
         path = ":".join(map(str, (ROOT, ROOT / "peer", ROOT / "topology", HERE / "workloads")))
         words = ["env", f"PYTHONPATH={path}", f"PARAMETERS={self.parameters}"]
-        words += [f"PASSES=passes-{number}", "PYTHONDONTWRITEBYTECODE="]
+        words.append("PYTHONDONTWRITEBYTECODE=")
         return words + ["DEVICE=fake", "MALLOC_MMAP_THRESHOLD_=65536"] * (self.row == "fake")
 
-    def command(self, peer: int, number: int) -> list[str]:
-        """Return the command of a peer. `number` counts the starts of all peers."""
-        options = f"{COMMON} --secret-file secret --preset lan --start-timeout 300 --checkpoint checkpoints-{peer}"
+    def command(self, peer: int) -> list[str]:
+        options = f"{COMMON} --secret-file ../secret --preset lan --start-timeout 300 --checkpoint checkpoints"
         options += f" --checkpoint-every {self.seconds / 8} {self.options}"
         if self.row == "script":
             words = [*f"run --join {slow_links.address(0)}:{PORT} {options}".split(), SCRIPT, "10000"]
         else:
             options += "".join(f" --address {slow_links.address(each)}:{PORT}" for each in range(PEERS))
-            options += f" --max-seconds {self.seconds} --report report-{peer}.json" + " --device fake" * (
+            options += f" --max-seconds {self.seconds} --report ../report-{peer}.json" + " --device fake" * (
                 self.row == "fake"
             )
             words = f"peer --peer {peer} --task square_layers:Layers {options}".split()
-        return [*self.environment(number), *GRAPEVINE, *words]
+        return ["env", "-C", f"host-{peer}", *self.environment(), *GRAPEVINE, *words]
 
 
 @dataclass(slots=True)
@@ -112,7 +112,7 @@ def _peers(setup: Setup, keep: Path | None = None) -> Iterator[WatchedPeers]:
 
 def _peaks(peers: WatchedPeers) -> Peaks:
     peaks = Peaks({"host": max(each.memory.stop().peak for each in peers.started)})
-    if fake := [json.loads(file.read_text()) for file in peers.folder.glob("fake-*.json")]:
+    if fake := [json.loads(file.read_text()) for file in peers.folder.rglob("fake-*.json")]:
         peaks.measured = {place: max(each[place] for each in fake) for place in ("device", "host")}
     for peer in peers.started:
         for phase, size in peer.memory.phases.items():
@@ -120,23 +120,23 @@ def _peaks(peers: WatchedPeers) -> Peaks:
         peaks.stops += [each["stop_seconds"] for each in peer.events("checkpoint") if "stop_seconds" in each]
     peaks.planned = _planned(peers.started[0])
     reports = [json.loads(file.read_text()) for file in peers.folder.glob("report-*.json")]
-    peaks.slices = min((each["slices_per_model"] for each in reports), default=0)
+    peaks.slices = int(min((each["slices_per_model"] for each in reports), default=0))
     return peaks
 
 
 def _planned(peer: Watched) -> dict[str, int]:
-    """Return the estimate that a peer has printed. A script prints it as text."""
-    if events := peer.events("memory-plan"):
-        return {place: events[0][f"{place}_bytes"] for place in ("device", "host")}
-    found = re.search(r"([\d.]+) ([kMG])B on the host", peer.log.read_text())
-    return {"host": round(float(found[1]) * 1000 ** (1 + "kMG".index(found[2])))} if found else {}
+    """Return the estimate that a peer has printed, with a join. A script prints it as text."""
+    for each in peer.events("memory-plan"):
+        return {"device": each["device_bytes"], "host": each["host_bytes"] + each["join_bytes"]}
+    sizes = re.findall(r"([\d.]+) ([kMG])B (?:on the host|more while a peer joins)", peer.log.read_text())
+    return {"host": round(sum(float(size) * 1000 ** (1 + "kMG".index(unit)) for size, unit in sizes))}
 
 
 @cache
 def plain_loop(row: str, parameters: int) -> Peaks:
     setup = Setup(row, parameters)
     with _peers(setup) as peers:
-        peers.start([*setup.environment(0), sys.executable, SCRIPT, "4"])
+        peers.start([*setup.environment(), sys.executable, SCRIPT, "4"])
         peers.finish()
         return _peaks(peers)
 
@@ -144,7 +144,7 @@ def plain_loop(row: str, parameters: int) -> Peaks:
 def launcher(setup: Setup, keep: Path | None) -> Peaks:
     options = f"up --task square_layers:Layers {COMMON} --max-rounds 12 --checkpoint checkpoints {setup.options}"
     with _peers(setup, keep) as peers:
-        peers.start([*setup.environment(0), *GRAPEVINE, *options.split()], with_children=False)
+        peers.start([*setup.environment(), *GRAPEVINE, *options.split()], with_children=False)
         peers.finish()
         return Peaks(_peaks(peers).measured)
 
@@ -154,24 +154,27 @@ def cluster(setup: Setup, keep: Path | None) -> Peaks:
     with slow_links.hosts(PEERS, setup.mbit) as hosts, _peers(setup, keep) as peers:
 
         def start(peer: int) -> Watched:
-            return peers.start([*hosts[peer], *setup.command(peer, len(peers.started))])
+            (peers.folder / f"host-{peer}").mkdir(exist_ok=True)
+            return peers.start([*hosts[peer], *setup.command(peer)])
 
         def passes(number: int) -> int:
-            return file.stat().st_size if (file := peers.folder / f"passes-{number}").exists() else 0
+            return (peers.folder / f"{number}.out").stat().st_size
 
         first = [start(peer) for peer in range(PEERS)]
         peers.wait("start", lambda: min(map(passes, range(PEERS))) >= 6)
         peers.wait("training", lambda: all(each.events("checkpoint") for each in first))
         if setup.parameters > TINY:
             peers.kill(first[-1])
-            shutil.rmtree(peers.folder / f"checkpoints-{PEERS - 1}")
+            for file in peers.folder.glob(f"host-{PEERS - 1}/checkpoints/peer-*/*"):
+                file.unlink()
             late = start(PEERS - 1)
             peers.wait("join", lambda: late.events("resumed") or first[0].process.poll() is not None)
             done = passes(PEERS)
             peers.wait("after the join", lambda: passes(PEERS) >= done + 6 or first[0].process.poll() is not None)
             if passes(PEERS) < done + 2:
                 raise SystemExit("the run ended before the killed peer trained again; raise --seconds")
-        (peers.folder / "end").touch()
+        for peer in range(PEERS):
+            (peers.folder / f"host-{peer}" / "end").touch()
         peers.finish()
         return _peaks(peers)
 

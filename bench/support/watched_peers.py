@@ -55,7 +55,7 @@ class WatchedPeers:
 
     def start(self, command: Sequence[str], *, with_children: bool = True) -> Watched:
         number = len(self.started)
-        process = runs.start(command, runs.Run("", ""), self.folder, number)
+        process = runs.start(["env", f"TMPDIR={self.folder}", *command], runs.Run("", ""), self.folder, number)
         memory = PeakMemory(process.pid, with_children=with_children, phase=self._phase)
         self.started.append(Watched(process, memory, self.folder / f"{number}.err"))
         return self.started[-1]

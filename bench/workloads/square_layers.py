@@ -1,7 +1,7 @@
 """Square linear layers with AdamW, as a task and as a script. Their activations need almost no memory.
 
-The variable PARAMETERS sets the size of the model, and DEVICE may be "fake". Each training pass adds a byte to the file that PASSES
-names. The script ends when the file `end` exists, or after the number of steps in its argument.
+The variable PARAMETERS sets the size of the model, and DEVICE may be "fake". Each training pass prints an empty line.
+The script ends when the file `end` exists, or after the number of steps in its argument.
 """
 
 from __future__ import annotations
@@ -42,11 +42,8 @@ class Model(nn.Module):
             x = x + layer(x) / LAYERS
         if self.training:
             time.sleep(PAUSE_SECONDS)
-            os.write(_passes, b".")
+            os.write(1, b"\n")
         return x.mean(1, keepdim=True)
-
-
-_passes: Final = os.open(os.environ["PASSES"], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
 
 def samples(count: int) -> Dataset[Any]:

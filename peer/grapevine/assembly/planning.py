@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.options.config import SCRIPT, Config
+from grapevine.options.memory import Footprint, MemoryNeed, estimate
 from grapevine.options.plan import Choice, TrainingPlan, Traits, Workload, resolve
+from grapevine_topology import Schedule
+
+#: This many rounds show with how many neighbours a peer exchanges at a time.
+SAMPLED_ROUNDS: Final = 8
 
 
 def plan_of(
@@ -17,3 +23,12 @@ def plan_of(
     traits = Traits(getattr(kind, "tolerates_staleness", False), kind.steps_locally)
     workload = (workload or Workload())._replace(is_script=config.task == SCRIPT)
     return resolve(config.model_dump(), workload, traits, config.origins, decided=decided, ignored=config.ignored())
+
+
+def memory_of(config: Config, model: Footprint, plan: TrainingPlan, schedule: Schedule, peer: int) -> MemoryNeed:
+    """Return the estimated memory of a peer. One that enlarges the run has no place in the schedule yet, and counts as the first."""
+    peer = peer if peer < config.peers else 0
+    links = len(schedule.links(0, peer))
+    is_dense = links > 2  # a time-varying graph uses few of its links in a round
+    degree = max(len(schedule.plan(round, peer).neighbors) for round in range(SAMPLED_ROUNDS)) if is_dense else links
+    return estimate(model, plan, config.model_dump(), max(degree, min(links, 1)), links)

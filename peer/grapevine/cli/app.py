@@ -222,18 +222,27 @@ def invite(address: AnyPeer, secret_file: SecretFile = None, certificates: Certi
 
 @app.command()
 @with_options(
-    ["peers", "topology", "topology_options", "base_k", "degree", "probability", "radius", "budget", "seed"],
+    [
+        *("peers", "topology", "topology_options", "base_k", "degree", "probability", "radius", "budget", "seed"),
+        *("optimizer", "device"),
+    ],
     algorithm="matcha",
 )
 def plan(
     config: Config,
     as_json: AsJson = False,
     rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds to show")] = 24,
+    parameters: Annotated[
+        float | None,
+        typer.Option(
+            "--parameters", min=1, max=1e15, help="Show a peer's memory for this many float32 parameters, such as 1.3e9"
+        ),
+    ] = None,
 ) -> None:
     """Print a gossip topology and its active edges in each round. For a static graph, this is the MATCHA schedule."""
     from grapevine.cli.plan import show_plan
 
-    show_plan(config, console, as_json=as_json, rounds=rounds)
+    show_plan(config, console, as_json=as_json, rounds=rounds, parameters=parameters)
 
 
 def _keyrings(address: str, secret_file: Path | None, certificates: Path | None) -> list[Keyring]:

@@ -1,10 +1,13 @@
-"""`grapevine plan`: print a topology and its schedule (which peers exchange in which round), as text or as JSON."""
+"""`grapevine plan`: print a topology and its schedule (which peers exchange in which round), as text or as JSON.
+
+For a given number of parameters, it also prints the memory of a peer."""
 
 from __future__ import annotations
 
 import itertools
 import json
 from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from rich.console import Console
 from rich.table import Table
@@ -13,7 +16,9 @@ from rich.text import Text
 from grapevine.assembly.plug_ins import load_topology
 from grapevine.monitoring.terminal.console import ProgressLine
 from grapevine.options.config import CHOICE_OPTIONS, Config
+from grapevine.options.memory import OPTIMIZER_STATES, Footprint, MemoryNeed, estimate
 from grapevine.options.methods import MatchaOptions
+from grapevine.options.plan import DEFAULT, Workload
 from grapevine.options.plug_ins import is_plug_in
 from grapevine.options.topology_file import static_graph
 from grapevine.system.exit_codes import ConfigError
@@ -36,7 +41,7 @@ from grapevine_topology.matcha import STEPS, compute
 from grapevine_topology.varying import PeriodicSchedule, VaryingSchedule
 
 
-def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -> None:
+def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int, parameters: float | None = None) -> None:
     """Print the topology, and which peers exchange in the first rounds. Raise TopologyError if the topology is impossible, and ConfigError
     if an option has no effect."""
     for name, message in config.misplaced().items():
@@ -45,19 +50,50 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -
     if config.peers == 1:
         raise ConfigError("--peers: a single peer has no edges to show; use --peers 2 or more")
     topology = _build(config)
+    need = None if parameters is None else _memory(config, topology, round(parameters))
     if isinstance(topology, DirectedSchedule):
-        _show_directed(topology, console, as_json=as_json)
+        shown = _directed(topology)
+    elif isinstance(topology, Topology):
+        shown = _static(config, topology, rounds)
+    else:
+        shown = _varying(topology, rounds)
+    if as_json:
+        print(json.dumps(shown.facts | ({"memory": need._asdict()} if need else {})))  # noqa: T201
         return
-    if not isinstance(topology, Topology):
-        _show_varying(topology, console, as_json=as_json, rounds=rounds)
-        return
+    _print(console, shown.rows, shown.draw())
+    if need:
+        console.print(f"\nwith {config.optimizer}, {need.describe()}", soft_wrap=True)
+
+
+class _Shown(NamedTuple):
+    """A topology as JSON values, as the rows of a table, and as a drawing of its rounds."""
+
+    facts: dict[str, Any]
+    rows: dict[str, str]
+    draw: Callable[[], str]
+
+
+def _memory(config: Config, topology: Topology | VaryingSchedule | DirectedSchedule, count: int) -> MemoryNeed:
+    """Return the memory of a task's peer with the most neighbours, if all of them are active."""
+    from grapevine.assembly.planning import memory_of, plan_of  # it imports torch
+
+    if config.origins.of("chunks") == DEFAULT:  # that of the built-in task
+        config = config.model_copy(update={"chunks": 0})
+    state_bytes = 4 * count * OPTIMIZER_STATES.get(config.optimizer, OPTIMIZER_STATES["adam"])
+    is_assumed = config.optimizer not in OPTIMIZER_STATES
+    model = Footprint(count, 4 * count, state_bytes=state_bytes, is_state_assumed=is_assumed, device=config.device)
+    plan = plan_of(config, Workload(fits_device=config.device.partition(":")[0] not in ("cpu", "mps")))
+    if isinstance(topology, Topology):
+        return estimate(model, plan, config.model_dump(), topology.max_degree)
+    busiest = max(range(topology.num_peers), key=lambda peer: len(topology.links(0, peer)))
+    return memory_of(config, model, plan, topology, busiest)
+
+
+def _static(config: Config, topology: Topology, rounds: int) -> _Shown:
     assert isinstance(config.method, MatchaOptions)
     budget = config.method.budget
     reuse_solutions({topology.digest(): compute(topology, budget, _progress())})
     facts = describe(topology, budget)
-    if as_json:
-        print(json.dumps(facts))  # noqa: T201
-        return
     weights = "Metropolis" if topology.weights is None else "given"
     rows = {
         "topology": f"{topology.name}, {facts['num_peers']} peers, {facts['num_edges']} edges, undirected, "
@@ -68,7 +104,7 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int) -
         "alpha": f"{facts['alpha']:.6f}  mixing parameter",
         "rho": f"{facts['rho']:.6f}  contraction per round; smaller is faster",
     }
-    _print(console, rows, draw_schedule(MatchaSchedule(topology, budget, config.seed), rounds=rounds))
+    return _Shown(facts, rows, lambda: draw_schedule(MatchaSchedule(topology, budget, config.seed), rounds=rounds))
 
 
 def _build(config: Config) -> Topology | VaryingSchedule | DirectedSchedule:
@@ -91,17 +127,14 @@ def _progress() -> Callable[[], None]:
     return progress
 
 
-def _show_varying(schedule: VaryingSchedule, console: Console, *, as_json: bool, rounds: int) -> None:
-    """Print a topology whose graph changes in every round."""
+def _varying(schedule: VaryingSchedule, rounds: int) -> _Shown:
+    """Describe a topology whose graph changes in every round."""
     facts = describe_varying(schedule, rounds if schedule.period is None else schedule.period)
     is_exact = True
     if isinstance(schedule, PeriodicSchedule) and is_plug_in(schedule.name):
         is_exact = bool(abs(consensus_error(schedule.num_peers, schedule.rounds)).max() < TOLERANCE)
     if not is_exact:
         facts["rounds_to_consensus"] = None
-    if as_json:
-        print(json.dumps(facts))  # noqa: T201
-        return
     rows = {
         "topology": f"{schedule.name}, {facts['num_peers']} peers, max degree {facts['max_degree_in_a_round']} in a round",
         "links": f"{facts['num_edges']} edges in all rounds together, max degree {facts['max_degree']}",
@@ -114,21 +147,18 @@ def _show_varying(schedule: VaryingSchedule, console: Console, *, as_json: bool,
         rows["contraction"] = (
             f"{schedule.contraction:.6f}  expected factor per round for the squared distance from the mean, in the worst case"
         )
-    _print(console, rows, draw_rounds(facts))
+    return _Shown(facts, rows, lambda: draw_rounds(facts))
 
 
-def _show_directed(schedule: DirectedSchedule, console: Console, *, as_json: bool) -> None:
+def _directed(schedule: DirectedSchedule) -> _Shown:
     facts = describe_directed(schedule)
-    if as_json:
-        print(json.dumps(facts))  # noqa: T201
-        return
     weights = facts["push_sum_weights"]
     rows = {
         "topology": f"{schedule.name}, {facts['num_peers']} peers, {facts['num_edges']} directed edges",
         "spectral gap": f"{facts['spectral_gap']:.6f}  of the column-stochastic mixing in the rounds below, which repeat",
         "push-sum weights": f"{min(weights):.4g} to {max(weights):.4g}  in the limit",
     }
-    _print(console, rows, draw_rounds(facts))
+    return _Shown(facts, rows, lambda: draw_rounds(facts))
 
 
 def _print(console: Console, rows: dict[str, str], drawing: str) -> None:

@@ -106,6 +106,7 @@ async def _run(
             exit_after_sigterm(peer.stop_seconds)
             peer.on_start.append(restarts.note_start)
             plan = peer.parts.algorithm.state.plan
+            reporter.show_memory(peer.parts.memory)  # before a join, which can take long
             peer.on_start.append(lambda: reporter.show_plan(plan))
             peer.on_start.append(lambda: _announce_training(peer, reporter))
             watching = asyncio.gather(_track(peer, results), _watch_loss(peer, results))

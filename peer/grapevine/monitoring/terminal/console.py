@@ -15,6 +15,7 @@ from typing import IO, Any, Final, cast
 from rich.console import Console
 from rich.text import Text
 
+from grapevine.options.memory import MemoryNeed
 from grapevine.options.plan import TrainingPlan
 from grapevine.system.event_loop import Interrupted
 from grapevine.system.logs import as_json, event
@@ -105,6 +106,11 @@ class Reporter:
         """Print what the run will do, and warn about typed options that have no effect."""
         self.emit(plan.describe(), "run-plan", style="dim", algorithm=plan.algorithm.value)
         self.warn_about_options(plan.warnings)
+
+    def show_memory(self, need: MemoryNeed | None) -> None:
+        if need is not None:
+            sizes = {name: getattr(need, name) for name in ("device_bytes", "host_bytes", "join_bytes")}
+            self.emit(need.describe(), "memory-plan", style="dim", **sizes)
 
     def warn_about_options(self, messages: Iterable[str]) -> None:
         for message in messages:

@@ -1,0 +1,45 @@
+"""Measures a model for the estimate of options/memory.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import SGD, Adam, AdamW, Optimizer
+
+from grapevine.options.memory import Footprint
+from grapevine.training.devices import is_accelerator
+
+
+def footprint_of(trained: Sequence[Tensor], frozen: Iterable[Tensor], device: torch.device) -> Footprint:
+    """Return the sizes of these tensors, without an optimizer's state."""
+    sizes = [each.numel() * each.element_size() for each in trained]
+    return Footprint(
+        trained=sum(each.numel() for each in trained),
+        weight_bytes=sum(sizes),
+        frozen_bytes=sum(each.numel() * each.element_size() for each in frozen),
+        largest_bytes=max(sizes, default=0),
+        device=str(device),
+    )
+
+
+def script_footprint(trained: Sequence[Tensor], optimizers: Iterable[Optimizer]) -> Footprint:
+    """Return the sizes of a script's trained parameters and optimizers. Their state may not exist yet, and has the same dtypes."""
+    device = max(trained, key=Tensor.numel).device if trained else torch.device("cpu")
+    state_bytes, is_assumed = 0, False
+    for optimizer in optimizers:
+        is_assumed |= not isinstance(optimizer, SGD | Adam | AdamW)
+        for group in optimizer.param_groups:
+            count = bool(group.get("momentum")) if isinstance(optimizer, SGD) else 2 + bool(group.get("amsgrad"))
+            state_bytes += count * sum(p.numel() * p.element_size() for p in group["params"] if p.requires_grad)
+    found = footprint_of(trained, (), device)
+    return found._replace(state_bytes=state_bytes, is_state_assumed=is_assumed, device_bytes=total_bytes(device))
+
+
+def total_bytes(device: torch.device) -> int:
+    """Return all memory of an accelerator. Return 0 for the CPU, or if the backend does not report it."""
+    try:
+        return int(torch.get_device_module(device).mem_get_info(device)[1]) if is_accelerator(device) else 0
+    except (AttributeError, RuntimeError):
+        return 0
