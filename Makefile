@@ -175,8 +175,9 @@ clean:
 	rm -rf $(VENV) build .pytest_cache .mypy_cache .ruff_cache .import_linter_cache
 
 # Run tests/devices on a real accelerator instead of the fake device, then compare the speed with DDP.
+# One test downloads GPT-2 and fine-tunes it on two peers, which needs about 8 GB on the device.
 .PHONY: test-gpu
-test-gpu: $(VENV)/test-ready
+test-gpu: $(VENV)/scripts-ready
 	TEST_DEVICE=accelerator $(BIN)/pytest -n 0 -m "" tests/devices
 	$(BIN)/python bench/devices.py --accelerator
 
