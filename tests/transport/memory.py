@@ -8,6 +8,7 @@ import asyncio
 import errno
 import secrets
 from collections import deque
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from grapevine.daemon.base_peer import BasePeer
@@ -190,6 +191,10 @@ class MemoryDonor(PeerClient):
         if state is None or state.numel() > most:
             raise PeerUnreachable(f"the peer at {self._address} has no state to copy")
         return bytearray(state.numpy().tobytes())
+
+    async def stream_snapshot(self, consume: Callable[[memoryview, int], object], most: int, timeout: float) -> None:
+        state = await self.complete_snapshot(most, timeout)
+        consume(memoryview(state), len(state))
 
     async def ask_script(self, question: bytes, most: int, timeout: float) -> bytearray:
         if self._is_cut or (reply := await self._service().answer(question)) is None:

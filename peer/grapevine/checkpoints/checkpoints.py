@@ -21,7 +21,8 @@ from torch import Tensor
 from grapevine.checkpoints.notes import END, START
 from grapevine.checkpoints.old_folders import link_or_copy, set_aside
 from grapevine.checkpoints.rotation import Rotation
-from grapevine.checkpoints.snapshot import BadSnapshot, NewerSnapshot, Snapshot, read
+from grapevine.checkpoints.snapshot import BadSnapshot, NewerSnapshot, Snapshot, examine, read_facts
+from grapevine.checkpoints.spool import Spool
 from grapevine.options.config import SCRIPT
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
@@ -56,20 +57,20 @@ def find_checkpoints(
     Args:
         fingerprint: A hash that identifies the layout of the model.
         run: The name of the run. Checkpoints of other runs are left out. None: return all.
-        logs: Whether to log a warning for a damaged file. Damaged files are always left out.
+        logs: Whether to log a warning for a damaged file. Files that `examine` refuses are always left out.
 
     Raises:
         ConfigError: If a file belongs to another model, or if a newer version of Grapevine has written it.
     """
     if path.is_file():
         try:
-            return [_matching(path, read(path, values=False), fingerprint)]
+            return [_matching(path, examine(path), fingerprint)]
         except BadSnapshot as error:
             raise ConfigError(f"--resume: {path} {error}") from None
     found = []
     for file in files_of(path, peer):
         try:
-            facts = read(file, values=False)
+            facts = examine(file)
         except NewerSnapshot as error:
             raise ConfigError(f"--resume: {file} {error}") from None
         except BadSnapshot as error:
@@ -86,7 +87,7 @@ def check_any_usable(folder: Path, num_peers: int) -> None:
     why = ""
     for file in (file for peer in range(num_peers) for file in files_of(folder, peer)):
         try:
-            read(file, values=False)
+            examine(file)
             return
         except NewerSnapshot:
             return  # `find_checkpoints` reports it
@@ -139,18 +140,21 @@ class CheckpointFolder:
         for unfinished in self.path.glob("*.partial"):  # a process was killed while it wrote them
             unfinished.unlink(missing_ok=True)
 
-    def write(self, packed: Tensor, samples_clock: int) -> Path:
+    def write(self, content: Tensor | Spool, samples_clock: int) -> Path:
         """Write a checkpoint, and then delete the oldest ones. Return the new file.
 
         If the disk is full, old checkpoints are deleted first. Raises OSError if the write fails nevertheless. The newest earlier
         checkpoint then still exists.
 
         Args:
-            packed: The bytes of the checkpoint.
+            content: The bytes of the checkpoint.
         """
         path = self.path / f"{samples_clock:015}{SUFFIX}"
         rotation = Rotation(lambda: _files_in(self.path), KEPT, makes_room=True)
-        rotation.write(path, path.with_suffix(".partial"), packed.numpy().data)
+        if isinstance(content, Spool):
+            rotation.write_parts(path, path.with_suffix(".partial"), content.parts())
+        else:
+            rotation.write(path, path.with_suffix(".partial"), content.numpy().data)
         return path
 
     def keep_before(self, round: int, *, only_oldest: bool = False) -> Path | None:
@@ -203,15 +207,15 @@ class CheckpointFolder:
 
 def _precedes(file: Path, round: int) -> bool:
     try:
-        return read(file, values=False).round <= round
+        return read_facts(file).round <= round
     except BadSnapshot:
         return False
 
 
 def _run_of(files: Sequence[Path]) -> str | None:
-    """Return the run name of the newest intact checkpoint. Scripts get a new name at each start, so they all have the name ""."""
+    """Return the run name of the newest readable checkpoint. Scripts get a new name at each start, so they all have the name ""."""
     for file in reversed(files):
         with suppress(BadSnapshot):
-            settings = read(file, values=False).settings
+            settings = read_facts(file).settings
             return "" if settings.get("task") == SCRIPT else settings.get("run")
     return None

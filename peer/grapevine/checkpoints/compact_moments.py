@@ -13,6 +13,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from grapevine.checkpoints.packing import pieces_of
 from grapevine.checkpoints.snapshot import BadSnapshot, Tree, pack_tree, unpack_tree
 
 #: The names of the moments in the optimizers of torch.
@@ -29,42 +30,70 @@ def compact(optimizer: Mapping[str, Tree]) -> Tree:
             return value
         if name in FIRST:
             return {"zeros": [*value.shape]}
-        if not 0 <= value.min() <= value.max() < 2.0**127:  # rounding must not hide invalid values
-            return value
-        bits = value.to("cpu", copy=True).view(torch.int32).add_(1 << (_MANTISSA_BITS - 1))
-        return {"exponents": bits.bitwise_right_shift_(_MANTISSA_BITS).to(torch.uint8)}
+        exponents, position = torch.empty(value.numel(), dtype=torch.uint8, device="cpu"), 0
+        for piece in pieces_of(value):
+            values = torch.empty(piece.shape, dtype=torch.float32, device="cpu").copy_(piece).view(-1)
+            if not 0 <= values.min() <= values.max() < 2.0**127:  # rounding must not hide invalid values
+                return value
+            bits = values.view(torch.int32).add_(1 << (_MANTISSA_BITS - 1)).bitwise_right_shift_(_MANTISSA_BITS)
+            exponents[position : (position := position + len(bits))] = bits
+        return {"exponents": exponents.view(value.shape)}
 
-    return _convert(optimizer, shrink)
+    if (script := _script_state(optimizer)) is None:
+        return _convert(optimizer, shrink)
+    return {**optimizer, "state": pack_tree(_convert_script(script, shrink))}
 
 
 def expand(optimizer: Mapping[str, Tree], max_bytes: int) -> Tree:
     """Return a loadable state from the result of `compact`. Raises BadSnapshot if it is invalid, or its zeros exceed `max_bytes`."""
+    moments: list[Any] = []
 
-    def grow(name: str, value: Any) -> Any:
+    def make_room(name: str, value: Any) -> Any:
         nonlocal max_bytes
+        moments.append(value)
         match value:
             case {"zeros": shape}:
-                if (max_bytes := max_bytes - 4 * math.prod(torch.Size(shape))) < 0:
+                if (max_bytes := max_bytes - 4 * math.prod(torch.Size(shape))) < 0 or min(shape, default=0) < 0:
                     raise ValueError
-                return torch.zeros(shape, dtype=torch.float32)
             case {"exponents": exponents}:
-                return exponents.int().bitwise_left_shift_(_MANTISSA_BITS).view(torch.float32)
-        return value
+                shape = exponents.shape
+            case _:
+                return value
+        zeros = torch.zeros((), dtype=torch.float32, device="cpu").expand(shape)
+        return zeros if script is not None else zeros.clone(memory_format=torch.contiguous_format)
 
+    def fill(name: str, out: Any) -> None:
+        match next(remaining):
+            case {"exponents": exponents}:
+                out.view(torch.int32).copy_(exponents).bitwise_left_shift_(_MANTISSA_BITS)
+
+    # The moments are computed in their final place, which for a script is inside its packed state.
     try:
-        return _convert(optimizer, grow)
+        remaining = iter(moments)
+        if (script := _script_state(optimizer)) is None:
+            _convert(expanded := _convert(optimizer, make_room), fill)
+        else:
+            expanded = {**optimizer, "state": pack_tree(_convert_script(script, make_room))}
+            _convert_script(_script_state(expanded), fill)
     except (ValueError, TypeError, AttributeError, RuntimeError):
         raise BadSnapshot("is truncated or damaged") from None
+    return expanded
 
 
-def _convert(optimizer: Mapping[str, Tree], change: Callable[[str, Any], Any]) -> Tree:
-    def visit(tree: Tree) -> Tree:
-        if isinstance(tree, Mapping):
-            return {key: change(key, each) if key in FIRST + SECOND else visit(each) for key, each in tree.items()}
-        return [*map(visit, tree)] if isinstance(tree, list) else tree
+def _script_state(optimizer: Mapping[str, Tree]) -> Tree:
+    """Return views of the packed state of a script, or None for a task."""
+    packed = optimizer.get("state")
+    return unpack_tree(packed.numpy().data, copy=False) if isinstance(packed, Tensor) else None
 
-    if not isinstance(packed := optimizer.get("state"), Tensor):
-        return visit(optimizer)
-    script = unpack_tree(packed.numpy().tobytes())  # its other parts, such as variables, must stay exact
-    parts = {name: visit(part) if name == "optimizers" else part for name, part in script.items()}
-    return {**optimizer, "state": pack_tree(parts)}
+
+def _convert_script(script: Tree, change: Callable[[str, Any], Any]) -> Tree:
+    """Convert only a script's optimizers. Its other parts, such as variables, must stay exact."""
+    return {name: _convert(part, change) if name == "optimizers" else part for name, part in script.items()}
+
+
+def _convert(tree: Tree, change: Callable[[str, Any], Any]) -> Tree:
+    if isinstance(tree, Mapping):
+        return {
+            key: change(key, each) if key in FIRST + SECOND else _convert(each, change) for key, each in tree.items()
+        }
+    return [_convert(each, change) for each in tree] if isinstance(tree, list) else tree

@@ -9,17 +9,20 @@ from __future__ import annotations
 import json
 import mmap
 import zlib
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 
+from grapevine.system.torch_internals import is_traceable_wrapper_subclass
+
+#: Large tensors are copied, written and read in pieces of this size.
+PIECE_BYTES: Final = 4 << 20
 #: In a safetensors file, the data begins at a multiple of this number of bytes.
 ALIGNMENT: Final = 8
 #: A placeholder of the same length as the checksum, used in the header until the checksum is known.
-_NO_CHECKSUM: Final = "????????"
+NO_CHECKSUM: Final = "????????"
 DTYPES: Final = {
     torch.float64: "F64",
     torch.float32: "F32",
@@ -40,81 +43,81 @@ DTYPES: Final = {
 }
 
 
-def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum: bool = False) -> Tensor:
-    """Return the bytes [n] of a safetensors file that contains copies of these tensors. The types of the tensors must be in DTYPES.
+class FileLayout:
+    """The places of tensors in a safetensors file. It copies no tensor. The types of the tensors must be in DTYPES.
 
     Args:
         metadata: Strings to store in the file's header.
-        checksum: Whether to add the file's CRC-32 to the metadata, for `is_intact`.
+        checksum: Whether the metadata contains the file's CRC-32.
+
+    Attributes:
+        header: The first bytes of the file, with a placeholder for the checksum.
+        tensors: The tensors by name, in the order of the file.
+        nbytes: The size of the file.
     """
-    entries: dict[str, Any] = {"__metadata__": {**({"crc32": _NO_CHECKSUM} if checksum else {}), **metadata}}
-    end, places = 0, list[tuple[int, Tensor]]()
-    # Tensors with large elements come first. So each tensor begins at a multiple of its element size.
-    for name, tensor in sorted(tensors.items(), key=lambda row: (-row[1].element_size(), row[0])):
-        start, end = end, end + tensor.nbytes
-        places.append((start, tensor))
-        entries[name] = {"dtype": DTYPES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [start, end]}
-    text = json.dumps(entries).encode()
-    text += b" " * (-len(text) % ALIGNMENT)
-    header = len(text).to_bytes(ALIGNMENT, "little") + text
-    packed = _new_memory(len(header) + end)
-    data = packed[len(header) :]
-    for start, tensor in places:
+
+    def __init__(self, tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum: bool = False) -> None:
+        entries: dict[str, Any] = {"__metadata__": {**({"crc32": NO_CHECKSUM} if checksum else {}), **metadata}}
+        # Tensors with large elements come first. So each tensor begins at a multiple of its element size.
+        self.tensors = dict(sorted(tensors.items(), key=lambda row: (-row[1].element_size(), row[0])))
+        end = 0
+        for name, tensor in self.tensors.items():
+            start, end = end, end + tensor.nbytes
+            entries[name] = {"dtype": DTYPES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [start, end]}
+        text = json.dumps(entries).encode()
+        text += b" " * (-len(text) % ALIGNMENT)
+        self.header = len(text).to_bytes(ALIGNMENT, "little") + text
+        self.nbytes = len(self.header) + end
+        self._has_checksum = checksum
+
+    def pack(self) -> Tensor:
+        """Return the bytes [n] of the file."""
+        packed, header = torch.frombuffer(new_memory(self.nbytes), dtype=torch.uint8), self.header
+        position = len(header)
+        for tensor in self.tensors.values():
+            for piece in pieces_of(tensor):
+                copy_bytes(packed[position : (position := position + piece.nbytes)], piece)
+        if self._has_checksum:
+            header = with_checksum(header, zlib.crc32(packed[len(header) :].numpy().data, zlib.crc32(header)))
+        packed[: len(header)] = torch.frombuffer(bytearray(header), dtype=torch.uint8)
+        return packed
+
+
+def pack(tensors: Mapping[str, Tensor], metadata: Mapping[str, str], *, checksum: bool = False) -> Tensor:
+    """Return the bytes [n] of a safetensors file that contains copies of these tensors. See `FileLayout` for the arguments."""
+    return FileLayout(tensors, metadata, checksum=checksum).pack()
+
+
+def with_checksum(header: bytes, checksum: int) -> bytes:
+    """Replace the placeholder in a header by the CRC-32 of the file that had this placeholder."""
+    return header.replace(NO_CHECKSUM.encode(), b"%08x" % checksum, 1)
+
+
+def pieces_of(tensor: Tensor) -> Iterator[Tensor]:
+    """Yield views of at most PIECE_BYTES that contain all elements in order. Copying one needs no large temporary on its device."""
+    tensor = tensor.detach()
+    if tensor.nbytes <= PIECE_BYTES or is_traceable_wrapper_subclass(tensor):
         if tensor.numel():
-            place = data[start : start + tensor.nbytes]
-            place.view(tensor.dtype).view(tensor.shape).copy_(tensor.detach())
-    if checksum:
-        header = header.replace(_NO_CHECKSUM.encode(), b"%08x" % zlib.crc32(data.numpy().data, zlib.crc32(header)), 1)
-    packed[: len(header)] = torch.frombuffer(bytearray(header), dtype=torch.uint8)
-    return packed
+            yield tensor
+        return
+    if tensor.is_contiguous():
+        tensor = tensor.view(-1)
+    num_rows = PIECE_BYTES // (tensor.nbytes // len(tensor))
+    for start in range(0, len(tensor), num_rows or 1):
+        yield from pieces_of(tensor[start : start + num_rows] if num_rows else tensor[start])
 
 
-def unpack_tensors(data: bytes) -> tuple[dict[str, Tensor], Any]:
-    """Return copies of the tensors in the result of `pack`, and its metadata.
-
-    `safetensors.torch.load` refuses a header above 100 MB, which a script reaches if it keeps one tensor per step.
-
-    Raises:
-        ValueError, LookupError, TypeError, AttributeError, RuntimeError: If the bytes are damaged.
-    """
-    first = ALIGNMENT + int.from_bytes(data[:ALIGNMENT], "little")
-    entries, content = json.loads(data[ALIGNMENT:first]), memoryview(data)[first:]
-    metadata, dtypes = entries.pop("__metadata__"), {name: dtype for dtype, name in DTYPES.items()}
-    tensors, position = {}, 0
-    for name, entry in sorted(entries.items(), key=lambda item: item[1]["data_offsets"]):
-        (start, end), dtype = entry["data_offsets"], dtypes[entry["dtype"]]
-        if not position == start <= end <= len(content):
-            raise ValueError(f"{name} has invalid offsets")
-        values, position = bytearray(content[start:end]), end
-        flat = torch.frombuffer(values, dtype=dtype) if values else torch.empty(0, dtype=dtype, device="cpu")
-        tensors[name] = flat.reshape(entry["shape"])
-    if first + position != len(data):
-        raise ValueError("the size does not match the header")
-    return tensors, metadata
+def copy_bytes(out: Tensor, values: Tensor) -> None:
+    """Copy a tensor of any device into the bytes `out` [values.nbytes]."""
+    out.view(values.dtype).view(values.shape).copy_(values)
 
 
-def is_intact(path: Path, metadata: Mapping[str, str] | None) -> bool:
-    """Return whether a file matches the checksum in its metadata. A file without a checksum passes. Raises OSError."""
-    if metadata is None or "crc32" not in metadata:
-        return True
-    with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-        start = ALIGNMENT + int.from_bytes(content[:ALIGNMENT], "little")
-        header = content[:start].replace(metadata["crc32"].encode(), _NO_CHECKSUM.encode(), 1)
-        return f"{zlib.crc32(memoryview(content)[start:], zlib.crc32(header)):08x}" == metadata["crc32"]
-
-
-def read_metadata(data: bytes | bytearray) -> object:
-    """Return the metadata (texts by name) in the bytes of a safetensors file, or None. Raises ValueError."""
-    header = json.loads(data[ALIGNMENT : ALIGNMENT + int.from_bytes(data[:ALIGNMENT], "little")])
-    return header.get("__metadata__")
-
-
-def _new_memory(num_bytes: int) -> Tensor:
-    """Allocate a uint8 tensor [num_bytes], in huge pages if possible.
+def new_memory(num_bytes: int) -> mmap.mmap:
+    """Allocate memory that returns to the system when it is freed, in huge pages if possible.
 
     Training waits for the page faults of new memory, and huge pages cut that time to a third.
     """
     memory = mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY)  # private memory; Windows has no MAP_PRIVATE
     if hasattr(mmap, "MADV_HUGEPAGE"):
         memory.madvise(mmap.MADV_HUGEPAGE)
-    return torch.frombuffer(memory, dtype=torch.uint8)
+    return memory

@@ -12,25 +12,34 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Mapping
+import mmap
+import os
+import zlib
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, BinaryIO, Final, TypeAlias
 
 import torch
-from safetensors import SafetensorError, safe_open
-from safetensors.torch import load
 from torch import Tensor
 
-from grapevine.checkpoints.packing import DTYPES, is_intact, pack, read_metadata, unpack_tensors
+from grapevine.checkpoints.packing import ALIGNMENT, DTYPES, NO_CHECKSUM, PIECE_BYTES, FileLayout, new_memory
+from grapevine.checkpoints.unpacking import DAMAGE, TensorReader, header_size, parse_header, unpack_tensors
+from grapevine.system.exit_codes import ConfigError
 from grapevine.system.version import __version__
 
 #: The number of the file format, which each file contains. Increase it with a change after which earlier versions of Grapevine would read
 #: new files incorrectly. Format 2 adds `task_state`; a snapshot without it still has format 1.
 FORMAT: Final = 2
+#: `examine` verifies the checksum of files up to this size.
+EXAMINED_BYTES: Final = 256 << 20
 
 #: Nested dicts and lists of tensors, numbers, strings and None, as in the state of a torch optimizer.
 Tree: TypeAlias = Any
+#: Gets a snapshot without the values of its tensors, and returns the names of the attributes whose tensors are to be loaded.
+Selection: TypeAlias = Callable[["Snapshot"], Collection[str]]
 
 
 class BadSnapshot(ValueError):
@@ -84,6 +93,10 @@ class Snapshot:
 
     def pack(self) -> Tensor:
         """Return a copy of this state as the bytes [n] of a file. Raises BadSnapshot if the format does not support a value."""
+        return self.layout().pack()
+
+    def layout(self, *, checksum: bool = True) -> FileLayout:
+        """Return the layout of this state's file, without a copy. Raises BadSnapshot if the format does not support a value."""
         tensors: dict[str, Tensor] = {}
         names = [each.name for each in fields(self) if self.task_state or each.name != "task_state"]
         tree = _without_tensors({name: getattr(self, name) for name in names}, "", tensors)
@@ -92,14 +105,19 @@ class Snapshot:
             "format": str(FORMAT if self.task_state else 1),
             "snapshot": json.dumps(tree),
         }
-        return pack(tensors, metadata, checksum=True)
+        return FileLayout(tensors, metadata, checksum=checksum)
 
 
 def pack_tree(tree: Tree) -> Tensor:
     """Return a copy of nested dicts and lists of tensors and numbers, as bytes [n]. Raises BadSnapshot if a value has another type."""
+    return tree_layout(tree).pack()
+
+
+def tree_layout(tree: Tree) -> FileLayout:
+    """Return the layout of `pack_tree(tree)`, without a copy. Raises BadSnapshot."""
     tensors: dict[str, Tensor] = {}
     text = json.dumps(_without_tensors(tree, "", tensors))
-    return pack(tensors, {"tree": text})
+    return FileLayout(tensors, {"tree": text})
 
 
 def digest_tree(tree: Tree) -> bytes:
@@ -115,42 +133,145 @@ def digest_tree(tree: Tree) -> bytes:
     return digest.digest()
 
 
-def unpack_tree(data: bytes) -> Tree:
-    """Return the value that these bytes encode. Raises BadSnapshot unless they come from `pack_tree`."""
+def unpack_tree(data: bytes | bytearray | memoryview, *, copy: bool = True) -> Tree:
+    """Return the value that these bytes encode. Raises BadSnapshot unless they come from `pack_tree`.
+
+    Args:
+        copy: If False, the tensors share the memory of `data`, which must be writable.
+    """
     try:
-        tensors, metadata = unpack_tensors(data)
+        tensors, metadata = unpack_tensors(data, copy=copy)
         return _with_tensors(json.loads(metadata["tree"]), tensors)
-    except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
+    except DAMAGE:
         raise BadSnapshot("is truncated or damaged") from None
+
+
+class SnapshotReader:
+    """Builds a snapshot from its bytes while they arrive, so that they are never in memory beside it. Its methods raise BadSnapshot.
+
+    Each tensor has its own memory, so an optimizer can adopt it.
+
+    Args:
+        select: Chooses the parts to load, by default all. The other tensors become `meta` tensors.
+    """
+
+    def __init__(self, select: Selection | None = None) -> None:
+        self._select = select
+        self.content: TensorReader | None = None
+
+    def add(self, piece: memoryview, total: int) -> None:
+        """Read the next piece of a snapshot of `total` bytes."""
+        self.content = self.content or TensorReader(total, partial(_wanted, self._select))
+        try:
+            self.content.add(piece)
+        except (BadSnapshot, ConfigError):  # `select` may refuse the snapshot
+            raise
+        except DAMAGE:
+            raise BadSnapshot("is truncated or damaged") from None
+
+    def close(self) -> None:
+        """Free an incomplete snapshot."""
+        self.content = None
+
+    def finish(self) -> Snapshot:
+        """Return the snapshot. The reader keeps no reference to it."""
+        content, self.content = self.content, None
+        if content is None or not content.is_complete:
+            raise BadSnapshot("is truncated or damaged")
+        return _snapshot(content.metadata, content.tensors)
+
+
+def _wanted(select: Selection | None, metadata: Any) -> Callable[[str], bool]:
+    facts = _snapshot(metadata, None)
+    parts = None if select is None else select(facts)
+    return lambda name: parts is None or name.partition(".")[0] in parts
+
+
+class SnapshotBuffer:
+    """Memory for a snapshot whose bytes arrive in any order.
+
+    Attributes:
+        content: [num_bytes] The bytes.
+    """
+
+    def __init__(self, num_bytes: int) -> None:
+        self._memory = new_memory(max(num_bytes, 1))
+        self.content = torch.frombuffer(self._memory, dtype=torch.uint8)[:num_bytes]
+
+    def drain(self) -> Snapshot:
+        """Return the snapshot, and free the bytes while it grows. Raises BadSnapshot."""
+        reader, data = SnapshotReader(), self.content.numpy().data
+        for start in range(0, len(data), PIECE_BYTES):
+            reader.add(piece := data[start : start + PIECE_BYTES], len(data))
+            if hasattr(mmap, "MADV_DONTNEED"):
+                self._memory.madvise(mmap.MADV_DONTNEED, start, len(piece))
+        return reader.finish()
 
 
 def unpack(data: bytes | bytearray) -> Snapshot:
     """Return the snapshot in these bytes. Raises BadSnapshot, and no other exception, if they are invalid."""
-    try:
-        tensors = load(bytes(data))
-        metadata = read_metadata(data)
-    except (SafetensorError, ValueError, KeyError, RecursionError):
-        raise BadSnapshot("is truncated or damaged") from None
-    return _snapshot(metadata, tensors)
+    reader = SnapshotReader()
+    reader.add(memoryview(data), len(data))
+    return reader.finish()
 
 
-def read(path: Path, *, values: bool = True) -> Snapshot:
-    """Read a snapshot from a file. Raises BadSnapshot.
+def read(path: Path, *, values: bool | Selection = True, on_progress: Callable[[], object] = lambda: None) -> Snapshot:
+    """Read a snapshot from a file in pieces, and verify its checksum, if it has one. Raises BadSnapshot.
 
     Args:
-        values: Whether to load the tensors. If False, they are empty `meta` tensors, which saves memory.
+        values: Whether to load the tensors, or which ones. The others become `meta` tensors, which need no memory.
+        on_progress: Called after each piece.
     """
+    reader = SnapshotReader(values if callable(values) else None if values else lambda facts: ())
     try:
-        with safe_open(path, "pt") as file:
-            names = file.keys()
-            snapshot = _snapshot(file.metadata(), {name: file.get_tensor(name) for name in names} if values else None)
-            if not is_intact(path, file.metadata()):  # only now, because a newer format can have another checksum
-                raise BadSnapshot("is truncated or damaged")
-            return snapshot
-    except SafetensorError:
-        raise BadSnapshot("is truncated or damaged") from None
+        with path.open("rb") as file:
+            total, buffer = os.fstat(file.fileno()).st_size, memoryview(bytearray(PIECE_BYTES))
+            reader.add(memoryview(header := _read_header(file, total)), total)
+            expected = reader.content and reader.content.metadata.get("crc32")
+            checksum = zlib.crc32(header.replace(str(expected).encode(), NO_CHECKSUM.encode(), 1))
+            while piece := buffer[: file.readinto(buffer)]:
+                reader.add(piece, total)
+                checksum = zlib.crc32(piece, checksum)
+                on_progress()
     except OSError as error:
         raise BadSnapshot(f"can't be read: {error.strerror or error}") from None
+    if expected is not None and expected != f"{checksum:08x}":
+        raise BadSnapshot("is truncated or damaged")
+    return reader.finish()
+
+
+def read_facts(path: Path) -> Snapshot:
+    """Return the snapshot in a file with `meta` tensors. This reads only its header, so it is quick at any size. Raises BadSnapshot."""
+    try:
+        with path.open("rb") as file:
+            total = os.fstat(file.fileno()).st_size
+            header = _read_header(file, total)
+    except OSError as error:
+        raise BadSnapshot(f"can't be read: {error.strerror or error}") from None
+    try:
+        _, metadata = parse_header(header, total)
+    except DAMAGE:
+        raise BadSnapshot("is truncated or damaged") from None
+    return _snapshot(metadata, None)
+
+
+def examine(path: Path) -> Snapshot:
+    """Return `read_facts`, and verify a small file. A large one would delay a start for minutes, so only `read` verifies it."""
+    with suppress(OSError):  # `read` reports it
+        if path.stat().st_size > EXAMINED_BYTES:
+            return read_facts(path)
+    return read(path, values=False)
+
+
+def _read_header(file: BinaryIO, total: int) -> bytes:
+    length = file.read(ALIGNMENT)
+    try:
+        header = length + file.read(header_size(length, total) - ALIGNMENT)
+        if len(header) <= ALIGNMENT or len(header) != header_size(length, total):
+            raise ValueError
+    except ValueError:
+        raise BadSnapshot("is truncated or damaged") from None
+    return header
 
 
 def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:

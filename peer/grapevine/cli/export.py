@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
 
 from grapevine.checkpoints.checkpoints import CheckpointFile, files_of
 from grapevine.checkpoints.phases import folder_of, last_phase
-from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, read, unpack
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader, read, read_facts
 from grapevine.cli.options import check_allowed
 from grapevine.members.records import Checkpoint, choose_start
 from grapevine.monitoring.report.model_file import ModelFile, NotSaved, pack_model, restore_replica
@@ -24,8 +25,9 @@ from grapevine.scripts.export import checkpoints_in, newest_state, write_mean, w
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
+from grapevine.training.loading import load_task_class
 from grapevine.training.replica import progress_of
-from grapevine.training.task import TaskError
+from grapevine.training.task import Task, TaskError
 
 #: The largest training state (model, optimizer and so on) that is accepted from a running peer, in bytes.
 MAX_STATE_BYTES = 1 << 38
@@ -49,6 +51,24 @@ class Mean:
         self.peers: list[int] = []
         self.first: Snapshot | None = None  # its model becomes the mean
 
+    def parts_needed(self, facts: Snapshot) -> list[str]:
+        return self.parts_for(facts.settings["task"])
+
+    def parts_for(self, task: str) -> list[str]:
+        """Return the attributes of a task's snapshots whose tensors `add` needs. Raises ConfigError.
+
+        Only a task's own `saved_state` can use the state of its own optimizer, for instance for an average of the weights."""
+        parts = ["model", "integers", "task_state"]
+        check_allowed(task, self._allowed)
+        if task == SCRIPT:
+            return parts
+        try:
+            kind = load_task_class(task)
+        except TaskError as error:
+            raise ConfigError(f"export: {error}") from None
+        has_both = kind.optimizer is not Task.optimizer and kind.saved_state is not Task.saved_state
+        return [*parts, "optimizer"] if has_both else parts
+
     def add(self, snapshot: Snapshot) -> None:
         """Add the model of a peer. Raise ConfigError if its parameters differ in name or shape, or if the user has not allowed its task."""
         if self.first is not None and _defects(snapshot) != _defects(self.first):
@@ -67,7 +87,7 @@ class Mean:
             self.first = max(self.first, snapshot, key=lambda each: each.round)
             self.peers = [self.first.peer]
         else:
-            self.first.model.add_(snapshot.model - self.first.model, alpha=1 / len(self.peers))
+            self.first.model.lerp_(snapshot.model, 1 / len(self.peers))
             if progress_of(snapshot.task_state) > progress_of(self.first.task_state):
                 self.first = replace(self.first, integers=snapshot.integers, task_state=snapshot.task_state)
 
@@ -82,8 +102,9 @@ class Mean:
             return
         config = validated({name: first.settings[name] for name in ("run", "task", "algorithm", "peers", "seed")})
         config = config.model_copy(update={"optimizer": first.settings.get("optimizer", config.optimizer)})
+        optimizer = first.optimizer if "optimizer" in self.parts_needed(first) else None
         try:
-            replica = restore_replica(config, first.integers, first.task_state, first.fingerprint, first.optimizer)
+            replica = restore_replica(config, first.integers, first.task_state, first.fingerprint, optimizer)
         except TaskError as error:
             raise ConfigError(f"export: {error}") from None
         facts = {"rounds": first.round, "samples": first.samples_clock}
@@ -120,11 +141,14 @@ async def export_running(
         answering = crawl.answering
         if answering and answering[0].task == SCRIPT and answering[0].algorithm == SHARED_BATCH:
             foremost = crawl.client(max(answering, key=lambda each: each.round).peer)
-            write_weights(bytes(await foremost.script_weights(MAX_STATE_BYTES, SILENCE_SECONDS)), path, reporter)
+            write_weights(memoryview(await foremost.script_weights(MAX_STATE_BYTES, SILENCE_SECONDS)), path, reporter)
             return
         servers = [status for status in answering if status.HasField("head") and status.head == status.peer]
         for status in servers or answering:
-            mean.add(unpack(await crawl.client(status.peer).complete_snapshot(MAX_STATE_BYTES, SILENCE_SECONDS)))
+            mean.parts_for(status.task)  # importing the task can take long, so it must not happen during the transfer
+            reader = SnapshotReader(mean.parts_needed)
+            await crawl.client(status.peer).stream_snapshot(reader.add, MAX_STATE_BYTES, SILENCE_SECONDS)
+            mean.add(reader.finish())
     except BadSnapshot as error:
         raise Fatal(ExitCode.ABSENT, f"export: the state of a peer {error}") from None
     finally:
@@ -148,7 +172,7 @@ def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, ta
     folders = [each.parent if each.name == "phase-1" and not each.exists() else each for each in folders]
     checkpoints = _find([folder_of(each, phase) for each in folders], reporter)
     newest = max((file for files in checkpoints.values() for file in files), key=lambda file: file.samples_clock)
-    if _shares_batches(facts := _read(newest.path, values=False)):
+    if _shares_batches(facts := _read(newest.path, read_facts)):
         checkpoints = {facts.peer: [newest]}
     offers = {peer: [Checkpoint(*own[:2]) for own in found] for peer, found in checkpoints.items()}
     start = choose_start(offers, common=True, parameter_server=None)
@@ -162,13 +186,13 @@ def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, ta
                 round=start.round,
             )
             continue
-        mean.add(_read(file))
+        mean.add(_read(file, partial(read, values=mean.parts_needed)))
     mean.write(path, reporter)
 
 
-def _read(file: Path, *, values: bool = True) -> Snapshot:
+def _read(file: Path, how: Callable[[Path], Snapshot]) -> Snapshot:
     try:
-        return read(file, values=values)
+        return how(file)
     except BadSnapshot as error:
         raise Fatal(ExitCode.CONFIG, f"export: {file} {error}") from None
 

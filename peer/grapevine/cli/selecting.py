@@ -40,7 +40,7 @@ def _resumed_settings(config: Config) -> Mapping[str, object]:
     if config.resume in ("auto", "never") and not (config.checkpoint and os.path.isdir(config.checkpoint)):
         return {}
     from grapevine.checkpoints.checkpoints import files_of
-    from grapevine.checkpoints.snapshot import BadSnapshot, read
+    from grapevine.checkpoints.snapshot import BadSnapshot, examine
     from grapevine.launch.slots.restarts import Restarts
 
     is_own = config.resume == "auto" or Restarts(config, config.peer or 0).continues
@@ -52,7 +52,7 @@ def _resumed_settings(config: Config) -> Mapping[str, object]:
         files = [path] if path.is_file() else [file for peer in peers for file in files_of(path, peer)]
         for file in sorted(files, key=lambda file: file.name, reverse=True):
             with suppress(BadSnapshot):
-                settings = read(file, values=False).settings
+                settings = examine(file).settings
                 if not is_own or settings.get("run") == config.run:
                     return settings
     return {}

@@ -2,22 +2,27 @@
 
 After an interruption, it is best if all peers have a checkpoint of the same round. They reach this without messages: each peer writes one
 when the number of its round is a multiple of a certain power of two. So peers with slightly different speeds still write checkpoints of
-many common rounds. In the first minutes a peer writes more often, so that an early interruption does not lose the whole run."""
+many common rounds. In the first minutes a peer writes more often, so that an early interruption does not lose the whole run.
+
+A checkpoint stops the training while the state is copied. Without `--checkpoint-every`, longer stops make checkpoints rarer."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from torch import Tensor
 
 from grapevine.checkpoints.checkpoints import CheckpointFolder, check_any_usable, files_of, find_checkpoints
 from grapevine.checkpoints.notes import forget_ends
 from grapevine.checkpoints.old_folders import MODEL
-from grapevine.checkpoints.snapshot import Snapshot, read
+from grapevine.checkpoints.snapshot import BadSnapshot, Selection, Snapshot, read, read_facts
+from grapevine.checkpoints.spool import SMALL_BYTES, Spool
 from grapevine.members.health import CheckpointHealth
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint
 from grapevine.options.config import SCRIPT, Config
@@ -29,22 +34,62 @@ log = logging.getLogger("grapevine.checkpoint")
 
 #: The time until the first checkpoint. It is also the shortest time between two checkpoints, unless `--checkpoint-every` is shorter.
 FIRST_SECONDS: Final = 1.0
-#: At the end of the training, a peer gives up a write that has taken this many seconds, plus the time for a slow disk.
+#: At the end of the training, a peer gives up a write that has made no progress for this many seconds.
 WRITE_SECONDS: Final = 60.0
+#: The share of the time for which checkpoints may stop the training, without `--checkpoint-every`.
+STOP_SHARE: Final = 0.02
+#: Until a stop is measured, it is estimated with this many bytes per second.
+COPY_BYTES: Final = 500e6
+#: A copy for another peer waits this long for a checkpoint to free its memory.
+DRAIN_SECONDS: Final = 5.0
+#: The interval at which the progress of a large write is checked.
+POLL_SECONDS: Final = 0.05
+
+#: Gets a snapshot of the live state, and a test for the names of its tensors that never change. The others may change when it returns.
+Consumer: TypeAlias = Callable[[Snapshot, Callable[[str], bool]], None]
 
 
-def is_due(round: int, round_seconds: float, training_seconds: float, every: float, write_seconds: float = 0.0) -> bool:
+def is_due(
+    round: int,
+    round_seconds: float,
+    training_seconds: float,
+    every: float,
+    write_seconds: float = 0.0,
+    least: float = 0.0,
+) -> bool:
     """Return whether a peer has to write a checkpoint after this number of rounds.
 
     Args:
         round_seconds: The typical duration of a round.
         training_seconds: How long the peer has trained.
         every: The value of `--checkpoint-every`.
-        write_seconds: How long the last checkpoint took. The time between two checkpoints is at least twice as long.
+        write_seconds: How long the last checkpoint took. The time between two checkpoints is about twice as long, or more.
+        least: The shortest time between two checkpoints.
     """
     pause = max(min(every, max(training_seconds / 2, FIRST_SECONDS)), 2 * write_seconds)
-    rounds = max(int(pause / max(round_seconds, 1e-6)), 1)
-    return round % (1 << (rounds.bit_length() - 1)) == 0
+    rounds, fewest = (seconds / max(round_seconds, 1e-6) for seconds in (pause, least))
+    exponent = max(max(int(rounds), 1).bit_length() - 1, (max(math.ceil(fewest), 1) - 1).bit_length())
+    return round % (1 << exponent) == 0
+
+
+class StopBudget:
+    """Keeps the time for which checkpoints stop the training below STOP_SHARE, from the start of a process on."""
+
+    def __init__(self) -> None:
+        self._began_at = math.inf
+        self._total, self._count = 0.0, 0
+
+    def add(self, seconds: float) -> None:
+        self._total, self._count = self._total + seconds, self._count + 1
+
+    def interval(self, num_bytes: int) -> float:
+        """Return the shortest interval between checkpoints of about this size. It follows the mean, so that peers agree on it."""
+        return (self._total / self._count if self._count else num_bytes / COPY_BYTES) / STOP_SHARE
+
+    def allows(self, now: float, round_seconds: float, num_bytes: int) -> bool:
+        """Return whether there is time for another stop. Call this after each round."""
+        self._began_at = min(self._began_at, now - round_seconds)
+        return now - self._began_at >= self._total / STOP_SHARE + self.interval(num_bytes)
 
 
 class Checkpointing:
@@ -68,12 +113,26 @@ class Checkpointing:
         self._folder = None if config.checkpoint is None else CheckpointFolder(config.checkpoint, peer)
         self._writing: asyncio.Task[None] | None = None
         self.health, self.last_round = CheckpointHealth(config.checkpoint_every, cost=2.0), -1
+        self._spool: Spool | None = None  # that of the large checkpoint that is being written
+        self._stops = None if "checkpoint_every" in config.model_fields_set else StopBudget()
         self.stop_by = self._write_by = math.inf
         self._failure = ""  # the reason why the last checkpoint was not written
 
-    async def read(self, round: int) -> Snapshot:
-        """Read the checkpoint of that round from the disk. Raises BadSnapshot if it is invalid."""
-        return await asyncio.to_thread(read, self._paths[round])
+    async def read(
+        self, round: int, on_progress: Callable[[], object] = lambda: None, select: Selection | None = None
+    ) -> Snapshot:
+        """Read the checkpoint of that round, or its selected parts, from the disk. Raises BadSnapshot if it is invalid."""
+        notify = partial(asyncio.get_running_loop().call_soon_threadsafe, on_progress)
+        return await asyncio.to_thread(partial(read, self._paths[round], values=select or True, on_progress=notify))
+
+    async def read_facts(self, round: int) -> Snapshot:
+        """Read the checkpoint of that round without its tensors. Raises BadSnapshot."""
+        return await asyncio.to_thread(read_facts, self._paths[round])
+
+    def discard(self, round: int, error: BadSnapshot) -> None:
+        """Remove a checkpoint from `found`, because it turned out to be damaged."""
+        self.found, path = tuple(each for each in self.found if each.round != round), self._paths[round]
+        log.warning("%s %s; it is not used", path, error, extra=event("checkpoint-damaged", path=str(path)))
 
     def begin(self, samples_clock: int, *, is_late: bool) -> None:
         """Prepare the folder when the training starts. Move checkpoints of another run or a later state away. Raises Fatal.
@@ -110,34 +169,102 @@ class Checkpointing:
     def are_written(self) -> bool:
         return self._folder is not None
 
-    def is_due(self, round: int, round_seconds: float, training_seconds: float, *, is_last: bool) -> bool:
-        """Return whether to write a checkpoint after this number of rounds. Return False while another checkpoint is being written."""
+    def is_due(
+        self, round: int, round_seconds: float, training_seconds: float, num_bytes: int, *, is_last: bool
+    ) -> bool:
+        """Return whether to write a checkpoint of about `num_bytes` after this number of rounds. Never while another one is written."""
         if self._folder is None or (self._writing is not None and not self._writing.done()):
             return False
+        if is_last:
+            return True
+        health = self.health
+        if self._stops is not None:
+            health.least_interval = self._stops.interval(num_bytes)
+            if not self._stops.allows(asyncio.get_running_loop().time(), round_seconds, num_bytes):
+                return False
         every = self._config.checkpoint_every
-        return is_last or is_due(round, round_seconds, training_seconds, every, self.health.write_seconds)
+        return is_due(round, round_seconds, training_seconds, every, health.write_seconds, health.least_interval)
 
-    def write(self, packed: Tensor, round: int, samples_clock: int) -> None:
-        """Write the state of the peer, as bytes [n], to a file, on a thread. If that fails, log the error and continue the training."""
-        assert self._folder is not None
-        folder, self.last_round = self._folder, round
+    async def write(
+        self, take: Callable[[Consumer], Awaitable[None]], elsewhere: Callable[[], int], *, is_last: bool
+    ) -> None:
+        """Copy the state, and return while a thread still writes it. If the write fails, log the error. Raises BadSnapshot.
+
+        Args:
+            take: Calls its argument on any thread, while the state does not change.
+            elsewhere: Returns the size of the copies of the state that other peers are still receiving.
+        """
         loop = asyncio.get_running_loop()
-        self._write_by = loop.time() + WRITE_SECONDS + max(packed.nbytes / SLOW_DISK_BYTES, self.health.write_seconds)
+        began, stopped = loop.time(), loop.create_future()
 
-        async def write() -> None:
-            self.health.begin_write(loop.time())
-            try:
-                path = await detached(folder.write, packed, samples_clock)
-            except OSError as error:
-                self.failed(round, f" in {folder.path}: {error.strerror}")
+        def start(content: Tensor | Spool, round: int, samples_clock: int) -> None:
+            self.last_round, self._write_by = round, loop.time() + WRITE_SECONDS + self.health.write_seconds
+            self._spool = content if isinstance(content, Spool) else None
+            self._writing = asyncio.create_task(self._write(content, round, samples_clock, stopped), name="checkpoint")
+
+        def consume(snapshot: Snapshot, is_constant: Callable[[str], bool]) -> None:
+            layout = snapshot.layout()
+            content = layout.pack() if layout.nbytes <= SMALL_BYTES else Spool(layout.nbytes, is_needed=is_last)
+            if isinstance(content, Spool):
+                loop.call_soon_threadsafe(start, content, snapshot.round, snapshot.samples_clock)
+                content.fill(layout, {*filter(is_constant, layout.tensors)}, elsewhere, self._config.round_timeout / 4)
             else:
-                written = event("checkpoint", round=round, path=str(path))
-                level = logging.WARNING if self._failure else logging.DEBUG
-                log.log(level, "peer %d wrote the checkpoint of round %d", self._peer, round, extra=written)
-                self._failure = ""
-            self.health.end_write(loop.time(), self._failure and self.health.failure)
+                small.append((content, snapshot.round, snapshot.samples_clock))
 
-        self._writing = asyncio.create_task(write(), name="checkpoint")
+        small: list[tuple[Tensor, int, int]] = []
+        try:
+            await take(consume)
+        finally:
+            stopped.set_result(loop.time() - began)
+            if self._stops is not None:
+                self._stops.add(stopped.result())
+        for each in small:
+            start(*each)
+
+    async def _write(self, content: Tensor | Spool, round: int, samples_clock: int, stopped: Awaitable[float]) -> None:
+        assert self._folder is not None
+        folder, now = self._folder, asyncio.get_running_loop().time
+        self.health.begin_write(began := now())
+        writing = asyncio.ensure_future(detached(folder.write, content, samples_clock))
+        try:
+            if isinstance(content, Spool):
+                await self._follow(content, writing)
+            path = await writing
+        except OSError as error:
+            self.failed(round, f" in {folder.path}: {error.strerror}")
+        else:
+            times = {"seconds": now() - began, "stop_seconds": await asyncio.shield(stopped)}
+            written = event("checkpoint", round=round, path=str(path), **times)
+            level = logging.WARNING if self._failure else logging.DEBUG
+            log.log(level, "peer %d wrote the checkpoint of round %d", self._peer, round, extra=written)
+            self._failure = ""
+        finally:
+            if isinstance(content, Spool):
+                content.cancel("the write has ended")
+        self.health.end_write(now(), self._failure and self.health.failure)
+
+    async def _follow(self, spool: Spool, writing: asyncio.Future[Path]) -> None:
+        """Extend the deadlines of a write for as long as it makes progress."""
+        written = 0
+        while not (await asyncio.wait([writing], timeout=POLL_SECONDS))[0]:
+            if spool.written > written:
+                written, at = spool.written, asyncio.get_running_loop().time()
+                if written == spool.nbytes:  # fsync shows no progress, and the whole file may still be in the cache
+                    at += written / SLOW_DISK_BYTES
+                self.health.continue_write(at)
+                self._write_by = at + WRITE_SECONDS
+
+    async def drain(self) -> None:
+        """Wait a short time for a large checkpoint to free its copy of the state. Wait for the last one of a training until it has."""
+        now = asyncio.get_running_loop().time
+        until = now() + DRAIN_SECONDS
+        while (spool := self._spool) and spool.held and now() < (self._write_by if spool.is_needed else until):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
+    def make_room(self, num_bytes: int) -> None:
+        """Give up the current checkpoint if its copy and another one of `num_bytes` would exceed one state. Any thread may call this."""
+        if (spool := self._spool) and spool.held and spool.held + num_bytes > spool.nbytes + SMALL_BYTES:
+            spool.cancel("the disk is too slow while another peer copies the state")
 
     def keep_before(self, round: int, *, is_own_round: bool) -> str:
         """Protect the checkpoints from before a fault. Return how to resume from them, or "" if there are none.

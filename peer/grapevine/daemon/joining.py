@@ -12,14 +12,15 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from typing import Final
 
 from grapevine.assembly.parts import parameter_server_of
-from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
+from grapevine.checkpoints.snapshot import BadSnapshot, Selection, Snapshot
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.copying import announcing_progress
 from grapevine.daemon.healing import heal
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.snapshots import Snapshots
@@ -70,6 +71,7 @@ class Joining:
     Attributes:
         resumed: Describes the round and model from which the peer resumed, for messages; "" for a new run.
         is_late: Whether the other peers already trained when this peer joined.
+        timeout: `--start-timeout`, or more if the model is slow to load.
         first_model: A checksum of the initial weights, if they can differ between peers. All peers then copy the weights of the peer with
             the lowest id.
         expected: For scripts: the expected number of peers, or 0 if unknown.
@@ -81,6 +83,7 @@ class Joining:
         self.resumed = ""
         self.is_late = False
         self.begins = begins
+        self.timeout = config.start_timeout
         self.first_model = self.expected = 0
         self.check: Callable[[], object] = lambda: None
         self.copy_frozen: Callable[[int], Awaitable[None]] | None = None
@@ -158,7 +161,7 @@ class Joining:
 
     @property
     def _deadline(self) -> float:
-        return self._started_at + self._config.start_timeout
+        return self._started_at + self.timeout
 
     @property
     def _min_peers(self) -> int | None:
@@ -209,15 +212,15 @@ class Joining:
         now = self._loop.time()
         if self._coordination.is_any_copying():
             self._copied_at = now
-        if now < self._copied_at + self._config.start_timeout:
+        if now < self._copied_at + self.timeout:
             return
         # Peers beyond `--peers` get their links only when the graph begins to heal, which may be at the deadline.
         members = self._coordination.members
         added = (j for j in members.held if j >= self._config.peers and members.runs(j))
         may_begin = self._is_enough([*{*self._present(), *added}])
-        if now < self._deadline + may_begin * self._config.start_timeout:
+        if now < self._deadline + may_begin * self.timeout:
             return
-        waited = f"{self._config.start_timeout:g} s"
+        waited = f"{self.timeout:g} s"
         if self._refusal:
             message = f"the other peers are training, but no neighbour sent its model within {waited}: {self._refusal}"
             raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: {message}")
@@ -387,6 +390,7 @@ class JoiningWithState(Joining):
         self._copied: tuple[Checkpoint, ...] = ()  # the same, if it is the checkpoint of another peer
         self._outdated: set[Checkpoint] = set()
         self._has_named_absent = False
+        self._most_frames = 0  # of any copy that broke off
 
     async def _agree(self) -> None:
         """Get the state with which all peers start, and publish that this peer is ready.
@@ -424,7 +428,15 @@ class JoiningWithState(Joining):
         chosen, has_rounds, source = Checkpoint(*start[:2]), self._algorithm.has_rounds, "its own checkpoint"
         copied: tuple[Checkpoint, ...] = ()
         if start.owner is None or start.owner == self._peer or (has_rounds and chosen in self._checkpoints.found):
-            snapshot = await self._checkpoints.read(start.round)
+            try:
+                snapshot = await self._read(start.round)
+            except BadSnapshot as error:
+                if len(self._checkpoints.found) < 2:
+                    raise
+                self._checkpoints.discard(start.round, error)
+                self._control.announce(State.STARTING, checkpoints=self._checkpoints.found)
+                return False  # the peers choose again
+            await self._snapshots.restore(snapshot)
         elif own := await self._recent(lambda own: own.seconds * start.samples_clock / max(own.samples_clock, 1)):
             snapshot, source = own, f"{source} of round {own.round}"
             if has_rounds:  # it skips the rounds in between, like a straggler
@@ -434,13 +446,14 @@ class JoiningWithState(Joining):
                 )
                 settings = {**own.settings, "behind": own.is_behind or is_far}
                 snapshot = replace(own, round=start.round, samples_clock=start.samples_clock, settings=settings)
+            if not await self._restore_recent(own.round, snapshot):
+                return False  # the next attempt copies the state of the owner
         elif (other := await self._receive(start.owner)) and other.round == start.round:
             snapshot, source, copied = other, f"the checkpoint of peer {start.owner}", (chosen,)
+            await self._snapshots.restore(snapshot)
+            await self._restore_site(is_late=False)
         else:
             return False  # the owner has not loaded it yet
-        await self._snapshots.restore(snapshot)
-        if copied:
-            await self._restore_site(is_late=False)
         self._own_state, self._copied, self._copied_at = chosen, copied, self._loop.time()
         self.resumed = f"round {snapshot.round}, from {source}"
         if (before := snapshot.settings.get("algorithm")) != self._config.algorithm:
@@ -448,8 +461,30 @@ class JoiningWithState(Joining):
         log.info("peer %d continues in %s", self._peer, self.resumed, extra=event("resumed", round=snapshot.round))
         return True
 
+    async def _read(self, round: int, select: Selection | None = None) -> Snapshot:
+        """Read a checkpoint of this peer, while the others wait for it. Raises BadSnapshot."""
+        with announcing_progress(self._control) as on_progress:
+            return await self._checkpoints.read(round, on_progress, select)
+
+    async def _restore_recent(self, round: int, facts: Snapshot) -> bool:
+        """Load the tensors of a recent checkpoint, with the round and settings of `facts`. Return whether that succeeded.
+
+        The state of its edges is left out, because their other ends have moved on."""
+        try:
+            own = await self._read(round, lambda _: {each.name for each in fields(Snapshot)} - {"edges"})
+            await self._snapshots.restore(
+                replace(own, round=facts.round, samples_clock=facts.samples_clock, settings=facts.settings, edges={})
+            )
+        except BadSnapshot as error:
+            self._refusal = f"its own checkpoint {error}"
+            self._outdated.update(self._checkpoints.found)
+            unused = event("checkpoint-unusable", round=round)
+            log.warning("peer %d copies the state of another peer, because %s", self._peer, self._refusal, extra=unused)
+            return False
+        return True
+
     async def _recent(self, run_seconds: Callable[[Snapshot], float]) -> Snapshot | None:
-        """Return the newest checkpoint of this peer if it can replace a copy. It has no state of the edges, whose other ends have moved on.
+        """Return the newest checkpoint of this peer, without its tensors, if it can replace a copy.
 
         Args:
             run_seconds: Given that checkpoint, returns how long the run has trained.
@@ -458,10 +493,10 @@ class JoiningWithState(Joining):
         if not (found and self._snapshots.states_may_differ) or found[-1] in self._outdated:
             return None
         with suppress(BadSnapshot):
-            own = await self._checkpoints.read(found[-1].round)
+            own = await self._checkpoints.read_facts(found[-1].round)
             is_usable = own.settings.get("algorithm") == self._config.algorithm and not own.is_quarantined
             if is_usable and 0 <= round(run_seconds(own) - own.seconds, 3) <= min(RECENT_SECONDS, own.seconds / 2):
-                return replace(own, edges={})
+                return own
         self._outdated.add(found[-1])  # so that the next attempt does not read it again
         return None
 
@@ -502,8 +537,7 @@ class JoiningWithState(Joining):
             if record is None or (record.state, record.start_clock) != (State.READY, first.start_clock):
                 continue
             try:
-                if (snapshot := await self._receive(j)) is not None:
-                    await self._snapshots.restore(snapshot)
+                if await self._restore(await self._receive(j)) is not None:
                     self.first_model, self._copied_at = first.start_clock, self._loop.time()
                     return True
             except BadSnapshot as error:
@@ -513,17 +547,35 @@ class JoiningWithState(Joining):
     async def _restore_site(self, *, is_late: bool) -> None:
         """Add a site's private state from its newest checkpoint to the state of another site. Raises BadSnapshot."""
         if self._config.partition == "own" and self._checkpoints.found:
-            own = await self._checkpoints.read(self._checkpoints.found[-1].round)
+            own = await self._read(self._checkpoints.found[-1].round, lambda _: self._snapshots.private_parts)
             self._snapshots.restore_private(own, is_late=is_late)
+
+    async def _restore(self, snapshot: Snapshot | None) -> Checkpoint | None:
+        """Load a received snapshot, if any, and return its round and its samples. Raises BadSnapshot."""
+        if snapshot is None:
+            return None
+        await self._snapshots.restore(snapshot)
+        return Checkpoint(snapshot.round, snapshot.samples_clock)
 
     async def _receive(self, peer: int) -> Snapshot | None:
         """Copy the training state of another peer and return it. Return None if it sends none. Raises BadSnapshot if it is invalid."""
         message = "peer %d waits up to %g s (--round-timeout) for the model of peer %d, which may first have to finish its round"
         warn = partial(log.warning, extra=event("waits-for-model", neighbor=peer))
         notice = self._loop.call_later(NOTICE_SECONDS, warn, message, self._peer, self._config.round_timeout, peer)
+        num_frames = 0
+
+        def on_progress() -> None:
+            nonlocal num_frames
+            num_frames += 1
+            notice.cancel()
+
         try:
-            return await self._snapshots.fetch(peer, on_progress=notice.cancel)
+            return await self._snapshots.fetch(peer, on_progress=on_progress)
         except PeerUnreachable as missing:
+            if (
+                num_frames > self._most_frames
+            ):  # a long copy has used up `--start-timeout`, but deserves another attempt
+                self._most_frames, self._copied_at = num_frames, self._loop.time()
             self._refusal = f"peer {peer} did not send its model: {missing}"
             return None
         finally:
@@ -537,34 +589,35 @@ class JoiningWithState(Joining):
             if record is None or not await self._get_frozen(record):
                 continue
             own = await self._recent(lambda own: self._snapshots.clock.of_others())
-            snapshot = None
             try:
-                try:
-                    async with asyncio.timeout(QUICK_COPY_SECONDS if own else None):
-                        snapshot = await self._receive(j)
-                except TimeoutError:
-                    snapshot = own
-                if snapshot is None:
-                    continue
-                await self._snapshots.restore(snapshot)
+                loaded, is_own = await self._load_newest(j, own)
             except BadSnapshot as error:
                 self._refusal = f"the state of peer {j} {error}"
-                if own is not None and snapshot is own:
-                    self._refusal = f"its own checkpoint {error}"
-                    self._outdated.update(self._checkpoints.found)
                 continue
-            is_newest = all(each.samples_clock <= snapshot.samples_clock for each in self._checkpoints.found)
-            if is_newest and snapshot is not own:
+            if loaded is None:
+                continue
+            is_newest = all(each.samples_clock <= loaded.samples_clock for each in self._checkpoints.found)
+            if is_newest and not is_own:
                 with suppress(BadSnapshot):  # it can join without its history
                     await self._restore_site(is_late=True)
             self._control.announce(State.READY, start_clock=record.start_clock)
             self.is_late = True
-            if snapshot is own:
-                self.resumed = f"round {snapshot.round}, from its own checkpoint"
-                resumed = event("resumed", round=snapshot.round)
+            if is_own:
+                self.resumed = f"round {loaded.round}, from its own checkpoint"
+                resumed = event("resumed", round=loaded.round)
             else:
-                self.resumed = f"round {snapshot.round} with the model of peer {j}"
-                resumed = event("resumed", neighbor=j, round=snapshot.round)
+                self.resumed = f"round {loaded.round} with the model of peer {j}"
+                resumed = event("resumed", neighbor=j, round=loaded.round)
             log.warning("peer %d continues in %s", self._peer, self.resumed, extra=resumed)
             return True
         return False
+
+    async def _load_newest(self, peer: int, own: Snapshot | None) -> tuple[Checkpoint | None, bool]:
+        """Load the state of a peer, or else the result of `_recent`. Return (the loaded state or None, whether it is `own`)."""
+        try:
+            async with asyncio.timeout(QUICK_COPY_SECONDS if own else None):
+                snapshot = await self._receive(peer)
+        except TimeoutError:
+            is_loaded = own is not None and await self._restore_recent(own.round, own)
+            return Checkpoint(own.round, own.samples_clock) if own and is_loaded else None, True
+        return await self._restore(snapshot), False

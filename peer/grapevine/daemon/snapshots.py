@@ -7,17 +7,21 @@ A restarted peer continues with its own complete snapshot. A joining peer uses t
 - State of the optimizer and of the algorithm: used, because it fits better than zeros, and some of it must be equal on all peers.
   If each peer has its own optimizer, large moments are only approximated (checkpoints/compact_moments.py).
 - Position in the data: not used. The peer begins at the position that it would have after the same number of full rounds.
-- State of the links (`Algorithm.edges`): not used, because it belongs to the links of the other peer."""
+- State of the links (`Algorithm.edges`): not used, because it belongs to the links of the other peer.
+
+Beside its live state, a peer holds at most one copy. Peers that join at about the same time share it, and a later one waits until it is
+sent. A checkpoint uses only the memory that this copy leaves (checkpoints/spool.py). A received snapshot is unpacked while it arrives."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from torch import Tensor
 from torch.nn.functional import pad
@@ -25,13 +29,14 @@ from torch.nn.functional import pad
 from grapevine.assembly.parts import has_replicas
 from grapevine.checkpoints.compact_moments import compact, expand
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
-from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, pack_tree, unpack, unpack_tree
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader, pack_tree, unpack_tree
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
 from grapevine.daemon.peer_parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.run_clock import RunClock
+from grapevine.daemon.sent_copies import SentCopies
 from grapevine.gossip.actions import CatchUp
 from grapevine.gossip.core.algorithm import is_finite
 from grapevine.members.records import State
@@ -45,6 +50,7 @@ from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
 
+T = TypeVar("T")
 
 #: The options that a snapshot contains. A peer compares them with its own when it loads the snapshot.
 SETTINGS: Final = ("run", "task", "algorithm", "optimizer", "peers", "seed")
@@ -52,6 +58,12 @@ SETTINGS: Final = ("run", "task", "algorithm", "optimizer", "peers", "seed")
 VARIABLE_BYTES: Final = 16 << 30
 #: A joining peer gets the exact moments of a smaller model, because they take only seconds on a slow link.
 COMPACT_BYTES: Final = 1 << 20
+#: The tensors of a script's snapshot that hold the state which the script has packed.
+SCRIPT_COPIES: Final = ("optimizer.state", "optimizer.moments")
+#: If replicas may differ, a joining peer also gets a copy that was taken for another peer at most this many seconds ago.
+SHARED_SECONDS: Final = 30.0
+#: The interval at which a request checks whether the copy for another peer is sent.
+SENT_SECONDS: Final = 0.2
 
 
 class Snapshots:
@@ -64,6 +76,7 @@ class Snapshots:
         clock: The training time of the run, which snapshots save and restore.
         max_bytes: The maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
         optimizer_state: For a script, supplies the part of a snapshot that holds the script's state.
+        checkpoints: The checkpoints of this peer, whose memory counts against that of a copy for another peer.
         has_common_optimizer: Whether the optimizers of all peers have the same state.
     """
 
@@ -76,6 +89,8 @@ class Snapshots:
             self.max_bytes += VARIABLE_BYTES
         self.optimizer_state: Callable[[bool], Awaitable[Callable[[], dict[str, Any]]]] | None = None
         self.has_common_optimizer = parts.trainer.local_optimizer is None
+        self.checkpoints: Checkpointing | None = None
+        self._sent, self._taking = SentCopies(), asyncio.Lock()
         self._config = config
         self._peer = control.peer
         self._parts = parts
@@ -92,18 +107,43 @@ class Snapshots:
         is_exact = algorithm.sums_gradients or self._config.closing == "barrier"
         return has_replicas(self._config) and not (is_exact or self._runner.interpreter.views or algorithm.broadcast)
 
+    @property
+    def typical_bytes(self) -> int:
+        """About the size of a checkpoint with Adam and two slow edges."""
+        return 4 * self._runner.master.params.nbytes + self._parts.model_bytes
+
     # snapshots of this peer
 
     async def for_other_peer(self) -> Tensor | None:
         """Return a snapshot as bytes [n] as soon as one can be taken, or None if there is none. Several callers may get the same tensor."""
-        algorithm, state = self._parts.algorithm, self._control.coordination.members.own.state
+        algorithm, now = self._parts.algorithm, asyncio.get_running_loop().time
         is_always_valid = self._runner.interpreter.views or algorithm.broadcast or algorithm.shares_batches
-        if state is State.TRAINING and not is_always_valid:
-            return await self.next()
-        if State.READY <= state <= State.FINISHED:
-            with suppress(BadSnapshot):
-                return await self.take()
-        return None
+        deadline = now() + self._config.round_timeout
+        async with self._taking:
+            while (packed := self._shareable()) is None and self._sent.nbytes():
+                if self._runner.interpreter.views:  # the whole ring waits for a member that catches up
+                    break
+                if now() >= deadline:
+                    return None
+                await asyncio.sleep(SENT_SECONDS)
+            if packed is not None:
+                return packed
+            state = self._control.coordination.members.own.state
+            if state is not State.TRAINING or is_always_valid:
+                with suppress(BadSnapshot):
+                    return await self.take() if State.READY <= state <= State.FINISHED else None
+                return None
+        return await self.next()
+
+    def _shareable(self) -> Tensor | None:
+        since = asyncio.get_running_loop().time() - SHARED_SECONDS
+        may_be_older = not self._has_ended and self.states_may_differ
+        return self._sent.find(self._version(), since if may_be_older else math.inf)
+
+    def _version(self) -> object:
+        algorithm = self._parts.algorithm
+        counters = [each for name in algorithm.saved_attributes if isinstance(each := getattr(algorithm, name), int)]
+        return self._runner.master.rounds, algorithm.state.samples_clock, counters
 
     async def next(self) -> Tensor | None:
         """Wait for the end of the current round, and return a snapshot of the state after it. Return None if that is impossible."""
@@ -117,7 +157,7 @@ class Snapshots:
 
         Args:
             is_last: Whether the training ends now.
-            position: See `take`.
+            position: See `_take`.
         """
         round, round_seconds = self._runner.master.rounds, self._runner.totals.typical_round_seconds
         if is_last:
@@ -127,13 +167,12 @@ class Snapshots:
                 self._answer(await self.take())
             except BadSnapshot:
                 self._answer(None)
-        if checkpoints.is_due(round, round_seconds, self.clock.seconds(), is_last=is_last):
+        if checkpoints.is_due(round, round_seconds, self.clock.seconds(), self.typical_bytes, is_last=is_last):
+            take = partial(self._take, with_edges=True, position=position)
             try:
-                packed = await self.take(with_edges=True, position=position)
+                await checkpoints.write(take, self._sent.nbytes, is_last=is_last)
             except BadSnapshot as error:
                 checkpoints.failed(round, f": it {error}")
-            else:
-                checkpoints.write(packed, round, self._parts.algorithm.state.samples_clock)
 
     def end(self) -> None:
         """Refuse all waiting and later calls of `next`, because the training has ended."""
@@ -145,10 +184,28 @@ class Snapshots:
             if not (request := self._requests.pop()).done():
                 request.set_result(packed)
 
-    async def take(self, *, with_edges: bool = False, position: int | None = None) -> Tensor:
-        """Return a snapshot of the current state, as bytes [n]. Call this between two rounds. Raises BadSnapshot.
+    async def take(self) -> Tensor:
+        """Return a snapshot of the current state for another peer, as bytes [n]. Call this between two rounds. Raises BadSnapshot."""
+
+        def pack(snapshot: Snapshot, is_constant: Callable[[str], bool]) -> tuple[Tensor, object]:
+            layout = snapshot.layout(checksum=False)
+            if self.checkpoints is not None:
+                self.checkpoints.make_room(layout.nbytes)
+            return layout.pack(), self._version()
+
+        if self.checkpoints is not None:
+            await self.checkpoints.drain()
+        packed, version = await self._take(pack, with_edges=False)
+        self._sent.add(packed, version, asyncio.get_running_loop().time())
+        return packed
+
+    async def _take(
+        self, consume: Callable[[Snapshot, Callable[[str], bool]], T], *, with_edges: bool, position: int | None = None
+    ) -> T:
+        """Call a function with a snapshot of the live tensors, while they do not change. Raises BadSnapshot.
 
         Args:
+            consume: See `Consumer`.
             with_edges: Whether to include the state of the links, which only a later process of the same peer can use.
             position: The position in the data, if the trainer has moved on in a cancelled round.
         """
@@ -166,13 +223,17 @@ class Snapshots:
         if not with_edges and self.states_may_differ and self._runner.master.params.nbytes >= COMPACT_BYTES:
             settings["compact"] = True
 
-        def pack(task_state: Mapping[str, Any]) -> Tensor:
+        def is_constant(name: str) -> bool:
+            """These parts are copies already. The packed state of a script is replaced, but never changed."""
+            return name.startswith("task_state.") or (of_script is not None and name in SCRIPT_COPIES)
+
+        def pack(task_state: Mapping[str, Any]) -> T:
             with self._runner.master.lock:
                 model = algorithm.model_to_share()
                 if not is_finite(model):
                     raise BadSnapshot("holds a model with NaN or infinite values")
                 optimizer = (of_script or self._optimizer.state_dict)()
-                return Snapshot(
+                snapshot = Snapshot(
                     settings=settings,
                     fingerprint=self._parts.fingerprint,
                     peer=self._peer,
@@ -186,7 +247,8 @@ class Snapshots:
                     algorithm={name: getattr(algorithm, name) for name in algorithm.saved_attributes},
                     edges=algorithm.edges() if with_edges else {},
                     task_state=task_state,
-                ).pack()
+                )
+                return consume(snapshot, is_constant)
 
         try:
             with suppress(StateInUse):
@@ -207,9 +269,10 @@ class Snapshots:
 
     async def fetch(self, peer: int, on_progress: Callable[[], object] = lambda: None) -> Snapshot:
         """Copy the snapshot of another peer. Raises PeerUnreachable, or BadSnapshot if it is invalid."""
-        async with copying_from(self._control, peer, on_progress) as donor:
-            packed = await donor.complete_snapshot(self.max_bytes, timeout=self._config.round_timeout)
-        snapshot = await asyncio.to_thread(unpack, packed)
+        with closing(SnapshotReader()) as reader:
+            async with copying_from(self._control, peer, on_progress) as donor:
+                await donor.stream_snapshot(reader.add, self.max_bytes, self._config.round_timeout)
+            snapshot = await asyncio.to_thread(reader.finish)
         if "compact" not in snapshot.settings:
             return snapshot
         return replace(snapshot, optimizer=await asyncio.to_thread(expand, snapshot.optimizer, self.max_bytes))
@@ -317,8 +380,9 @@ class Snapshots:
             return snapshot
         model = self._parts.replica.model
         dim = model.layout.dim
-        size = dim - sum(offset.numel() for _, offset in model.layout.offsets(model.vector))
-        if not _fits(snapshot.model, model.vector[:size]):
+        params = self._runner.master.params
+        size = dim - sum(offset.numel() for _, offset in model.layout.offsets(params))
+        if not _fits(snapshot.model, params[:size]):
             return snapshot  # padding would hide that it has another model
 
         def padded(name: str, saved: Any) -> Any:
@@ -340,6 +404,11 @@ class Snapshots:
         except TaskError as error:
             raise BadSnapshot(f"can't be used: {error}".removesuffix(".")) from None
 
+    @property
+    def private_parts(self) -> tuple[str, ...]:
+        """The attributes of a snapshot that `restore_private` needs."""
+        return ("optimizer",) if self._parts.replica is None else ("task_state",)
+
     def restore_private(self, snapshot: Snapshot, *, is_late: bool) -> None:
         """Load only the private state of a site, which other sites never send, from an older local checkpoint."""
         if self._parts.replica is None:
@@ -359,7 +428,7 @@ class Snapshots:
         except ValueError as error:
             raise BadSnapshot(f"can't be used: {error}") from None
         if is_late and saved.state is not None:
-            parts = unpack_tree(saved.state.numpy().tobytes())
+            parts = unpack_tree(saved.state.numpy().data, copy=False)
             saved.state = pack_tree({name: parts[name] for name in ("reads", "inventory") if name in parts})
         self._optimizer.state, self._optimizer.steps = saved.state, saved.steps
 
@@ -372,6 +441,7 @@ class Snapshots:
             integers: The model's integer buffers, which are overwritten in place. None skips both them and the algorithm's state.
         """
         algorithm = self._parts.algorithm
+        self._sent.outdate()
         with self._runner.master.lock:
             if snapshot.fingerprint != self._parts.fingerprint or not _fits(snapshot.model, algorithm.state.params):
                 raise BadSnapshot("holds a different model")

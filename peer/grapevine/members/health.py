@@ -49,25 +49,26 @@ class CheckpointHealth:
     Attributes:
         failure: Why the last checkpoint was not written, or "".
         write_seconds: The duration of the last write. A single write that hung does not count, so it delays no later checkpoint.
+        least_interval: The shortest interval that the cost for the training allows.
         saved_at: When the last successful write began, or else the training.
     """
 
     def __init__(self, every: float, cost: float) -> None:
         self.failure = ""
-        self.write_seconds = 0.0
+        self.write_seconds = self.least_interval = 0.0
         self.saved_at = math.inf
         self._every, self._cost = every, cost
-        self._writing_since = self._unsaved_since = math.inf
+        self._writing_since = self._progress_at = self._unsaved_since = math.inf
         self._unsaved_seconds = 0.0
         self._was_late = False
 
     @property
     def interval(self) -> float:
-        return max(self._every, self._cost * self.write_seconds)
+        return max(self._every, self._cost * self.write_seconds, self.least_interval)
 
     @property
     def limit(self) -> float:
-        """The seconds that a write may take, and the seconds of training that may be unsaved."""
+        """The seconds that a write may make no progress, and the seconds of training that may be unsaved."""
         return max(OLD_INTERVALS * self.interval, OLD_SECONDS)
 
     def advance(self, now: float) -> None:
@@ -76,11 +77,15 @@ class CheckpointHealth:
         self._unsaved_seconds = now - self._unsaved_since
 
     def begin_write(self, now: float) -> None:
-        self._writing_since = now
+        self._writing_since = self._progress_at = now
+
+    def continue_write(self, at: float) -> None:
+        """Record that the write has made progress. `at` is in the future if its next progress can't be seen before then."""
+        self._progress_at = at
 
     def end_write(self, now: float, failure: str = "") -> None:
         began, self._writing_since, self.failure = self._writing_since, math.inf, failure
-        is_late = now - began > self.limit
+        is_late, self._progress_at = now - self._progress_at > self.limit, math.inf
         if self._was_late or not is_late:
             self.write_seconds = now - began
         self._was_late = is_late
@@ -89,7 +94,8 @@ class CheckpointHealth:
 
     def problems(self, now: float) -> dict[str, str]:
         """Return the descriptions of the current problems, by reason."""
-        if (seconds := now - self._writing_since) > self.limit:
+        seconds = now - self._writing_since
+        if now - self._progress_at > self.limit:
             return {"checkpoint_old": f"a checkpoint write has not finished after {seconds:.0f} s; check the disk"}
         if self.failure:
             return {"checkpoint_failed": self.failure}

@@ -155,7 +155,7 @@ class Config(BaseModel):
     round_timeout: float = Field(
         300.0,
         gt=0,
-        description="Maximum seconds until a round closes, with any --closing, and for a transfer without progress",
+        description="Seconds without progress after which a round closes, with any --closing, or a transfer fails",
     )
     in_flight: Literal["carry", "redo", "drain"] = Field(
         "carry",
@@ -256,7 +256,9 @@ class Config(BaseModel):
         None,
         description="Folder in which each peer saves checkpoints, so that the run can resume after an interruption",
     )
-    checkpoint_every: float = Field(30.0, gt=0, description="Seconds between two checkpoints")
+    checkpoint_every: float = Field(
+        30.0, gt=0, description="Seconds between two checkpoints (default: 30, and more if saving takes long)"
+    )
     resume: str = Field(
         "auto",
         min_length=1,
@@ -311,7 +313,9 @@ class Config(BaseModel):
         description="Start training when this many peers are connected. The others join later (default: all peers; after "
         "--start-timeout, more than half of them)",
     )
-    start_timeout: float = Field(60.0, gt=0, description="Seconds to wait at startup for all peers to connect")
+    start_timeout: float = Field(
+        60.0, gt=0, description="Seconds to wait at startup for all peers to connect; more if the model loads slowly"
+    )
     log_level: Literal["debug", "info", "warning", "error"] = Field(
         "warning", description="Minimum level of log messages"
     )

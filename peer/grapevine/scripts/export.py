@@ -25,12 +25,12 @@ def checkpoints_in(folders: Sequence[Path]) -> list[Path]:
     return [each for each in found if not files.is_outdated(each)]
 
 
-def newest_state(paths: Sequence[Path], reporter: Reporter) -> bytes:
-    """Return the state with the most steps in these checkpoints. Raises ConfigError."""
+def newest_state(paths: Sequence[Path], reporter: Reporter) -> memoryview:
+    """Return the state with the most steps in these checkpoints, mapped from its file. Raises ConfigError."""
     newest = None
     for path in paths:
         try:
-            found = files.read(path)
+            found = files.read_mapped(path)
         except (files.BadCheckpoint, OSError) as error:
             why = f"can't be read: {error.strerror}" if isinstance(error, OSError) else error
             reporter.emit(f"{path} {why}; it is not used", "checkpoint-damaged", path=str(path))
@@ -38,13 +38,13 @@ def newest_state(paths: Sequence[Path], reporter: Reporter) -> bytes:
             newest = found if newest is None or found.header.position > newest.header.position else newest
     if newest is None:
         raise ConfigError(f"export: none of the {len(paths)} checkpoints in {paths[0].parent} can be used")
-    return bytes(newest.state)
+    return newest.state
 
 
-def write_weights(packed: bytes, path: Path, reporter: Reporter) -> None:
+def write_weights(packed: memoryview, path: Path, reporter: Reporter) -> None:
     """Write the models in the state of a script to a file. Raises ConfigError and Fatal."""
     try:
-        state = unpack_tree(packed)
+        state = unpack_tree(packed, copy=False)
         names, steps = state["names"], int(state["steps"])
         weights = weights_in(state["groups"], names)
     except (BadSnapshot, LookupError, TypeError, AttributeError):
@@ -61,8 +61,9 @@ def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -
         places = json.loads(mean.optimizer["names"])
         for name, (start, shape, kind) in filter(lambda item: item[1], places.items()):
             dtype = getattr(torch, kind.removeprefix("torch."))
-            values = mean.model[start : start + math.prod(shape) * (1 + dtype.is_complex)].clone()
-            weights[name] = (values.view(torch.complex64) if dtype.is_complex else values).view(shape).to(dtype)
+            values = mean.model[start : start + math.prod(shape) * (1 + dtype.is_complex)]
+            values = values.clone().view(torch.complex64) if dtype.is_complex else values
+            weights[name] = values.view(shape).to(dtype)
     except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
         raise ConfigError("export: the state of the script is damaged") from None
     remark = f". They are the mean of {num_peers} peers" if num_peers > 1 and "sums" not in mean.optimizer else ""

@@ -16,7 +16,7 @@ from grapevine.members.records import Member
 from grapevine.security.certificates import ANY_MEMBER, Credentials
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.transport.codec import Assembly, DType, ExchangeKey, Malformed, decode
+from grapevine.transport.codec import Assembly, ByteStream, DType, ExchangeKey, Malformed, decode
 from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
 from grapevine.transport.grpc_channel import PACKAGE_SERVICE, TUNNEL_FACTOR, open_channel, refusal_of
 from grapevine.transport.handshake import Identity, Refusal
@@ -141,7 +141,11 @@ class PeerClient:
         return valid_members(reply.members, identity.max_peers)
 
     async def snapshot(self, out: Tensor, timeout: float = 30.0) -> int:
-        """Copy the model of the peer into `out` [d], and return its number of finished rounds. A failure may overwrite a part of `out`."""
+        """Copy the model of the peer into `out` [d], and return its number of finished rounds. A failure may overwrite a part of `out`.
+
+        Args:
+            timeout: How long to wait while no data arrives.
+        """
         # This import loads torch. That takes too long for commands that only request the status, so it is not at the top of the file.
         from grapevine.transport.exchange import byte_view
 
@@ -157,6 +161,17 @@ class PeerClient:
             of_script: Return the state that the peer's script last saved instead.
         """
         return await self._read_bytes(wire.SnapshotRequest(complete=True, of_script=of_script), most, timeout)
+
+    async def stream_snapshot(self, consume: Callable[[memoryview, int], object], most: int, timeout: float) -> None:
+        """Pass the bytes of `complete_snapshot` to `consume` in order, piece by piece, with their total number."""
+        request = wire.SnapshotRequest(complete=True, tag=secrets.randbits(64))
+        await self._read_snapshot(request, lambda total: ByteStream(self._checked(total, most), consume), timeout)
+
+    def _checked(self, total: int, most: int) -> int:
+        if total > most:
+            sizes = f"{total:,} bytes, but at most {most:,} are expected"
+            raise PeerUnreachable(f"the peer at {self._address} has a state of {sizes}")
+        return total
 
     async def script_weights(self, most: int, timeout: float) -> bytearray:
         """Return the packed weights of the peer's script after its next step.
@@ -181,13 +196,10 @@ class PeerClient:
 
         def allocate(total: int) -> Assembly:
             nonlocal content
-            if total > most:
-                sizes = f"{total:,} bytes, but at most {most:,} are expected"
-                raise PeerUnreachable(f"the peer at {self._address} has a state of {sizes}")
-            content = bytearray(total)
+            content = bytearray(self._checked(total, most))
             return Assembly(memoryview(content), DType.BYTES)
 
-        await self._read_snapshot(request, allocate, None, frame_timeout=timeout)
+        await self._read_snapshot(request, allocate, timeout)
         return content
 
     async def close(self) -> None:
@@ -220,23 +232,21 @@ class PeerClient:
     async def _read_snapshot(
         self,
         request: wire.SnapshotRequest,
-        allocate: Callable[[int], Assembly],
-        timeout: float | None,
-        frame_timeout: float | None = None,
+        allocate: Callable[[int], Assembly | ByteStream],
+        frame_timeout: float,
     ) -> ExchangeKey:
         """Receive a snapshot, and return the key of its frames, which contains the round.
 
         Args:
             allocate: Returns a buffer for a number of bytes.
-            timeout: The time limit for the whole snapshot in seconds, or None.
-            frame_timeout: The time limit for each frame in seconds, or None.
+            frame_timeout: The time limit for each frame in seconds.
         """
         channel = await self._open_channel()
         method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = channel.unary_stream(
             f"/{PACKAGE_SERVICE}/Snapshot", wire.SnapshotRequest.SerializeToString
         )
-        call = method(request, timeout=timeout)
-        content: Assembly | None = None
+        call = method(request)
+        content: Assembly | ByteStream | None = None
         cleanup = ExitStack()
         try:
             cleanup.enter_context(heartbeats(channel))
@@ -258,7 +268,7 @@ class PeerClient:
         except TimeoutError:
             raise PeerUnreachable(f"the peer at {self._address} sent nothing for {frame_timeout:g} s") from None
         except grpc.aio.AioRpcError as error:
-            raise self._explain(error, timeout or 0.0) from error
+            raise self._explain(error, frame_timeout) from error
         finally:
             call.cancel()
             cleanup.close()

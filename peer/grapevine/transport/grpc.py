@@ -511,3 +511,5 @@ class GrpcTransport(Transport):
                         await context.write(message)
         except TimeoutError:
             await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, "the client did not read the snapshot in time")
+        finally:
+            state = model = vector = None  # a traceback must not keep a copy of the state

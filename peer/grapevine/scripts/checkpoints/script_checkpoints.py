@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import mmap
 import os
 import re
 import secrets
@@ -123,6 +124,21 @@ def read(path: Path) -> Checkpoint:
     if zlib.crc32(content[:-4]) != int.from_bytes(content[-4:], "little"):
         raise BadCheckpoint(DAMAGED)
     header, start = _read_header(path, file := io.BytesIO(data)), file.tell()
+    end = start + header.log_bytes
+    return Checkpoint(path, header, content[start:end], content[end:-4])
+
+
+def read_mapped(path: Path) -> Checkpoint:
+    """Do the same as `read`, but map the file. So only the parts that the caller uses get into memory."""
+    with path.open("rb") as file:
+        left, checksum = os.fstat(file.fileno()).st_size - 4, 0
+        while left > 0 and (data := file.read(min(left, 1 << 20))):
+            left, checksum = left - len(data), zlib.crc32(data, checksum)
+        if left or checksum != int.from_bytes(file.read(4), "little"):
+            raise BadCheckpoint(DAMAGED)
+        file.seek(0)
+        header, start = _read_header(path, file), file.tell()
+        content = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
     end = start + header.log_bytes
     return Checkpoint(path, header, content[start:end], content[end:-4])
 
