@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import multiprocessing
 import signal
 from pathlib import Path
 
@@ -9,8 +11,10 @@ import pytest
 
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import read
+from grapevine.scripts.launch.sessions.stop_requests import Saver, StopRequests
 from tests.ports import free_address
 from tests.scripts.machines import Start
+from tests.virtual.trainer import in_virtual_time
 
 SCRIPT = """
 import ctypes, multiprocessing, os, signal, sys, threading, time
@@ -84,3 +88,22 @@ def test_a_joined_loop_saves_although_its_daemon_gets_the_signal_too(machine: St
     (tmp_path / "joined.py").write_text(JOINED)
     machine("joined.py", free_address(), folder=tmp_path).finish(-signal.SIGTERM)
     assert max(read(file).position for file in files_of(tmp_path / "saved", 0)) >= 5
+
+
+@pytest.mark.parametrize(("usual", "is_saved"), [(1.0, False), (60.0, True)])
+@in_virtual_time
+async def test_the_daemon_waits_longer_for_the_checkpoint_after_a_long_step(usual: float, is_saved: bool) -> None:
+    saved = asyncio.Event()
+
+    async def save() -> None:
+        await asyncio.sleep(90)
+        saved.set()
+
+    stops, (script, daemon) = StopRequests(), multiprocessing.Pipe()
+    stops.savers[0] = Saver(save, lambda: usual)
+    with script:
+        stops.add(daemon)
+        assert not is_saved or script.recv_bytes() == b"120.0"
+        await asyncio.sleep(100)
+    assert daemon.closed
+    assert saved.is_set() == is_saved

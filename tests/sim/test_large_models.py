@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from grapevine.gossip.round_closing.policies import First, Patient
 from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
 
@@ -67,3 +69,9 @@ def test_a_pass_that_is_longer_than_the_timeout_is_cut_only_until_one_has_ended(
     simulation = play(tmp_path, "", algorithm="dpsgd", chunks=1, chunk_seconds=1000.0, max_rounds=10)
     assert timeouts(simulation) == [3] * PEERS
     assert all(peer.totals.samples == 8 * BATCH for peer in simulation.peers)
+
+
+def test_a_site_with_long_rounds_is_not_cut_short_by_a_smaller_one() -> None:
+    policy, view = Patient(First(), lambda: 1000.0, 150.0), Mock(opened_at=0.0, own_done=False, ahead=0)
+    assert policy.decide(view, 900.0) is None
+    assert policy.decide(view, 1500.0) is not None

@@ -7,9 +7,13 @@ from typing import cast
 
 import pytest
 
+from grapevine.gossip.core.round import RoundReport
+from grapevine.monitoring.report.totals import Totals
 from grapevine.system.exit_codes import Fatal
 from tests.daemon.rig import config
 from tests.virtual.cluster import VirtualCluster
+from tests.virtual.gossip.cluster import Plan, simulate
+from tests.virtual.gossip.oracles import PROBLEM, common_model
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.schedule import Schedule
 from tests.virtual.test_final_model import ended, running
@@ -24,6 +28,21 @@ async def test_a_batch_that_advances_is_not_cut(algorithm: str) -> None:
         peers = await ended(cluster, seconds=40)
     assert [peer.totals.samples for peer in peers] == [16] * 3
     assert not any(peer.totals.rounds_by_reason.get("timeout") for peer in peers)
+
+
+def test_the_local_steps_of_scripts_are_not_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+    reasons: list[str] = []
+    add = Totals.add
+
+    def record(totals: Totals, report: RoundReport) -> None:
+        reasons.append(report.close_reason)
+        add(totals, report)
+
+    monkeypatch.setattr(Totals, "add", record)
+    options = {"algorithm": "diloco", "local_steps": 12, "round_timeout": 1.0, "whole_batches": True}
+    common_model(simulate(Plan(PROBLEM, options, peers=2, steps=48)), range(2))
+    assert reasons
+    assert "timeout" not in reasons
 
 
 @pytest.mark.parametrize("appears", [True, False])

@@ -225,7 +225,7 @@ class Patient(ClosingPolicy):
     Args:
         policy: The wrapped policy.
         usual: Returns this peer's typical round duration in seconds, or 0 if unknown.
-        limit: The longest duration, in seconds, to which a round is extended.
+        limit: The longest duration, in seconds, to which a round is extended, unless this peer's usual rounds need more.
     """
 
     def __init__(self, policy: ClosingPolicy, usual: Callable[[], float], limit: float) -> None:
@@ -243,7 +243,7 @@ class Patient(ClosingPolicy):
             return reason
         if view.opened_at not in self._due:
             seconds = STRAGGLING * max(now - view.opened_at, self._usual())
-            self._due = {view.opened_at: view.opened_at + min(seconds, self._limit)}
+            self._due = {view.opened_at: view.opened_at + min(seconds, max(self._limit, STRAGGLING * self._usual()))}
         return reason if now >= self._due[view.opened_at] else None
 
     def wake_at(self, view: RoundView) -> float | None:
