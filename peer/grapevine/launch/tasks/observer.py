@@ -10,7 +10,6 @@ import math
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
 
 import torch
 from torch import Tensor
@@ -26,8 +25,8 @@ from grapevine.training.evaluate import Evaluates
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import StatusReply
 
-#: The pieces that the launcher requests at the same time have this many elements together.
-ELEMENTS: Final = 1 << 19
+#: The pieces that the launcher requests at the same time have 1/PARTS of the model's elements together, within these bounds.
+PARTS, ELEMENTS, MAX_ELEMENTS = 256, 1 << 18, 1 << 22
 
 
 class Observer:
@@ -164,7 +163,8 @@ class Observer:
         """Replace the mean by that of the models which these peers hold, and return the distance of each model from it.
 
         If a peer is lost, the mean is unchanged, and the result lacks that peer."""
-        squares, width = dict.fromkeys(peers, 0.0), max(ELEMENTS // len(peers), 1)
+        together = min(max(self._model.size // PARTS, ELEMENTS), MAX_ELEMENTS)
+        squares, width = dict.fromkeys(peers, 0.0), max(together // len(peers), 1)
         with self._model.replacing():
             for start in range(0, self._model.size, width):
                 replies = await asyncio.gather(*(self._read(peer, start, start + width) for peer in peers))

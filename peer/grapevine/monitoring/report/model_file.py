@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -35,6 +36,8 @@ log = logging.getLogger("grapevine.run")
 OPTION = "--save"
 #: How many bytes to reserve in the file for the description of one tensor, and for the metadata.
 HEADER_BYTES = 512
+#: The largest piece of a file. The launcher of `up` has several copies of one in its buffers.
+PART_BYTES = 1 << 20
 
 
 class NotSaved(Exception):
@@ -106,7 +109,7 @@ class ModelFile:
 
 def has_finite_values(vector: Tensor) -> bool:
     """Return whether a model [d] has no NaN or infinite value, without a temporary of its size."""
-    return all(piece.isfinite().all() for piece in pieces_of(vector))
+    return all(math.isfinite(bound) for piece in pieces_of(vector) for bound in piece.aminmax())
 
 
 def expected_bytes(replica: Replica) -> int:
@@ -165,7 +168,7 @@ def _file_of(state: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterat
     yield memoryview(layout.header)
     for piece in itertools.chain.from_iterable(map(pieces_of, layout.tensors.values())):
         copy_bytes(data := torch.empty(piece.nbytes, dtype=torch.uint8), piece)
-        yield data.numpy().data
+        yield from (part.numpy().data for part in data.split(PART_BYTES))
 
 
 def _with_own_names(state: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
