@@ -23,9 +23,9 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from statistics import fmean
@@ -149,8 +149,8 @@ def launcher(setup: Setup, keep: Path | None) -> Peaks:
         return Peaks(_peaks(peers).measured)
 
 
-def cluster(setup: Setup, keep: Path | None) -> Peaks:
-    """Run three peers through checkpoints, a join and the end. With the tiny model, no peer is killed."""
+def cluster(setup: Setup, keep: Path | None) -> Peaks | None:
+    """Run three peers through checkpoints, a join and the end. Return None if they end too early. With the tiny model, none is killed."""
     with slow_links.hosts(PEERS, setup.mbit) as hosts, _peers(setup, keep) as peers:
 
         def start(peer: int) -> Watched:
@@ -160,19 +160,24 @@ def cluster(setup: Setup, keep: Path | None) -> Peaks:
         def passes(number: int) -> int:
             return (peers.folder / f"{number}.out").stat().st_size
 
+        def reaches(phase: str, is_over: Callable[[], object]) -> bool:
+            peers.wait(phase, lambda: is_over() or first[0].process.poll() is not None)
+            return bool(is_over())
+
         first = [start(peer) for peer in range(PEERS)]
-        peers.wait("start", lambda: min(map(passes, range(PEERS))) >= 6)
-        peers.wait("training", lambda: all(each.events("checkpoint") for each in first))
+        reaches("start", lambda: min(map(passes, range(PEERS))) >= 5)
+        has_saved = reaches("training", lambda: all(each.events("checkpoint") for each in first))
         if setup.parameters > TINY:
             peers.kill(first[-1])
             for file in peers.folder.glob(f"host-{PEERS - 1}/checkpoints/peer-*/*"):
                 file.unlink()
             late = start(PEERS - 1)
-            peers.wait("join", lambda: late.events("resumed") or first[0].process.poll() is not None)
+            if not (has_saved and reaches("join", lambda: late.events("resumed"))):
+                return None
             done = passes(PEERS)
-            peers.wait("after the join", lambda: passes(PEERS) >= done + 6 or first[0].process.poll() is not None)
-            if passes(PEERS) < done + 2:
-                raise SystemExit("the run ended before the killed peer trained again; raise --seconds")
+            reaches("after the join", lambda: passes(PEERS) >= done + 6)
+            if passes(PEERS) == done:
+                return None
         for peer in range(PEERS):
             (peers.folder / f"host-{peer}" / "end").touch()
         peers.finish()
@@ -181,7 +186,13 @@ def cluster(setup: Setup, keep: Path | None) -> Peaks:
 
 @cache
 def measure(setup: Setup, keep: Path | None) -> Peaks:
-    return launcher(setup, keep) if setup.row == "up" else cluster(setup, keep)
+    if setup.row == "up":
+        return launcher(setup, keep)
+    for factor in (1, 2, 4):
+        if peaks := cluster(replace(setup, seconds=factor * setup.seconds), keep):
+            return peaks
+        print(f"{setup.row}: {factor * setup.seconds:g} s ended before the killed peer trained again", file=sys.stderr)
+    raise SystemExit("raise --seconds")
 
 
 def lines(setup: Setup, keep: Path | None) -> Iterator[list[str]]:
@@ -203,7 +214,9 @@ def lines(setup: Setup, keep: Path | None) -> Iterator[list[str]]:
     if found.stops:
         share = fmean(found.stops) / DEFAULT_CHECKPOINT_SECONDS
         yield ["the same: time that a checkpoint every 30 s stops the training", "", f"{100 * share:.2f} %", "", "2 %"]
-    phases = ", ".join(f"{name} {(size - fixed.phases['end']) / count:.1f}" for name, size in found.phases.items())
+    phases = ", ".join(
+        f"{name} {(size - max(fixed.phases.values())) / count:.1f}" for name, size in found.phases.items()
+    )
     slices = f"; at least {found.slices} slices per model" * bool(found.slices)
     print(f"{row}, {time.monotonic() - began:.0f} s; whole processes: {phases or '-'}{slices}", file=sys.stderr)
 
@@ -213,7 +226,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--parameters", nargs="+", type=float, default=[10e6, 100e6])
     parser.add_argument("--only", nargs="+", choices=list(LINES), default=list(LINES), help="measure only these rows")
     parser.add_argument("--mbit", type=int, help="the bandwidth; by default 250 at 10M parameters, and 790 at 100M")
-    parser.add_argument("--seconds", type=float, help="a task's training; by default 28 at 10M, and 89 at 100M")
+    parser.add_argument("--seconds", type=float, help="a task's training; by default 28 at 10M, and 127 at 100M")
     parser.add_argument("--options", default="", help="further options of the peers")
     parser.add_argument("--logs", type=Path, help="keep the logs of the peers in this folder")
     given = parser.parse_args(arguments)
@@ -224,7 +237,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for count in given.parameters:
         scale = math.sqrt(count / 10e6)
         for row in given.only:
-            setup = Setup(row, int(count), given.mbit or round(250 * scale), given.seconds or 28 * scale, given.options)
+            setup = Setup(
+                row, int(count), given.mbit or round(250 * scale), given.seconds or 17 + 1.1e-6 * count, given.options
+            )
             for title, *cells in lines(setup, given.logs):
                 print(f"| {title} | {count / 1e6:g}M | {' | '.join(cells)} |", flush=True)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import operator
 import os
 import re
 import sys
@@ -75,7 +76,7 @@ def watch_fake_device(path: Path) -> None:
 
     The device's values are in main memory, so the host's memory is the difference. It is not sampled during a kernel, whose results the
     device has not counted yet. Start the process with MALLOC_MMAP_THRESHOLD_, or the host keeps what the device has freed."""
-    from tests.devices import fake
+    from tests.devices import fake, rounding
 
     def is_in_kernel(frame: FrameType | None) -> bool:
         while frame is not None and frame.f_globals is not vars(fake):
@@ -88,12 +89,13 @@ def watch_fake_device(path: Path) -> None:
     def follow() -> None:
         peaks = {"device": 0, "host": 0}
         while True:
-            time.sleep(SAMPLE_SECONDS / 2)
+            time.sleep(SAMPLE_SECONDS)
             before, used = device_bytes(), sum(_fields(os.getpid(), "status", "RssAnon", "RssShmem"))
             host = used - before if before is not None and before == device_bytes() else 0
             if peaks != (peaks := {"device": fake.counts["peak_bytes"], "host": max(peaks["host"], host)}):
                 path.with_suffix(".new").write_text(json.dumps(peaks))
                 path.with_suffix(".new").replace(path)
 
+    vars(rounding)["compute"] = operator.call  # the rounding of a GPU would take most of the time
     fake.install()
     threading.Thread(target=follow, daemon=True).start()

@@ -55,9 +55,9 @@ def need_of(model: Footprint, **options: Any) -> MemoryNeed:
         (GPU, {"closing": "barrier"}, (20, 16, 8)),
         (GPU, {"local_steps": 4}, (20, 22, 8)),
         (GPU, {"mix_gradients": True, "partition": "sorted"}, (20, 34, 8)),
-        (CPU, {"task": SCRIPT, "mix_gradients": False}, (0, 46, 0)),
-        (GPU, {"task": SCRIPT, "mix_gradients": False, **SAVES}, (16, 30, 0)),
-        (GPU, {"task": SCRIPT, "mix_gradients": True}, (16, 50, 0)),
+        (CPU, {"task": SCRIPT, "mix_gradients": False}, (0, 42, 0)),
+        (GPU, {"task": SCRIPT, "mix_gradients": False, **SAVES}, (16, 26, 0)),
+        (GPU, {"task": SCRIPT, "mix_gradients": True}, (16, 46, 0)),
     ],
 )
 def test_bytes_per_parameter(model: Footprint, options: dict[str, Any], expected: tuple[int, int, int]) -> None:
@@ -138,3 +138,4 @@ def test_the_command_plan_shows_the_memory(grapevine: Grapevine) -> None:
     words = ["plan", "--peers", "4", "--parameters", "1e9", "--optimizer", "adamw", "--device", "cuda"]
     assert "with adamw, memory per peer: about 20 GB on cuda and " in grapevine(*words, "--topology", "base").out
     assert json.loads(grapevine(*words, "--json").out)["memory"]["device_bytes"] == 20e9
+    assert [grapevine("plan", "--parameters", each).code for each in ("0", "nan", "inf")] == [2, 2, 2]

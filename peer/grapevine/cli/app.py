@@ -234,9 +234,7 @@ def plan(
     rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds to show")] = 24,
     parameters: Annotated[
         float | None,
-        typer.Option(
-            "--parameters", min=1, max=1e15, help="Show a peer's memory for this many float32 parameters, such as 1.3e9"
-        ),
+        typer.Option("--parameters", help="Show a peer's memory for this many float32 parameters, such as 1.3e9"),
     ] = None,
 ) -> None:
     """Print a gossip topology and its active edges in each round. For a static graph, this is the MATCHA schedule."""

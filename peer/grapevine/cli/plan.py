@@ -49,6 +49,8 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int, p
             raise ConfigError(message)
     if config.peers == 1:
         raise ConfigError("--peers: a single peer has no edges to show; use --peers 2 or more")
+    if parameters is not None and not 1 <= parameters <= 1e15:
+        raise ConfigError(f"--parameters: {parameters:g} is not a number of parameters; write for instance 1.3e9")
     topology = _build(config)
     need = None if parameters is None else _memory(config, topology, round(parameters))
     if isinstance(topology, DirectedSchedule):
