@@ -39,7 +39,7 @@ def test_no_step_is_lost_or_counted_twice(seed: int, reuses_at_open: bool) -> No
 
     for _ in range(100):
         if chance.random() < 0.5 and not trainer.wants_model:
-            vector[0] += 1
+            vector[0], vector[1] = 1, 0
             report = STEP._replace(is_full=chance.random() < 0.3)
             steps += trainer.add(report, 1.0, is_last=False)
             if (report.is_full or chance.random() < 0.3) and trainer.give():
@@ -63,7 +63,7 @@ def test_a_model_that_is_not_finite_is_replaced() -> None:
     vector[0] = math.nan
     assert not trainer.add(STEP, 1.0, is_last=True)
     assert trainer.give()
-    vector[0] += 2
+    vector[0], vector[1] = 2, 0
     assert trainer.add(STEP, 0.5, is_last=True)
     displacement = trainer.close(0, "quota").displacement
     assert displacement is not None
@@ -71,7 +71,7 @@ def test_a_model_that_is_not_finite_is_replaced() -> None:
     assert trainer.samples.nonfinite == 1
 
 
-def test_single_steps_need_only_two_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_steps_need_only_one_vector(monkeypatch: pytest.MonkeyPatch) -> None:
     chance, params = random.Random(0), torch.zeros(2)
     trainer = ScriptTrainer(torch.zeros(2), "", 1, lambda _: None)
     trainer.reuses_at_open = True
@@ -84,7 +84,7 @@ def test_single_steps_need_only_two_vectors(monkeypatch: pytest.MonkeyPatch) -> 
             trainer.close(round, "quota")
         else:
             trainer.open(round, params, nullcontext())
-    assert allocate.call_count == 1  # the first vector is a clone
+    assert allocate.call_count == 1
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
@@ -103,8 +103,9 @@ def test_a_change_below_the_precision_of_the_script_is_kept(dtype: torch.dtype, 
         model.write()
         halved.data /= 2
         for _ in range(num_reports):
+            model.read_change()
+            trainer.add(STEP, 1.0, is_last=False)
             model.read()
-            trainer.add(STEP._replace(rounded=model.rounded), 1.0, is_last=False)
         assert not model.has_changed
         displacement = trainer.close(round, "quota").displacement
         assert displacement is not None

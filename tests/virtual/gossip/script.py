@@ -248,7 +248,6 @@ class LocalScript(Script):
         if samples:
             self._apply(gradient)
             self._in_round += 1
-            self.vector.copy_(self.weights)
         self._count(samples)
         self._restore()
         self._poll()
@@ -259,7 +258,11 @@ class LocalScript(Script):
             if samples and self.model.moments_path:
                 self._moments.copy_(self.second[start:stop])
                 norm = float(self._first_moment().norm())
+            if samples:
+                self.vector.copy_(self.weights - self.vector)
             await self._report(has_update=samples > 0, is_full=is_full, gradient_norm=norm)
+            if samples and not self.reply.has_model:
+                self.vector.copy_(self.weights)
             if self.reply.has_second_moments:
                 self.second[start:stop] = self._moments
 

@@ -104,8 +104,6 @@ OLD_RUN: Final = SitePlan(former_steps=-1)
 #: Identifies an all-reduce: (the step, counted from 1; the all-reduce's index within that step).
 SumKey: TypeAlias = tuple[int, int]
 NUM_MARKS: Final = 16
-#: The ranges of the model vector whose tensors have less precision than float32, as (start, stop, name of the dtype).
-Rounded: TypeAlias = tuple[tuple[int, int, str], ...]
 
 
 class MixGradient(NamedTuple):
@@ -186,7 +184,7 @@ class StepsReport(NamedTuple):
     Attributes:
         steps: The total number of steps that it took or skipped.
         round_id: The round id from the last `MixedModel`.
-        has_update: Whether it wrote its updated model to the vector.
+        has_update: Whether it replaced the model in the vector by the change that its steps have made to it.
         is_full: Whether it takes no more steps with this model.
         leaves: Whether it left its training loop, and needs the average of all models.
         num_steps: The number of steps that this report covers.
@@ -205,7 +203,6 @@ class StepsReport(NamedTuple):
         step_seconds: The typical duration of these steps. The longest is excluded, because it can include a validation.
         num_ahead: How many batches its loaders have requested in advance.
         gradient_norm: If it wrote a part of Adam's second moments, the norm of the first moments. Otherwise 0.
-        rounded: Where it rounded the model from which its update starts. That rounding is not a part of the update.
     """
 
     steps: int = 0
@@ -229,7 +226,6 @@ class StepsReport(NamedTuple):
     step_seconds: float = 0.0
     num_ahead: int = 0
     gradient_norm: float = 0.0
-    rounded: Rounded = ()
 
 
 class MeanReport(NamedTuple):

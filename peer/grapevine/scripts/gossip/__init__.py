@@ -5,7 +5,7 @@ The two processes exchange the messages of scripts/channel/gossip.py. The round 
 
 A script's peer starts at its first step, when the model is known. **For most algorithms,** the script is a trainer with local steps:
 
-1. hooks/own_steps.py writes the model into a shared vector.
+1. hooks/own_steps.py writes the change of the model into a shared vector.
 2. daemon/script_trainer.py adds the change to the open round. So a round closes without asking a slow or paused script.
 3. daemon/script_link.py gives the script the mixed model, plus its steps that are in no round yet.
 4. Each peer computes its own shard from the throughputs in all membership records (protocol/pacing.py).

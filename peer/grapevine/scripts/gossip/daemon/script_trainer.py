@@ -1,6 +1,6 @@
 """Adapts a script as the trainer of a gossip algorithm. Each round yields a displacement: the change of the weights in its local steps.
 
-The script writes its model into a shared vector, and waits until the daemon has read it. So a round can close at any time, with the steps
+The script writes its change into a shared vector, and waits until the daemon has read it. So a round can close at any time, with the steps
 that the script has reported. Later ones count in the next round. When a round has opened, the script finds the mixed model in the vector.
 
 The daemon keeps the model in float32. A script with bfloat16 or float16 weights trains a rounded copy, and only its change counts. So
@@ -23,18 +23,10 @@ from torch import Tensor
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.gossip.core.algorithm import is_finite, scaled, zeros
 from grapevine.gossip.core.effects import Accumulated
-from grapevine.scripts.channel.gossip import Rounded, StepsReport
+from grapevine.scripts.channel.gossip import StepsReport
 from grapevine.scripts.gossip.daemon.shared_moments import SharedMoments
 from grapevine.training.chunks.accumulator import Samples, Verdict
 from grapevine.training.chunks.trainer import ChunkEvent
-from grapevine.wire.compression import pieces
-
-
-def _round_(vector: Tensor, rounded: Rounded) -> None:
-    for start, stop, name in rounded:
-        for low, high in pieces(stop - start):
-            piece = vector[start + low : start + high]
-            piece.copy_(piece.to(getattr(torch, name)))
 
 
 @dataclass(slots=True)
@@ -66,8 +58,8 @@ class _Pending:
 class ScriptTrainer:
     """Turns a script's local steps into one model displacement per round.
 
-    Its own vectors have three roles: the script's starting point, the pending update, and the displacement of the closed round. Two
-    vectors are enough if `reuses_at_open`, unless the script reports between two rounds and continues without a new model.
+    It needs a vector for the pending update, and one for the displacement of the closed round. With `reuses_at_open`, one vector serves
+    both, unless the script reports between two rounds and continues without a new model.
 
     Args:
         vector: The model vector [d], in memory shared with the script.
@@ -95,10 +87,9 @@ class ScriptTrainer:
         self.is_idle: Callable[[], bool] = lambda: False
         self.on_change: Callable[[], object] = lambda: None
         self._vector, self._notify = vector, notify
-        self._base: Tensor | None = vector.clone()  # the script's starting point; None while it waits for `give`
         self._update: Tensor | None = None  # that of the pending steps
         self._displacement: Tensor | None = None
-        self._unused: list[Tensor] = []
+        self._unused: Tensor | None = None
         self._params: tuple[Tensor, AbstractContextManager[object]] = vector, nullcontext()
         self._pending = _Pending()
         self._samples = dict.fromkeys(Samples._fields, 0)
@@ -106,42 +97,42 @@ class ScriptTrainer:
         self._began_at, self._computing, self._idle = math.inf, 0.0, 0.0
 
     def _allocate(self) -> Tensor:
-        return self._unused.pop() if self._unused else torch.empty_like(self._vector)
+        vector, self._unused = self._unused, None
+        return torch.empty_like(self._vector) if vector is None else vector
 
-    def _release(self, vector: Tensor | None) -> None:
-        """Keep a vector for reuse, because page faults cost more than a copy. One that is rarely needed is freed."""
-        num_used = sum(each is not None for each in (self._base, self._update, self._displacement))
-        if vector is not None and num_used + len(self._unused) < (2 if self.reuses_at_open else 3):
-            self._unused.append(vector)
+    def _take_back(self) -> None:
+        """Keep the last displacement for reuse, because page faults cost more than a copy. A rarely needed second vector is freed."""
+        has_other = self.reuses_at_open and self._update is not None and self._update is not self._vector
+        if self._displacement is not None and not has_other:
+            self._unused = self._displacement
+        self._displacement = None
 
-    def _set_base(self) -> None:
-        self._base = (self._allocate() if self._base is None else self._base).copy_(self._vector)
+    def _move_update(self) -> None:
+        """Move the pending update out of the shared vector."""
+        if self._update is self._vector:
+            self._update = self._allocate().copy_(self._vector)
 
     # for the script
 
     def add(self, report: StepsReport, weight: float, *, is_last: bool) -> bool:
-        """Accumulate the weighted change of the script's model. Return False if it is not finite; the script must then reload the model.
+        """Accumulate the weighted change in the shared vector. Return False if it is not finite; the script must then reload the model.
 
         After a report with `is_full`, the script must not continue before `give` has written a model.
 
         Args:
             is_last: Whether the script has made all steps of the open round.
         """
-        change, self._base = self._base, None
-        assert change is not None
-        _round_(change, report.rounded)
-        torch.sub(self._vector, change, out=change)
+        change = self._vector
         if is_valid := is_finite(change):
             self._pending.weight = max(self._pending.weight, weight)
             if self.has_steps and self._update is not None:
                 self._update.add_(change, alpha=weight)
             else:
-                self._update, change = scaled(change, weight), None
+                self._update = scaled(change, weight)
             if self.moments is not None:
                 self.moments.take(report, min(weight, 1.0))
-        self._release(change)
-        if not report.is_full:
-            self._set_base()
+        if self.is_open or not report.is_full:  # otherwise the displacement of the closed round can make room first
+            self._move_update()
         self.count(report, is_valid=is_valid, is_last=is_last)
         return is_valid
 
@@ -184,6 +175,7 @@ class ScriptTrainer:
 
     def show(self, model: Tensor) -> None:
         """Write a model [d] to the script's vector, from which the script does not continue its training."""
+        self._move_update()
         self._vector.copy_(model)
 
     def has_closed(self, round: int) -> bool:
@@ -196,7 +188,7 @@ class ScriptTrainer:
             `round_id`, or 0 if no model was given and no round is open.
         """
         if model is not None:
-            self._vector.copy_(model)
+            self.show(model)
         elif self.is_open:
             params, lock = self._params
             with lock:
@@ -208,7 +200,6 @@ class ScriptTrainer:
                 self.moments.give()
         else:
             return 0
-        self._set_base()
         return self.round_id
 
     # for the rounds
@@ -218,6 +209,7 @@ class ScriptTrainer:
         self.round_id += 1
         if self.reuses_at_open:
             self._take_back()
+        self._move_update()
         if self.wants_model:  # now, because the round may close at once
             self.give()
             self.wants_model = False
@@ -225,6 +217,7 @@ class ScriptTrainer:
 
     def close(self, round: int, reason: str) -> Accumulated:
         self._take_back()
+        self._move_update()
         update = self._update if self.has_steps and self._update is not None else self._allocate().zero_()
         self._displacement, self._update = update, None
         if (last := self.last_step) is not None and self.steps > max(last, self._position):
@@ -234,10 +227,6 @@ class ScriptTrainer:
         self.local_optimizer.reached = max(self.local_optimizer.reached, done.reached)
         self._samples["applied"] += done.samples
         return done.as_update(update, reason)
-
-    def _take_back(self) -> None:
-        displacement, self._displacement = self._displacement, None
-        self._release(displacement)
 
     def hold(self) -> bool:
         """Ask the script to report after its current step. Return whether a step is in progress."""

@@ -45,7 +45,7 @@ class GradientSlots:
 
     def read(self, gradient: GradientVector) -> int:
         """Load the mean gradient and the averaged buffers. Return the bit mask of the parameters that have a gradient."""
-        self._common.add_(self._slots[-1])
+        self._model.repair_variances(self._common.add_(self._slots[-1]))
         self._model.write_buffers()
         return self.read_gradient(gradient)
 

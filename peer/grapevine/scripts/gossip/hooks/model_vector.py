@@ -6,7 +6,7 @@ import hashlib
 import json
 import math
 from collections.abc import Sequence
-from itertools import accumulate, groupby
+from itertools import accumulate
 from typing import Final
 
 import torch
@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.channel.shared_memory import make_vector_file, map_vector
-from grapevine.scripts.channel.gossip import PhaseModel, Rounded
+from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
 from grapevine.scripts.runtime.patching import unpatched
 from grapevine.scripts.runtime.state.model_buffers import Buffer, ModelBuffers, models_of
@@ -67,7 +67,7 @@ class ModelVector:
     Attributes:
         message: Describes the vector to the daemon.
         starts: The offset of each parameter in the vector, by its id.
-        rounded: Where the last `write` has rounded the vector.
+        holds_change: Whether the vector holds the result of `read_change`, or anything else that is not the script's starting point.
 
     Raises:
         OSError: There is no room for the vector's file.
@@ -96,7 +96,6 @@ class ModelVector:
         self.message = PhaseModel(
             str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names), sizes=sizes
         )
-        self.rounded: Rounded = ()
         self.read()
 
     @property
@@ -153,7 +152,7 @@ class ModelVector:
             for number, (on_host, tensor) in enumerate(self._pairs())
         ]
         pairs = pairs_of(other, [*map(as_real, self.tensors())])
-        self._repair_variances(pairs[len(self.parameters) :])
+        self.repair_variances(other[self.message.num_params :])
         copy_from_host(pairs)
         torch.clear_autocast_cache()
         return own
@@ -169,12 +168,20 @@ class ModelVector:
     def read(self) -> None:
         """Copy the model into the vector."""
         copy_to_host(self._pairs())
+        self.holds_change = False
+
+    def read_change(self) -> None:
+        """Replace the vector by the change of the model since the last `read` or `write`. The rounding of `write` is no change."""
+        if self.holds_change:  # a ctrl-C has interrupted the last report, and its starting point is lost
+            self.read()
+        self.holds_change = True
+        copy_to_host(self._pairs(), _subtract_from)
 
     def write(self) -> None:
         """Copy the vector into the model."""
         copy_from_host(self._pairs()[: len(self.parameters)])
         self.write_buffers()
-        self.rounded = _rounded([*map(as_real, self.tensors())])
+        self.holds_change = False
 
     def parts(self) -> list[Tensor]:
         """Return the parameters of the model, followed by the buffers of this vector."""
@@ -188,14 +195,14 @@ class ModelVector:
         return target
 
     def write_buffers(self) -> None:
-        """Copy only the buffers into the model."""
-        pairs = pairs_of(self.vector[self.message.num_params :], self.tensors()[len(self.parameters) :])
-        self._repair_variances(pairs)
-        copy_from_host(pairs)
+        """Copy only the buffers into the model. The vector keeps invalid variances, so that their repair is a part of the next change."""
+        buffers = self.vector[self.message.num_params :].clone()
+        self.repair_variances(buffers)
+        copy_from_host(pairs_of(buffers, self.tensors()[len(self.parameters) :]))
 
-    def _repair_variances(self, pairs: Sequence[Pair]) -> None:
-        """Give running variances their absolute value, because an update can make them negative."""
-        for buffer, pair in zip(self._buffers, pairs, strict=True):
+    def repair_variances(self, buffers: Tensor) -> None:
+        """Give the running variances in a vector of the buffers their absolute value, because an update can make them negative."""
+        for buffer, pair in zip(self._buffers, pairs_of(buffers, self.tensors()[len(self.parameters) :]), strict=True):
             if buffer.name == "running_var":
                 pair.on_host.abs_()
 
@@ -206,13 +213,11 @@ class ModelVector:
         return pairs_of(self.vector, [*map(as_real, self.tensors())])
 
 
-def _rounded(tensors: Sequence[Tensor]) -> Rounded:
-    ranges, stop = [], 0
-    for dtype, group in groupby(tensors, lambda each: each.dtype):
-        start, stop = stop, stop + sum(each.numel() for each in group)
-        if dtype.itemsize < torch.float32.itemsize:
-            ranges.append((start, stop, str(dtype).removeprefix("torch.")))
-    return tuple(ranges)
+def _subtract_from(start: Tensor, values: Tensor) -> None:
+    """Replace `start` by its distance to `values`, after rounding it to their dtype."""
+    if values.itemsize < start.itemsize:
+        start.copy_(start.to(values.dtype))
+    torch.sub(values.to(start.dtype), start, out=start)
 
 
 def _can_be_mixed(buffer: Tensor) -> bool:

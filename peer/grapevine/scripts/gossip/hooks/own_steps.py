@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
-from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient, StepsReport
+from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient
 from grapevine.scripts.channel.state_files import StateWriter
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.model_vector import are_equal
@@ -72,14 +72,17 @@ class OwnSteps(Participant):
     def get_mean(self, seconds: float) -> Tensor | None:
         """Return the mean [d] of all replicas, or None if it takes longer than `seconds`."""
         has_update, self._has_update = self._has_update, False
-        if has_update:
-            self.model.read()
+        vector, buffers = self.model.vector, self.model.vector[self.model.message.num_params :]
         with torch.inference_mode(False):
+            unreported = None if has_update or self.model.holds_change else buffers.clone()
+            if has_update:
+                self.model.read_change()
+            self.model.holds_change = True  # also if the daemon writes the mean
             reply = self.ask(MeanRequest(self._take_report(has_update=has_update), seconds))
-            if not (isinstance(reply, MeanReply) and reply.has_mean):
-                return None
-            mean = self.model.vector.clone()
+            mean = vector.clone() if isinstance(reply, MeanReply) and reply.has_mean else None
             self.model.read()
+            if unreported is not None:  # a forward pass may have changed the buffers since the last report
+                buffers.copy_(unreported)
         return mean
 
     @property
@@ -142,7 +145,7 @@ class OwnSteps(Participant):
         self._finish_request()
         has_update, self._has_update, since = self._has_update, False, since or time.monotonic()
         if has_update:
-            self.model.read()
+            self.model.read_change()
         if has_update and self.moments is not None:
             fields["gradient_norm"] = self.moments.write(self._gradients.shareable_optimizers(), self.count.steps)
         super()._report(since, has_update=has_update, **fields)
@@ -151,13 +154,10 @@ class OwnSteps(Participant):
         if not self.skips:
             self._report_at = time.monotonic() + self._report_seconds / REPORTING
 
-    def _take_report(self, **fields: Any) -> StepsReport:
-        if fields.get("has_update"):
-            fields["rounded"], self.model.rounded = self.model.rounded, ()
-        return super()._take_report(**fields)
-
     def _load(self, reply: MixedModel) -> None:
         super()._load(reply)
+        if self.model.holds_change:  # the script continues from its own model
+            self.model.read()
         if reply.has_second_moments and self.moments is not None:
             self.moments.read()
 

@@ -182,20 +182,21 @@ def _buckets(pairs: Iterable[Pair]) -> list[_Bucket]:
 
 
 @torch.no_grad()
-def copy_to_host(pairs: Sequence[Pair]) -> None:
+def copy_to_host(pairs: Sequence[Pair], store: Callable[[Tensor, Tensor], object] | None = None) -> None:
+    """Copy the script's tensors to the host. `store` replaces the last copy, and gets its target and its source with the same shape."""
+
+    def finish(arrived: Iterable[tuple[Pair, Tensor]]) -> None:
+        for pair, values in arrived:
+            (store or Tensor.copy_)(pair.on_host.view(values.shape), values)
+
     in_flight = defaultdict[torch.device, list[tuple[Pair, Tensor]]](list)
     for bucket in _buckets(pair for pair in pairs if pair.is_remote):
         flat = [pair.of_script.reshape(-1) for pair in bucket.pairs]
         memory = bucket.new_memory().copy_(torch.cat(flat) if len(flat) > 1 else flat[0], bucket.can_overlap())
         in_flight[flat[0].device] += bucket.parts(memory)
         if bucket.is_last:
-            _store(in_flight.pop(flat[0].device))
-    _store((pair, pair.of_script) for pair in pairs if not pair.is_remote)
-
-
-def _store(arrived: Iterable[tuple[Pair, Tensor]]) -> None:
-    for pair, values in arrived:
-        pair.on_host.view(values.shape).copy_(values)
+            finish(in_flight.pop(flat[0].device))
+    finish((pair, pair.of_script) for pair in pairs if not pair.is_remote)
 
 
 @torch.no_grad()
