@@ -73,7 +73,7 @@ class ForCpu(Greedy):
 
 
 class Own(Deep):
-    kind = Greedy
+    kind: Any = Greedy
 
     def optimizer(self, parameters: Mapping[str, nn.Parameter], name: str, lr: float) -> torch.optim.Optimizer:
         return self.kind(parameters.values(), lr)
@@ -87,6 +87,10 @@ class Held(Own):
     def model(self) -> nn.Module:
         self.net = super().model()
         return self.net
+
+
+class HeldAdam(Held):
+    kind = torch.optim.AdamW
 
 
 class Activations(Deep):
@@ -194,9 +198,10 @@ def check_chunks_need_no_second_gradient_if_memory_is_short() -> None:
 
 
 def check_a_model_stays_on_the_host_without_room_for_its_copy() -> None:
-    run = train("Deep", memory=11)
-    assert (run.place, run.events) == ("cpu", ["optimizer-on-host"])
-    assert_equal(run, "Deep")
+    for task in ("Deep", "HeldAdam"):
+        run = train(task, memory=11)
+        assert (run.place, run.events) == ("cpu", ["optimizer-on-host"]), (task, run)
+        assert_equal(run, task)
 
 
 def check_a_pass_is_split_before_the_optimizer_moves_unless_that_changes_the_gradient() -> None:

@@ -39,9 +39,8 @@ def warn_about_memory(config: Config, peer: int, schedule: Schedule, device: tor
     """Log a warning if the peers of this host can't fit. The peers of `up` share a terminal, so only the first one does."""
     if peer and not config.addresses:
         return
-    plan = plan_of(config, Workload(fits_device=has_streams(device) and config.trainer != "process"))
+    plan = plan_of(config, Workload(fits_device=has_streams(device)))
     need, peers = task_memory(config, peer, replica, schedule, plan, device), local_peers(config, peer)
     on_device = sum(device_of_peer(config.device, j) == device for j in peers)
-    total = 0 if config.trainer == "process" else total_bytes(device)  # after this call, no fork could use the device
-    for message in need.shortages(total, host_bytes(), on_device, len(peers)):
+    for message in need.shortages(total_bytes(device), host_bytes(), on_device, len(peers)):
         log.warning("%s", message, extra=event("memory-short"))

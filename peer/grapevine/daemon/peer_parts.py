@@ -238,7 +238,7 @@ def _make_training(
     model, layout = replica.model, replica.model.layout
     pool, place = VectorPool(layout.dim, CPU), CPU
     if isinstance(worker, LocalGradientWorker) and worker.pool is not None:
-        pool, place = worker.pool, place_of_model(config, peer, model, partial(worker.warm_up, data, min_samples))
+        pool, place = worker.pool, place_of_model(config, peer, replica, partial(worker.warm_up, data, min_samples))
         worker.free_gradient()
     vector = model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
     optimizer = partial(optimizer_of, config, replica)

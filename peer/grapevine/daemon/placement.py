@@ -15,6 +15,8 @@ from grapevine.options.plan import Workload
 from grapevine.system.logs import event
 from grapevine.training.devices import CPU, device_of_peer, free_bytes, has_streams, is_out_of_memory
 from grapevine.training.flat import FlatModel
+from grapevine.training.replica import Replica
+from grapevine.training.task import overrides
 
 log = logging.getLogger("grapevine.peer")
 
@@ -24,18 +26,20 @@ AMPLE_VECTORS: Final = 16
 PEER_VECTORS: Final = 5
 
 
-def place_of_model(config: Config, peer: int, model: FlatModel, try_pass: Callable[[], None]) -> torch.device:
+def place_of_model(config: Config, peer: int, replica: Replica, try_pass: Callable[[], None]) -> torch.device:
     """Return the device of the peer's model. Unlike the optimizer's state, the model can't move to the host later.
 
     Args:
         try_pass: Runs the smallest forward and backward pass, and undoes it.
     """
+    model = replica.model
     device, size = model.device, 4 * model.layout.dim
     if not (has_streams(device) and plan_of(config, Workload(fits_device=True)).mix_on_device):
         return CPU
     num_sharing = sum(device_of_peer(config.device, j) == device for j in local_peers(config, peer))
     free = free_bytes(device)
-    if free >= AMPLE_VECTORS * num_sharing * size:
+    needs_copy = model.is_held and overrides(replica.task, "before_optimizer_step")  # the hook sees it in the module
+    if needs_copy or free >= AMPLE_VECTORS * num_sharing * size:
         return device
     if free >= (num_sharing - 1) * PEER_VECTORS * size and _fits(model, try_pass):
         return device

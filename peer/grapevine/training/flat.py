@@ -119,7 +119,7 @@ class FlatModel:
 
     Attributes:
         integers: The persistent integer buffers by name. They are not in the vector, because batch counters must not be averaged.
-        lock: Hold it to use the module. `load_vector` does not need it.
+        lock: Hold it to use the module, or to load the working vector.
         step_lock: An optimizer step holds it while it runs code of the task. Take `lock` first.
         is_held: Whether the task can reach the module by itself, as with `self.net`.
         progress: The numbers of optimizer steps and of passes that have formed the local state.

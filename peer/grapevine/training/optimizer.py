@@ -92,13 +92,13 @@ class MasterOptimizer:
         self.is_plain_sgd = self.is_builtin and name == "sgd"  # a step is x - lr g, with one rate for all parameters
         self._slices, self._offsets = layout.parameter_slices(), layout.offsets(x)
         self._view = StepView(task, layout, x, model)
-        self._whole = nn.Parameter(self._view.vector[: layout.num_params])
         self._marks = Marks(layout, x.device)
         self._schedulers: Schedulers | None = None
         self.base_learning_rate = lr
         if not self.is_builtin:
             self._build_own(is_lr_given=is_lr_given)
-        elif not self.is_plain_sgd:
+        self._whole = nn.Parameter(self._view.vector[: layout.num_params])
+        if self.is_builtin and not self.is_plain_sgd:
             self._optimizer = self._build(is_whole=layout.num_params <= MAX_WHOLE)
         self.lock = self._view.lock
         self._fallback: HostFallback | None = None

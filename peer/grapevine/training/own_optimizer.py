@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.system.logs import event
-from grapevine.system.torch_internals import step_post_hooks, step_pre_hooks
+from grapevine.system.torch_internals import step_post_hooks, step_pre_hooks, tree_map_only
 from grapevine.training.references import reachable, tensors_in
 from grapevine.training.rollback import Rollback
 from grapevine.training.task import Optimizer, Task, TaskError, explained, mentions, overrides
@@ -77,7 +78,9 @@ def replace_parameters(optimizer: Optimizer, replacements: Mapping[Tensor, Tenso
     for group in optimizer.param_groups:
         group["params"] = [replacements.get(param, param) for param in group["params"]]
     for param in [*optimizer.state]:
-        optimizer.state[replacements.get(param, param)] = optimizer.state.pop(param)
+        new, state = replacements.get(param, param), optimizer.state.pop(param)
+        moves = new.device != param.device
+        optimizer.state[new] = tree_map_only(Tensor, partial(Tensor.to, device=new.device), state) if moves else state
 
 
 def _call(task: Task, params: Mapping[str, nn.Parameter], name: str, lr: float) -> tuple[Any, Any]:

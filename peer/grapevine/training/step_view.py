@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
+from grapevine.training.devices import free_bytes, has_streams
 from grapevine.training.entries import checked_value
 from grapevine.training.fair_lock import FairLock
 from grapevine.training.flat import Binding, FlatModel, Layout
@@ -60,7 +61,12 @@ class StepView:
         """Switch to separate views, because the step runs no code of the task. Return the replacement of each parameter."""
         if not self.uses_module:
             return {}
-        before, self._binding = self.parameters, None
+        before, self._binding, device = self.parameters, None, self.vector.device
+        # The step now overlaps the passes. Beside this copy, the device would need the gradient twice.
+        if self.vector is not self._x and not (has_streams(device) and free_bytes(device) >= 2 * self._x.nbytes):
+            self.vector = self._x
+            assert self._model is not None
+            self._model.shared.add(storage_of(self._x))
         self._make_views()
         return {param: self.parameters[name] for name, param in before.items()}
 
