@@ -26,7 +26,8 @@ DEVICE: Final = os.environ.get("DEVICE", "cpu")
 PAUSE_SECONDS: Final = 0.1
 
 if DEVICE == "fake":
-    from bench.support.peak_memory import watch_fake_device
+    sys.path.append(str(Path(__file__).parents[1]))
+    from support.peak_memory import watch_fake_device
 
     watch_fake_device(Path(f"fake-{os.getpid()}.json"))
 
