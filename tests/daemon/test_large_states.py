@@ -17,9 +17,12 @@ from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import read, unpack
 from grapevine.cli.export import Mean
 from grapevine.daemon.snapshots import SHARED_SECONDS, Snapshots
+from grapevine.launch.slots.start import local_slot
 from grapevine.members.health import CheckpointHealth
 from tests.checkpoints.test_snapshot import snapshot
+from tests.daemon.rig import config
 from tests.daemon.test_checkpoints import ROUNDS, first_rounds, settings, train
+from tests.transport.rig import KEYRING
 from tests.virtual.test_final_model import ended, running
 from tests.virtual.trainer import in_virtual_time
 
@@ -48,7 +51,7 @@ def test_a_run_resumes_exactly_although_its_newest_checkpoint_is_damaged(
 @pytest.mark.parametrize("chosen", [{}, {"checkpoint_every": 30.0}], ids=str)
 @in_virtual_time
 async def test_only_the_default_interval_follows_the_cost(
-    chosen: dict[str, float], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    chosen: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     take, stops = Snapshots._take, list[float]()
 
@@ -112,6 +115,12 @@ async def test_a_peer_copies_a_state_if_its_recent_checkpoint_is_unusable(
     async with running(**options) as second:
         peers = await ended(second)
     assert "the checkpoint of peer 1" in peers[0].resumed
+
+
+@pytest.mark.parametrize("chosen", [{}, {"checkpoint_every": 30.0}], ids=str)
+def test_a_peer_of_up_knows_whether_the_interval_was_chosen(chosen: dict[str, Any], tmp_path: Path) -> None:
+    child = local_slot(config(checkpoint=tmp_path, **chosen), 0, KEYRING).config
+    assert ("checkpoint_every" in child.model_fields_set) == bool(chosen)
 
 
 def test_a_long_write_is_healthy_while_it_makes_progress() -> None:

@@ -512,4 +512,4 @@ class GrpcTransport(Transport):
         except TimeoutError:
             await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, "the client did not read the snapshot in time")
         finally:
-            state = model = vector = None  # a traceback must not keep a copy of the state
+            state = model = vector = None  # type: ignore[assignment]  # a traceback must not keep the copy

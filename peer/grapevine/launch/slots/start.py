@@ -132,8 +132,9 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
         "target_loss": None,
         "report": None,
     }
-    # A peer has all options set, so a host that joins it gets the same defaults. The default rate is left to the task's optimizer.
-    options = config.model_copy(update=own).model_dump_json(exclude=None if config.is_lr_given else {"lr"})
+    # A peer has all options set, so a host that joins it gets the same defaults. Only the defaults that a peer adapts stay unset.
+    adapted = {"lr", "checkpoint_every"} - config.model_fields_set
+    options = config.model_copy(update=own).model_dump_json(exclude=adapted)
     full = Config.model_validate_json(options)
     return Slot(peer, full.with_inherited_seed() if config.has_private_randomness else full, keyring, {})
 
