@@ -54,7 +54,8 @@ def observer_of(launcher: Launcher) -> Observer:
 def value_of(observer: Observer) -> float:
     mean = observer.mean()
     assert mean is not None
-    return float(mean.unique().item())
+    (value,) = set(mean.tolist())
+    return float(value)
 
 
 def local_run(launcher: Launcher) -> LocalRun:
@@ -73,8 +74,9 @@ async def test_the_pieces_give_the_mean_and_the_distances_and_do_not_grow_with_t
         await launcher.until(lambda: all(peer.models._held is None for peer in peers))
     torch.testing.assert_close(observer.mean(), mean := models.mean(0))
     assert seen is not None
-    assert (seen.rounds, seen.consensus_distance) == (3, pytest.approx(consensus_distance(models, mean)))
-    assert observer.final_models()[1] == (1, pytest.approx(math.dist(models[1].tolist(), mean.tolist())))
+    assert seen.rounds == 3
+    assert seen.consensus_distance == pytest.approx(consensus_distance(models, mean))
+    assert observer.final_models()[1].distance == pytest.approx(math.dist(models[1].tolist(), mean.tolist()))
     assert max(each["stop"] - each["start"] for each in peers[0].requests[1:]) * count <= observing.ELEMENTS
 
 
@@ -119,7 +121,8 @@ async def test_the_final_model_replaces_the_mean() -> None:
     async with launcher_of(*constant(1.0, 3.0)) as launcher:
         seen = await (observer := observer_of(launcher)).observe(SUM, Background(), holders=[1])
     assert seen is not None
-    assert (observer.is_final, seen.loss, seen.consensus_distance) == (True, 3.0 * SIZE, pytest.approx(SIZE**0.5))
+    assert (observer.is_final, seen.loss) == (True, 3.0 * SIZE)
+    assert seen.consensus_distance == pytest.approx(SIZE**0.5)
 
 
 async def test_with_shared_batches_the_newest_model_and_the_state_of_its_peer_count() -> None:
@@ -212,7 +215,8 @@ async def test_another_peer_writes_the_whole_file_if_the_first_one_dies_in_the_m
         assert launcher.children[0].died
     saved = load_file(tmp_path / "model")
     assert saved.keys() == Signs().model().state_dict().keys()
-    assert (saved["norm.num_batches_tracked"], saved["first.weight"].unique()) == (2, 7)
+    assert saved["norm.num_batches_tracked"] == 2
+    assert saved["first.weight"].eq(7).all()
 
 
 async def test_the_model_of_a_peer_is_evaluated_in_its_process() -> None:

@@ -168,7 +168,7 @@ def _file_of(state: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterat
     yield memoryview(layout.header)
     for piece in itertools.chain.from_iterable(map(pieces_of, layout.tensors.values())):
         copy_bytes(data := torch.empty(piece.nbytes, dtype=torch.uint8), piece)
-        yield from (part.numpy().data for part in data.split(PART_BYTES))
+        yield from (part.numpy().data for part in torch.split(data, PART_BYTES))
 
 
 def _with_own_names(state: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
