@@ -12,7 +12,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 SAMPLE_SECONDS: Final = 0.01
 
@@ -78,6 +81,13 @@ def watch_fake_device(path: Path) -> None:
     device has not counted yet. Start the process with MALLOC_MMAP_THRESHOLD_, or the host keeps what the device has freed."""
     from tests.devices import fake, rounding
 
+    pin_lazily = fake._pin
+
+    def pin(tensor: Tensor) -> Tensor:
+        """Touch all pages, because real pinned memory is resident from the start."""
+        fake._bytes_of(tensor.untyped_storage()).mul_(1)
+        return pin_lazily(tensor)
+
     def is_in_kernel(frame: FrameType | None) -> bool:
         while frame is not None and frame.f_globals is not vars(fake):
             frame = frame.f_back
@@ -97,5 +107,6 @@ def watch_fake_device(path: Path) -> None:
                 path.with_suffix(".new").replace(path)
 
     vars(rounding)["compute"] = operator.call  # the rounding of a GPU would take most of the time
+    vars(fake)["_pin"] = pin
     fake.install()
     threading.Thread(target=follow, daemon=True).start()

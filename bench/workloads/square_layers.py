@@ -71,7 +71,7 @@ class Layers(Task):
 if __name__ == "__main__":
     torch.manual_seed(0)
     model = Model().to(DEVICE)
-    optimizer = torch.optim.AdamW(model.parameters(), 1e-4)
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=False)
     for inputs, targets in DataLoader(samples(BATCH * int(sys.argv[1])), BATCH):
         optimizer.zero_grad()
         nn.functional.mse_loss(model(inputs.to(DEVICE)), targets.to(DEVICE)).backward()  # type: ignore[no-untyped-call]

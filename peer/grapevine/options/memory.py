@@ -127,9 +127,10 @@ def estimate(
     """
     vector, is_script = 4 * model.trained, plan.workload.is_script
     device, host = (_of_script if is_script else _of_task)(model, plan, options)
-    host += vector * _algorithm_vectors(plan, degree, links)
-    # A joining peer gets a copy of the state, and a checkpoint buffers half of one. A script has its optimizer's copy in a file.
-    state = vector + (0 if is_script else model.state_bytes)
+    host += vector * _algorithm_vectors(plan, degree, links, is_local=options.get("preset", "local") == "local")
+    # A joining peer gets a copy of the state, and a checkpoint buffers half of one. A script's optimizer is in a file, but its daemon
+    # needs a second vector.
+    state = vector + (vector if is_script else model.state_bytes)
     transient = max(vector, state // 2 if options.get("checkpoint") else 0)  # the final mean needs one vector
     if model.device == "cpu":
         device, host = 0, host + device
@@ -170,7 +171,7 @@ def _of_script(model: Footprint, plan: TrainingPlan, options: Mapping[str, Any])
     return loop, 4 * model.trained * vectors
 
 
-def _algorithm_vectors(plan: TrainingPlan, degree: int, links: int) -> float:
+def _algorithm_vectors(plan: TrainingPlan, degree: int, links: int, *, is_local: bool) -> float:
     """Return the number of float32 vectors that the algorithm and its exchanges keep on the host."""
     if not degree:
         return 0
@@ -178,5 +179,8 @@ def _algorithm_vectors(plan: TrainingPlan, degree: int, links: int) -> float:
         own, of_edge = OTHER_ALGORITHMS.get(str(plan.algorithm.value), (0, 0))
         return own + of_edge * degree
     # A fast edge receives a whole model. A slow one has a float16 reference instead, which begins from the initial model.
-    edges = 0.5 + max(degree, 0.5 * min(links, MAX_REFERENCES)) if plan.quantization else degree
+    # For a model whose memory matters, a link between hosts is slow.
+    num_quantized = min(max(links, degree), MAX_REFERENCES)
+    slow = num_quantized / 2 + max(degree - num_quantized, 0)
+    edges = 0.5 + max(slow, degree * is_local) if plan.quantization else degree
     return edges + (2 + degree) * bool(plan.mix_gradients)
