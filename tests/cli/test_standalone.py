@@ -45,7 +45,7 @@ class Host:
     """Takes the place of a peer that trains. It ends only after a call of `request_stop`."""
 
     state = "training"
-    parts = SimpleNamespace(algorithm=SimpleNamespace(state=SimpleNamespace(plan=resolve({}, Workload()))))
+    parts = SimpleNamespace(algorithm=SimpleNamespace(state=SimpleNamespace(plan=resolve({}, Workload()))), memory=None)
     has_reached_limit = has_own_limit = False
     newer_peer: int | None = None
     stop_seconds = 60.0

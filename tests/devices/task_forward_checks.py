@@ -187,7 +187,7 @@ def check_evaluate_runs_on_the_cpu_if_it_must() -> None:
 
     class WritesInputs(Plain):
         def model(self) -> nn.Module:
-            return super().model().append(nn.ReLU(inplace=True))
+            return nn.Sequential(*super().model().children(), nn.ReLU(inplace=True))
 
         def evaluate(self, model: Any) -> Mapping[str, float]:
             model[2](x := -torch.ones(2))
@@ -239,7 +239,7 @@ def check_the_untrained_loss_has_the_initial_frozen_weights() -> None:
 
 class Frozen(Signs):
     def model(self) -> nn.Module:
-        return super().model().append(nn.Linear(2, 2).requires_grad_(False))
+        return nn.Sequential(*super().model().children(), nn.Linear(2, 2).requires_grad_(False))
 
 
 def check_weights_that_arrive_during_an_evaluation_are_used_for_the_next_pass() -> None:
