@@ -48,6 +48,17 @@ def test_a_run_resumes_exactly_although_its_newest_checkpoint_is_damaged(
     assert all(map(torch.equal, models, expected))
 
 
+def test_a_peer_whose_only_checkpoint_is_damaged_copies_that_of_another(tmp_path: Path) -> None:
+    values = {**settings(tmp_path, peers=2, optimizer="adamw"), "chunk_seconds": 0.5}
+    train(**values)
+    *older, newest = files_of(tmp_path, 0)
+    for path in older:
+        path.unlink()
+    _flip_bit(newest)
+    rig, _ = train(**values)
+    assert "the checkpoint of peer 1" in rig.peers[0].resumed
+
+
 @pytest.mark.parametrize("chosen", [{}, {"checkpoint_every": 30.0}], ids=str)
 @in_virtual_time
 async def test_only_the_default_interval_follows_the_cost(

@@ -36,6 +36,8 @@ log = logging.getLogger("grapevine.checkpoint")
 FIRST_SECONDS: Final = 1.0
 #: At the end of the training, a peer gives up a write that has made no progress for this many seconds.
 WRITE_SECONDS: Final = 60.0
+#: The time before the copy of a checkpoint counts as a stop for at most this long, or twice as long as the copy.
+PREPARE_SECONDS: Final = 1.0
 #: The share of the time for which checkpoints may stop the training, without `--checkpoint-every`.
 STOP_SHARE: Final = 0.02
 #: Until a stop is measured, it is estimated with this many bytes per second.
@@ -121,9 +123,21 @@ class Checkpointing:
     async def read(
         self, round: int, on_progress: Callable[[], object] = lambda: None, select: Selection | None = None
     ) -> Snapshot:
-        """Read the checkpoint of that round, or its selected parts, from the disk. Raises BadSnapshot if it is invalid."""
-        notify = partial(asyncio.get_running_loop().call_soon_threadsafe, on_progress)
-        return await asyncio.to_thread(partial(read, self._paths[round], values=select or True, on_progress=notify))
+        """Read the checkpoint of that round, or its selected parts, from the disk. Raises BadSnapshot if it is invalid or stalls."""
+        loop, seconds = asyncio.get_running_loop(), max(self._config.round_timeout, WRITE_SECONDS)
+
+        def extend() -> None:
+            if not (reading.done() or limit.expired()):
+                limit.reschedule(loop.time() + seconds)
+                on_progress()
+
+        notify = partial(loop.call_soon_threadsafe, extend)
+        try:
+            async with asyncio.timeout(seconds) as limit:
+                reading = detached(partial(read, self._paths[round], values=select or True, on_progress=notify))
+                return await reading
+        except TimeoutError:
+            raise BadSnapshot(f"can't be read: the disk has returned nothing for {seconds:g} s") from None
 
     async def read_facts(self, round: int) -> Snapshot:
         """Read the checkpoint of that round without its tensors. Raises BadSnapshot."""
@@ -203,7 +217,8 @@ class Checkpointing:
             self._writing = asyncio.create_task(self._write(content, round, samples_clock, stopped), name="checkpoint")
 
         def consume(snapshot: Snapshot, is_constant: Callable[[str], bool]) -> None:
-            layout = snapshot.layout()
+            nonlocal copy_began
+            copy_began, layout = loop.time(), snapshot.layout()
             content = layout.pack() if layout.nbytes <= SMALL_BYTES else Spool(layout.nbytes, is_needed=is_last)
             if isinstance(content, Spool):
                 loop.call_soon_threadsafe(start, content, snapshot.round, snapshot.samples_clock)
@@ -212,10 +227,13 @@ class Checkpointing:
                 small.append((content, snapshot.round, snapshot.samples_clock))
 
         small: list[tuple[Tensor, int, int]] = []
+        copy_began = math.inf
         try:
             await take(consume)
         finally:
-            stopped.set_result(loop.time() - began)
+            copying = max(loop.time() - copy_began, 0.0)
+            # Before the copy, a script or a task saves its own state. A longer time is a wait for its step, which stops nothing.
+            stopped.set_result(min(loop.time() - began, max(PREPARE_SECONDS, 2 * copying) + copying))
             if self._stops is not None:
                 self._stops.add(stopped.result())
         for each in small:

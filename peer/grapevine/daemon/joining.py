@@ -389,6 +389,7 @@ class JoiningWithState(Joining):
         self._own_state = Checkpoint(0, 0)  # identifies the current state of this peer
         self._copied: tuple[Checkpoint, ...] = ()  # the same, if it is the checkpoint of another peer
         self._outdated: set[Checkpoint] = set()
+        self._damage = ""  # why a chosen checkpoint could not be read; the run must not start anew in its place
         self._has_named_absent = False
         self._most_frames = 0  # of any copy that broke off
 
@@ -407,6 +408,8 @@ class JoiningWithState(Joining):
         offers = {j: record.checkpoints for j, record in records.items() if record is not None}
         is_exact = self._algorithm.has_rounds and self._config.closing == "barrier"
         start = choose_start(offers, common=is_exact, parameter_server=parameter_server_of(self._config))
+        if self._damage and not start.samples_clock:
+            raise Fatal(ExitCode.CONFIG, f"peer {self._peer}: {self._damage}")
         first = records[present[0]] or own
         start_clock = start.samples_clock or (first.start_clock if self.first_model else 0)
         if not await self._get_frozen(first):
@@ -431,8 +434,7 @@ class JoiningWithState(Joining):
             try:
                 snapshot = await self._read(start.round)
             except BadSnapshot as error:
-                if len(self._checkpoints.found) < 2:
-                    raise
+                self._damage = f"the checkpoint of round {start.round} {error}"
                 self._checkpoints.discard(start.round, error)
                 self._control.announce(State.STARTING, checkpoints=self._checkpoints.found)
                 return False  # the peers choose again
