@@ -136,6 +136,7 @@ def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) 
     outputs = run_two(machine, tmp_path, "--local-steps", "2", TRAIN, "steps=8", "sample=0.005", "default_device")
     assert printed("weights", outputs[0]) == printed("weights", outputs[1])
     assert "2 peers: " in outputs[0]
+    assert re.search(f"memory per peer: .* on {device_type()}", (tmp_path / "machine-0.log").read_text())
 
 
 def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:
@@ -145,6 +146,7 @@ def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:
     peers = [machine(*words, "--peer", str(peer), "--save", f"{peer}.safetensors") for peer in range(2)]
     outputs = [peer.finish() for peer in peers]
     assert any("target loss 0.3 reached" in output for output in outputs), outputs
+    assert all(re.search(f"memory per peer: .* on {device_type()}", output) for output in outputs), outputs
 
 
 @pytest.mark.parametrize(("options", "syncs"), [((), 6), (("--whole-batches",), 9)])
