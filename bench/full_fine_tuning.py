@@ -42,7 +42,7 @@ PEERS: Final = 2
 def save_tiny_model(folder: Path) -> str:
     torch.manual_seed(0)
     config = AutoConfig.from_pretrained(gpt2_task.MODEL, n_layer=2, n_head=2, n_embd=16)
-    AutoModelForCausalLM.from_config(config).save_pretrained(folder)  # type: ignore[no-untyped-call]
+    AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     AutoTokenizer.from_pretrained(gpt2_task.MODEL).save_pretrained(folder)
     return str(folder)
 

@@ -181,7 +181,7 @@ def work(
         if kind == "local-sgd" and step % local_steps == 0:
             with torch.no_grad():
                 dist.all_reduce(flat.vector)
-                flat.vector /= config.peers
+                flat.vector.div_(config.peers)
         models[rank], steps[rank] = flat.vector, step
 
 
