@@ -165,7 +165,8 @@ async def test_hung_threads_are_reported_until_they_recover_and_do_not_block_sav
         await until(lambda: "trainer_hung" in peer.health.problems)
         await stop(rig, tasks)
         assert peer.health.problems, "a stop is no recovery"
-        await asyncio.wait_for(asyncio.to_thread(pack_model, peer.config, peer.replica, peer.final_model()[0], {}), 60)
+        packed = pack_model(peer.config, peer.replica, peer.final_model()[0], {})
+        await asyncio.wait_for(asyncio.to_thread(list, packed.pieces), 60)
     finally:
         may_run.set()
 

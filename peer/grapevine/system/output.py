@@ -8,9 +8,11 @@ incomplete file.
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import stat
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -99,11 +101,16 @@ class OutputFile:
             size = f"{num_bytes / 1e6:,.1f} MB"
             raise NoSpace(f"{self._option}: can't reserve {size} for {self.path}: {error.strerror}") from None
 
-    def write(self, data: memoryview) -> None:
-        """Write the data to the temporary file, and rename it to its final name. Call this only once. Raises Fatal on failure."""
+    @property
+    def is_stream(self) -> bool:
+        """Whether the file is a pipe or a device, so that an unfinished `write` can't be repeated."""
+        return self._stream is not None
+
+    def write(self, data: memoryview | Iterable[memoryview]) -> None:
+        """Write the data or its pieces to the temporary file, and rename it to its final name. Raises Fatal on failure."""
         try:
             if self._stream is not None:
-                self._stream.write(data)
+                self._stream.writelines(_pieces_of(data))
                 self._stream.close()
                 return
             self._unlock_on_windows()
@@ -165,7 +172,7 @@ def _descriptor(path: Path) -> int | None:
     return None
 
 
-def write_whole(path: Path, temporary: Path, *data: memoryview) -> None:
+def write_whole(path: Path, temporary: Path, *data: memoryview | Iterable[memoryview]) -> None:
     """Write a file atomically.
 
     Even after a power failure, it has either the old or the new content.
@@ -177,10 +184,21 @@ def write_whole(path: Path, temporary: Path, *data: memoryview) -> None:
     Raises:
         OSError: If this fails.
     """
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
-        for left in data:
+    with replacing(path, temporary) as file:
+        for left in itertools.chain.from_iterable(map(_pieces_of, data)):
             while left:
                 left = left[file.write(left) :]
+
+
+def _pieces_of(data: memoryview | Iterable[memoryview]) -> Iterable[memoryview]:
+    return [data] if isinstance(data, memoryview) else data
+
+
+@contextmanager
+def replacing(path: Path, temporary: Path) -> Iterator[IO[bytes]]:
+    """Yield the unbuffered temporary file of `write_whole`. Afterwards, cut it at its current position, and give it its final name."""
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
+        yield file
         file.truncate()
         os.fsync(file.fileno())
     temporary.replace(path)

@@ -121,8 +121,9 @@ def file_of(peer: Peer) -> State:
 
 def _file(settings: Config, replica: Replica, vector: Tensor) -> State:
     packed = pack_model(settings, replica, vector, {})
+    data = b"".join(packed.pieces)
     assert not packed.error
-    return load(packed.data.numpy().tobytes())
+    return load(data)
 
 
 async def train(settings: Config) -> list[Peer]:
