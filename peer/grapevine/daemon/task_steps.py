@@ -9,11 +9,10 @@ import asyncio
 from functools import partial
 from typing import Final
 
-import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Shapes
-from grapevine.checkpoints.snapshot import BadSnapshot, unpack
+from grapevine.checkpoints.snapshot import BadSnapshot, SnapshotBuffer
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.snapshots import Snapshots
@@ -75,11 +74,12 @@ class TaskSteps:
         self._shapes = shapes if ratio else ()
         self._driver = StepDriver(self._steps, transport, self, {}, control.state_changed.set)
         self._driver.attach(control)
+        self._driver.num_elements = runner.master.params.numel()
         if is_local:
             self._driver.small_bytes = LOCAL_BYTES
         self._done: Done | More | None = None  # the answer for which the round waits
-        self._memory: Tensor | None = None  # receives another peer's state
-        self._state: Tensor | None = None  # a received state that is yet to be loaded
+        self._memory: SnapshotBuffer | None = None  # receives another peer's state
+        self._state: SnapshotBuffer | None = None  # a received state that is yet to be loaded
         self._has_begun = False
         self._must_save = False
         self._fatal: Fatal | None = None
@@ -184,7 +184,7 @@ class TaskSteps:
         assert self._state is not None
         state, self._state = self._state, None
         try:
-            snapshot = unpack(state.numpy().tobytes())
+            snapshot = await self._runner.off_loop(state.drain)
             await self._snapshots.take_over(snapshot, snapshot.round)
         except BadSnapshot as error:
             message = f"peer {self._control.peer}: the state of another peer {error}"
@@ -195,8 +195,8 @@ class TaskSteps:
     async def allocate(self, num_bytes: int) -> Tensor:
         if num_bytes > self._snapshots.max_bytes:
             raise ValueError(f"its state has {num_bytes:,} bytes, which exceeds the size limit")
-        self._memory = torch.empty(num_bytes, dtype=torch.uint8)
-        return self._memory
+        self._memory = SnapshotBuffer(num_bytes)
+        return self._memory.content
 
     def handle(self, event: StepEvent) -> None:
         match event:

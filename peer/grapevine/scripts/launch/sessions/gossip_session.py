@@ -19,12 +19,14 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.assembly.parts import BAD_INPUT, make_schedule
+from grapevine.assembly.planning import memory_of, plan_of
 from grapevine.channel.shared_memory import take_vector
 from grapevine.checkpoints.phases import folder_of, next_run, phase_of
 from grapevine.launch.addresses import page_port
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
-from grapevine.options.config import validated
+from grapevine.options.config import Config, validated
+from grapevine.options.memory import MemoryNeed
 from grapevine.options.plan import Origins, TrainingPlan
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import PhaseModel
@@ -38,7 +40,9 @@ from grapevine.scripts.launch.sessions.earlier_phases import ModelFile, fetch_ph
 from grapevine.scripts.launch.sessions.early_ends import Absences, Needed, report
 from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.launch.sessions.session import Session
+from grapevine.scripts.launch.sessions.stop_requests import Saver
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.host_memory import host_bytes
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.wire.gossip_pb2 import Eviction
 
@@ -64,6 +68,7 @@ class _Loop:
     slot: Slot | None = None
     expected: int = 0
     steps: int = 0
+    loaded_in: float = 0.0
     evictions: tuple[Eviction, ...] = ()
 
 
@@ -73,7 +78,7 @@ class GossipSession(Session):
             request = request._replace(run_seed=seed_for(Path(request.checkpoint)))
         super().__init__(request, stopped)
         self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
-        self._shown: set[TrainingPlan] = set()
+        self._shown: set[TrainingPlan | MemoryNeed] = set()
         self._absences, self._have_stepped = Absences(request), set[int]()
         self._finals: dict[SendPhase, ModelFile] = {}
 
@@ -123,7 +128,9 @@ class GossipSession(Session):
 
     async def _follow(self, loop: _Loop, options: Mapping[str, object]) -> None:
         """Serve all phases of a loop. Raises Fatal."""
+        began = time.monotonic()
         while isinstance(model := await loop.script.request(), PhaseModel):
+            loop.loaded_in = loop.loaded_in or time.monotonic() - began
             file = ModelFile(model.path)
             vector = take_vector(Path(model.path), model.num_elements)
             self._have_stepped.add(loop.number)
@@ -171,6 +178,18 @@ class GossipSession(Session):
             for message in plan.warnings:
                 print_warning(message)
 
+    def _show_memory(self, config: Config, peer: int, model: PhaseModel) -> None:
+        """Print the estimate before the daemon allocates its vectors, and warn if the peers of this host can't fit."""
+        plan = plan_of(config, decided={"mix_gradients": model.mix_gradients, "mix_moments": model.mix_moments})
+        frozen = sum(each.num_bytes for each in model.frozen)
+        footprint = model.footprint._replace(trained=model.num_elements, frozen_bytes=frozen)
+        need = memory_of(config, footprint, plan, make_schedule(config), peer)
+        if need not in self._shown:
+            self._shown.add(need)
+            print_notice(need.describe())
+            for message in need.shortages(footprint.device_bytes, host_bytes(), on_host=self._request.num_loops):
+                print_warning(message)
+
     async def _train(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
         """Run the peer of a phase, and return how the phase ended."""
         number, script = loop.number, loop.script
@@ -178,8 +197,10 @@ class GossipSession(Session):
         until = time.monotonic() + config.start_timeout
         if config.checkpoint is not None:
             config = config.model_copy(update={"checkpoint": folder_of(config.checkpoint, loop.phase)})
+        if not number:
+            self._show_memory(config, slot.number, model)
         make = partial(GossipPeer, script=script, model=model, vector=vector, is_stopped=self._is_stopped)
-        async with open_peer(slot._replace(config=config, begins=True), make) as peer:
+        async with open_peer(slot._replace(config=config, begins=True), make, loaded_in=loop.loaded_in) as peer:
             if loop.phase > 1:  # until now, the connection has referred to the last peer and its vectors
                 gc.collect()
 
@@ -190,7 +211,7 @@ class GossipSession(Session):
 
             def joined() -> None:
                 self._show(peer.parts.algorithm.state.plan)
-                self._stops.savers[number] = peer.save_soon
+                self._stops.savers[number] = Saver(peer.save_soon, peer.checkpoint_seconds)
                 buffers = {each.member.loop.private for each in peer.control.coordination.members.held.values()}
                 script.send(self._join(number, slot, peer)._replace(has_other_buffers=len(buffers) > 1))
 
