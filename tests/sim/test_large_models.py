@@ -46,7 +46,7 @@ def lost_edges(simulation: Simulation) -> Counter[int]:
     ],
 )
 def test_nothing_times_out(algorithm: str, step_seconds: float, options: dict[str, object], tmp_path: Path) -> None:
-    simulation = play(tmp_path, algorithm=algorithm, chunk_seconds=step_seconds / BATCH, **options)
+    simulation = play(tmp_path, SLOW, algorithm=algorithm, chunk_seconds=step_seconds / BATCH, **options)
     assert not any(timeouts(simulation))
     assert not lost_edges(simulation)
     assert simulation.rounds >= ROUNDS

@@ -24,7 +24,7 @@ from tests.virtual.trainer import in_virtual_time
 @in_virtual_time
 async def test_a_batch_that_advances_is_not_cut(algorithm: str) -> None:
     options = {"peers": 3, "algorithm": algorithm, "closing": "barrier", "chunks": 8, "batch_size": 8, "max_rounds": 2}
-    async with running(**options, chunk_seconds=0.25, straggler=("0=4x",), round_timeout=3.0) as cluster:
+    async with running(None, **options, chunk_seconds=0.25, straggler=("0=4x",), round_timeout=3.0) as cluster:
         peers = await ended(cluster, seconds=40)
     assert [peer.totals.samples for peer in peers] == [16] * 3
     assert not any(peer.totals.rounds_by_reason.get("timeout") for peer in peers)
