@@ -12,11 +12,11 @@ import torch
 from torch import nn
 
 from grapevine.channel.shared_memory import remove_file, take_bytes
+from grapevine.checkpoints import state_files
 from grapevine.checkpoints.packing import PIECE_BYTES
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.scripts.channel import state_files
+from grapevine.checkpoints.state_files import StateWriter, move_to_file, take_state
 from grapevine.scripts.channel.gossip import MixedModel
-from grapevine.scripts.channel.state_files import StateWriter, move_to_file, take_state
 from grapevine.scripts.daemon import script_saving
 from grapevine.scripts.gossip.daemon.script_link import WAITING_STATE_SECONDS, ScriptLink
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector

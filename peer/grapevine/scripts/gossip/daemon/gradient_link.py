@@ -15,10 +15,10 @@ from typing import Any
 from torch import Tensor
 
 from grapevine.checkpoints.snapshot import unpack_tree
+from grapevine.checkpoints.state_files import move_to_file
 from grapevine.daemon.peer import Peer
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.scripts.channel.gossip import GradientReady, MixedModel, StepsReport
-from grapevine.scripts.channel.state_files import move_to_file
 from grapevine.scripts.gossip.daemon.gradient_log import AFTER
 from grapevine.scripts.gossip.daemon.gradient_ring import GradientRing
 from grapevine.scripts.gossip.daemon.gradient_trainer import GradientTrainer

@@ -18,6 +18,7 @@ from typing import Any, Final
 from torch import Tensor
 
 from grapevine.balancing.shards import ShardAssignment, ShardRange
+from grapevine.checkpoints.state_files import move_to_file
 from grapevine.daemon.control_links import Change
 from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.daemon.peer import Peer
@@ -28,7 +29,6 @@ from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.scripts.channel.connection import Message
 from grapevine.scripts.channel.gossip import OLD_RUN, MeanReply, MeanRequest, MixedModel, ReportRequest, StepsReport
 from grapevine.scripts.channel.messages import Finish, SaveState
-from grapevine.scripts.channel.state_files import move_to_file
 from grapevine.scripts.gossip.daemon.interim_means import InterimMeans, Replica
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_end import STUCK_SECONDS, ScriptEnd, all_loops, other_loops

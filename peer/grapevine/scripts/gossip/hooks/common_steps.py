@@ -8,8 +8,8 @@ from typing import Any, Final
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
+from grapevine.checkpoints.state_files import StateWriter
 from grapevine.scripts.channel.gossip import GradientReady, MixedModel
-from grapevine.scripts.channel.state_files import StateWriter
 from grapevine.scripts.gossip.hooks.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import WITH_MEAN

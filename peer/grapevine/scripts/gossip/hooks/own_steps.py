@@ -17,8 +17,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
+from grapevine.checkpoints.state_files import StateWriter
 from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient
-from grapevine.scripts.channel.state_files import StateWriter
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.model_vector import are_equal
 from grapevine.scripts.gossip.hooks.participant import Participant

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
+from grapevine.checkpoints.state_files import StateWriter
 from grapevine.members.loop_progress import MAX_RATES
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
@@ -31,7 +32,6 @@ from grapevine.scripts.channel.gossip import (
     WritingState,
 )
 from grapevine.scripts.channel.messages import SaveState, StateWritten
-from grapevine.scripts.channel.state_files import StateWriter
 from grapevine.scripts.gossip.hooks.base_settings import SettingsHistory
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle

@@ -14,8 +14,8 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.checkpoints.packing import pieces_of
 from grapevine.checkpoints.snapshot import BadSnapshot, Tree, unpack_tree
+from grapevine.checkpoints.state_files import StateWriter, take_state
 from grapevine.scripts.channel.gossip import MixedModel
-from grapevine.scripts.channel.state_files import StateWriter, take_state
 from grapevine.scripts.gossip.hooks.model_vector import ModelVector
 from grapevine.scripts.gossip.hooks.provenance import Provenance
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
