@@ -57,9 +57,9 @@ def need_of(model: Footprint, **options: Any) -> MemoryNeed:
         (GPU, {"closing": "barrier"}, (20, 16, 8)),
         (GPU, {"local_steps": 4}, (20, 22, 8)),
         (GPU, {"mix_gradients": True, "partition": "sorted"}, (20, 34, 8)),
-        (CPU, {"task": SCRIPT, "mix_gradients": False}, (0, 42, 4)),
-        (GPU, {"task": SCRIPT, "mix_gradients": False, **SAVES}, (16, 26, 4)),
-        (GPU, {"task": SCRIPT, "mix_gradients": True}, (16, 46, 4)),
+        (CPU, {"task": SCRIPT, "mix_gradients": False}, (0, 46, 4)),
+        (GPU, {"task": SCRIPT, "mix_gradients": False, **SAVES}, (16, 30, 4)),
+        (GPU, {"task": SCRIPT, "mix_gradients": True}, (16, 50, 4)),
     ],
 )
 def test_bytes_per_parameter(model: Footprint, options: dict[str, Any], expected: tuple[int, int, int]) -> None:

@@ -165,7 +165,7 @@ def _of_task(model: Footprint, plan: TrainingPlan, options: Mapping[str, Any]) -
 
 def _of_script(model: Footprint, plan: TrainingPlan, options: Mapping[str, Any]) -> tuple[float, float]:
     """Return the bytes of the script's own loop, and those that Grapevine adds on the host."""
-    vectors = 3.0  # the shared one, the daemon's model, and one for the update
+    vectors = 4.0  # the shared one, the daemon's model, the update, and about one for buffers in flight
     vectors += _steps_locally(plan, options) + 2.15 * bool(plan.mix_moments) + bool(plan.mix_gradients)
     loop = 2 * model.weight_bytes + model.frozen_bytes + model.largest_bytes + model.state_bytes
     return loop, 4 * model.trained * vectors
