@@ -9,6 +9,7 @@ import json
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -39,6 +40,16 @@ def snapshot() -> Snapshot:
         edges={3: [torch.randn(5), 17]},
         algorithm={"velocity": torch.randn(5), "loss": float("inf"), "mask": torch.tensor([True, False, True])},
     )
+
+
+@pytest.mark.parametrize(
+    ("parts", "number"), [({}, 1), ({"task_state": {"a": 1}}, 2), ({"optimizer": {"names": ""}}, 3)]
+)
+def test_a_snapshot_has_the_lowest_format_that_it_needs(parts: dict[str, Any], number: int) -> None:
+    packed = replace(snapshot(), **parts).pack().numpy().tobytes()
+    header = json.loads(packed[8 : 8 + int.from_bytes(packed[:8], "little")])
+    assert header["__metadata__"]["format"] == str(number)
+    assert unpack(packed).round == 7
 
 
 def test_a_snapshot_is_a_safetensors_file_and_is_read_completely() -> None:

@@ -42,9 +42,10 @@ class Deep(Plain):
 
 class Halves(Deep):
     def model(self) -> nn.Module:
-        model = super().model()
+        model: Any = super().model()
         model[1].bfloat16().register_forward_pre_hook(lambda _, inputs: inputs[0].bfloat16())
         model[1].register_forward_hook(lambda _, __, outputs: outputs.float())
+        assert isinstance(model, nn.Module)
         return model
 
 
@@ -76,7 +77,8 @@ class Own(Deep):
     kind: Any = Greedy
 
     def optimizer(self, parameters: Mapping[str, nn.Parameter], name: str, lr: float) -> torch.optim.Optimizer:
-        return self.kind(parameters.values(), lr)
+        optimizer: torch.optim.Optimizer = self.kind(parameters.values(), lr)
+        return optimizer
 
 
 class OwnForCpu(Own):

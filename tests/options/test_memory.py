@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, cast
 
 import pytest
 import torch
@@ -120,7 +120,7 @@ def test_a_footprint_follows_the_dtypes_and_the_optimizers() -> None:
         ([torch.optim.Adam([half], amsgrad=True), torch.optim.SGD([full], momentum=0.9)], (640, False)),
         ([torch.optim.RMSprop([half, full])], (480, True)),
     ]:
-        assert script_footprint([half, full], optimizers)[4:6] == expected
+        assert script_footprint([half, full], cast(Any, optimizers))[4:6] == expected
 
 
 def test_a_peer_warns_before_its_first_pass(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:

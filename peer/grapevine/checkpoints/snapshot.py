@@ -31,8 +31,9 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.system.version import __version__
 
 #: The number of the file format, which each file contains. Increase it with a change after which earlier versions of Grapevine would read
-#: new files incorrectly. Format 2 adds `task_state`; a snapshot without it still has format 1.
-FORMAT: Final = 2
+#: new files incorrectly. Format 2 adds `task_state`. In format 3, a script's state lacks the weights that `model` has.
+#: A snapshot gets the lowest format that it needs.
+FORMAT: Final = 3
 #: `examine` verifies the checksum of files up to this size.
 EXAMINED_BYTES: Final = 256 << 20
 
@@ -102,7 +103,7 @@ class Snapshot:
         tree = _without_tensors({name: getattr(self, name) for name in names}, "", tensors)
         metadata = {
             "grapevine": __version__,
-            "format": str(FORMAT if self.task_state else 1),
+            "format": str(3 if "names" in self.optimizer else 2 if self.task_state else 1),
             "snapshot": json.dumps(tree),
         }
         return FileLayout(tensors, metadata, checksum=checksum)

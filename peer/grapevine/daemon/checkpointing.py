@@ -209,7 +209,7 @@ class Checkpointing:
             elsewhere: Returns the size of the copies of the state that other peers are still receiving.
         """
         loop = asyncio.get_running_loop()
-        began, stopped = loop.time(), loop.create_future()
+        began, copy_began, stopped = loop.time(), math.inf, loop.create_future()
 
         def start(content: Tensor | Spool, round: int, samples_clock: int) -> None:
             self.last_round, self._write_by = round, loop.time() + WRITE_SECONDS + self.health.write_seconds
@@ -227,7 +227,6 @@ class Checkpointing:
                 small.append((content, snapshot.round, snapshot.samples_clock))
 
         small: list[tuple[Tensor, int, int]] = []
-        copy_began = math.inf
         try:
             await take(consume)
         finally:

@@ -23,6 +23,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
@@ -380,7 +381,7 @@ class Snapshots:
             return snapshot
         model = self._parts.replica.model
         dim = model.layout.dim
-        params = self._runner.master.params
+        params = torch.empty(dim, dtype=torch.float32, device="meta")
         size = dim - sum(offset.numel() for _, offset in model.layout.offsets(params))
         if not _fits(snapshot.model, params[:size]):
             return snapshot  # padding would hide that it has another model

@@ -85,7 +85,7 @@ class Layout:
     def without(self, parameters: Collection[str]) -> Layout:
         """Return the layout of a vector that lacks these parameters."""
         kept = [each for each in zip(self.names, self.shapes, self.dtypes, strict=True) if each[0] not in parameters]
-        names, shapes, dtypes = (tuple(each[i] for each in kept) for i in range(3))
+        names, shapes, dtypes = zip(*kept, strict=True) if kept else ((), (), ())
         num_params = sum(map(math.prod, shapes)) - self.num_buffers
         return replace(self, names=names, shapes=shapes, dtypes=dtypes, num_params=num_params)
 

@@ -627,7 +627,7 @@ def blocks_beside(target: Tensor, source: Tensor) -> Iterator[tuple[Tensor, Tens
     if target.device == source.device:
         yield target, source
         return
-    for mine, theirs in zip(target.split(DEVICE_BLOCK), source.split(DEVICE_BLOCK), strict=True):
+    for mine, theirs in zip(torch.split(target, DEVICE_BLOCK), torch.split(source, DEVICE_BLOCK), strict=True):
         yield mine, theirs.to(target.device)
 
 

@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 
+import torch
 from torch import Tensor
 
 from grapevine.gossip.core.algorithm import blocks_beside
@@ -108,4 +109,4 @@ def norm(parts: Iterable[Tensor]) -> float:
 
 
 def _blocks(part: Tensor) -> Iterable[Tensor]:
-    return (part,) if part.numel() <= MAX_DOT else part.split(MAX_DOT)
+    return (part,) if part.numel() <= MAX_DOT else torch.split(part, MAX_DOT)
