@@ -7,6 +7,7 @@ killed, and rejoins with the model of a neighbour. Then they compute the final m
 
 A figure is the largest peak of any peer, minus that of the same run with a tiny model. Buffers of a fixed size that only a large model
 fills still count, so the figures fall with the size of the model. The peaks are sampled, except that of the fake device.
+The fake device has only the memory of the goal. With more, a peer keeps a second gradient whenever a pass outlasts its round.
 The stops of checkpoints are given for an interval of 30 s. The default interval is never shorter, and grows with the stops.
 
 It needs Linux, root, and the Debian package iproute2. 100M parameters need about 16 GB.
@@ -59,11 +60,12 @@ class Setup:
     mbit: int = 0
     seconds: float = 0.0
     options: str = ""
+    device_bytes: float = math.inf  # the memory of the fake device, per parameter
 
     def environment(self) -> list[str]:
         path = ":".join(map(str, (ROOT, ROOT / "peer", ROOT / "topology", HERE / "workloads")))
         words = ["env", f"PYTHONPATH={path}", f"PARAMETERS={self.parameters}"]
-        words.append("PYTHONDONTWRITEBYTECODE=")
+        words += ["PYTHONDONTWRITEBYTECODE=", f"FAKE_MB={self.device_bytes * self.parameters / 1e6}"]
         return words + ["DEVICE=fake", "MALLOC_MMAP_THRESHOLD_=65536"] * (self.row == "fake")
 
     def command(self, peer: int) -> list[str]:
@@ -115,6 +117,8 @@ def _peaks(peers: WatchedPeers) -> Peaks:
     if fake := [json.loads(file.read_text()) for file in peers.folder.rglob("fake-*.json")]:
         peaks.measured = {place: max(each[place] for each in fake) for place in ("device", "host")}
     for peer in peers.started:
+        if peer.events("optimizer-on-host"):
+            raise SystemExit("the optimizer has left the device; raise --device-bytes")
         for phase, size in peer.memory.phases.items():
             peaks.phases[phase] = max(peaks.phases.get(phase, 0), size)
         peaks.stops += [each["stop_seconds"] for each in peer.events("checkpoint") if "stop_seconds" in each]
@@ -227,6 +231,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--only", nargs="+", choices=list(LINES), default=list(LINES), help="measure only these rows")
     parser.add_argument("--mbit", type=int, help="the bandwidth; by default 250 at 10M parameters, and 790 at 100M")
     parser.add_argument("--seconds", type=float, help="a task's training; by default 28 at 10M, and 127 at 100M")
+    parser.add_argument("--device-bytes", type=float, default=21, help="the fake device's memory per parameter, or inf")
     parser.add_argument("--options", default="", help="further options of the peers")
     parser.add_argument("--logs", type=Path, help="keep the logs of the peers in this folder")
     given = parser.parse_args(arguments)
@@ -237,9 +242,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for count in given.parameters:
         scale = math.sqrt(count / 10e6)
         for row in given.only:
-            setup = Setup(
-                row, int(count), given.mbit or round(250 * scale), given.seconds or 17 + 1.1e-6 * count, given.options
-            )
+            mbit, seconds = given.mbit or round(250 * scale), given.seconds or 17 + 1.1e-6 * count
+            setup = Setup(row, int(count), mbit, seconds, given.options, given.device_bytes)
             for title, *cells in lines(setup, given.logs):
                 print(f"| {title} | {count / 1e6:g}M | {' | '.join(cells)} |", flush=True)
 

@@ -85,6 +85,25 @@ class OwnForCpu(Own):
     kind = ForCpu
 
 
+class Hungry(Greedy):
+    """Needs the most memory before its first parameter, so its second step has a higher peak than its first one."""
+
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        torch.empty(SIZE, device=self.param_groups[0]["params"][0].device)
+        super().step()
+
+
+class OwnHungry(Own):
+    kind = Hungry
+
+
+class HungryHook(Deep):
+    def before_optimizer_step(self, params: Mapping[str, nn.Parameter]) -> None:
+        for param in params.values():
+            param.mul_(0.999)
+        torch.empty(SIZE, device=param.device)
+
+
 class Held(Own):
     def model(self) -> nn.Module:
         self.net = super().model()
@@ -185,7 +204,7 @@ def check_bfloat16_parameters_keep_small_updates() -> None:
 
 
 def check_an_optimizer_that_does_not_fit_loses_no_step() -> None:
-    for task, memory in (("Deep", 18), ("Own", 18), ("Held", 18), ("OwnForCpu", math.inf)):
+    for task, memory in {"Deep": 18, "Held": 18, "OwnForCpu": math.inf, "OwnHungry": 22, "HungryHook": 22}.items():
         run = train(task, memory=memory, restarts=task == "Deep")
         assert (run.place, run.events) == (DEVICE.type, ["optimizer-on-host"]), (task, run)
         assert_equal(run, task)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 
 import torch
 
@@ -30,6 +31,9 @@ def task_memory(
     trained = [each for each in module.parameters() if each.requires_grad]
     frozen = [*(each for each in module.parameters() if not each.requires_grad), *module.buffers()]
     model, is_own = footprint_of(trained, frozen, device), overrides(replica.task, "optimizer")
+    uses = Counter(id(each) for _, each in module.named_parameters(remove_duplicate=False))
+    tied = [3 * each.nbytes for each in trained if uses[id(each)] > 1]  # autograd holds two gradients and their sum
+    model = model._replace(largest_bytes=max([model.largest_bytes, *tied]))
     count = OPTIMIZER_STATES["adam"] if is_own else OPTIMIZER_STATES.get(config.optimizer, 0)
     model = model._replace(state_bytes=4 * count * model.trained, is_state_assumed=is_own)
     return memory_of(config, model, plan, schedule, peer)

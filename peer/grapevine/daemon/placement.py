@@ -11,6 +11,7 @@ import torch
 from grapevine.assembly.planning import plan_of
 from grapevine.daemon.trainer_choice import local_peers
 from grapevine.options.config import Config
+from grapevine.options.memory import size_text
 from grapevine.options.plan import Workload
 from grapevine.system.logs import event
 from grapevine.training.devices import CPU, device_of_peer, free_bytes, has_streams, is_out_of_memory
@@ -44,9 +45,9 @@ def place_of_model(config: Config, peer: int, replica: Replica, try_pass: Callab
     if free >= (num_sharing - 1) * PEER_VECTORS * size and _fits(model, try_pass):
         return device
     log.warning(
-        "peer %d: %s has no room for a second copy of the model, so the optimizer runs on the host. Each step copies %.3g GB between "
+        "peer %d: %s has no room for a second copy of the model, so the optimizer runs on the host. Each step copies %s between "
         "them, and takes some seconds per billion parameters; to avoid this, use activation checkpointing, or a device with more memory",
-        *(peer, device, 2 * size / 1e9),
+        *(peer, device, size_text(2 * size)),
         extra=event("optimizer-on-host", bytes=2 * size),
     )
     return CPU

@@ -1,8 +1,8 @@
 """Moves an optimizer's state and its steps from an accelerator to the host if the memory runs out. No step is lost.
 
-An arbitrary optimizer can fail after it has changed some parameters. So its tensors are backed up on the host during the first step, and
-whenever the device has less free memory than after a successful step. The built-in optimizers need no backup, because they allocate all
-memory before they change a value.
+An arbitrary optimizer can fail after it has changed some parameters. So its tensors are backed up on the host until a step has
+succeeded with its complete state, and whenever the device has less free memory than then. The built-in optimizers need no backup, because
+they allocate all memory before they change a value. Nor does a task's step hook, in which only the failed operator is repeated.
 """
 
 from __future__ import annotations
@@ -10,12 +10,15 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
-from typing import Final
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any, Final
 
 from torch import Tensor
 
+from grapevine.options.memory import size_text
 from grapevine.system.logs import event
+from grapevine.system.torch_internals import TorchDispatchMode
 from grapevine.training.devices import CPU, free_bytes, is_out_of_memory
 from grapevine.training.references import tensors_in
 from grapevine.training.rollback import Rollback, storage_of
@@ -68,9 +71,16 @@ class HostFallback:
             else:
                 raise
             return False
-        if needs_backup:
-            self._enough_bytes = min(free, free_bytes(device), AMPLE_VECTORS * size) - TOLERANCE * size
+        # If the state has grown, the next step can have a higher peak.
+        if needs_backup and (left := free_bytes(device)) >= min(free - TOLERANCE * size, AMPLE_VECTORS * size):
+            self._enough_bytes = min(free, left, AMPLE_VECTORS * size) - TOLERANCE * size
         return True
+
+    def making_room(self, optimizer: Optimizer) -> AbstractContextManager[object]:
+        """Return a context in which an operator that runs out of memory moves the optimizer to the host, and is repeated."""
+        if self.is_on_host or not 0 < free_bytes(self._vector.device) < AMPLE_VECTORS * self._vector.nbytes:
+            return nullcontext()
+        return _Retry(partial(self.move_to_host, optimizer))
 
     def _back_up(self, optimizer: Optimizer) -> Callable[[], None]:
         """Copy all that a step may change to the host. Return a function that restores it."""
@@ -99,10 +109,10 @@ class HostFallback:
         self.is_on_host = True
         self._move_state(optimizer)
         log.warning(
-            "the optimizer can't run on %s, usually for lack of memory, so it continues on the host. Each step now copies %.3g GB "
-            "between them, and runs on the CPU, which takes some seconds per billion parameters; to avoid this, use a smaller batch, "
-            "activation checkpointing, or an optimizer with less state",
-            *(self._vector.device, 3 * self._vector.nbytes / 1e9),
+            "the optimizer can't run on %s, usually for lack of memory, so it continues on the host. Each step now copies %s "
+            "between them, and runs on the CPU, which takes some seconds per billion parameters; to avoid this, use activation "
+            "checkpointing, or an optimizer with less state",
+            *(self._vector.device, size_text(3 * self._vector.nbytes)),
             extra=event("optimizer-on-host", bytes=3 * self._vector.nbytes),
         )
         return True
@@ -129,6 +139,28 @@ class HostFallback:
             for param, place, gradient in places:
                 param.grad, param.data = None, place
                 param.grad = gradient
+
+
+class _Retry(TorchDispatchMode):
+    """Repeats an operator that has run out of memory, if a function can make room for it."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, make_room: Callable[[], bool]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._make_room = make_room
+
+    def _dispatch(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
+        try:
+            return operator(*args, **options or {})
+        except RuntimeError as error:
+            if not (is_out_of_memory(error) and self._make_room()):
+                raise
+        return operator(*args, **options or {})
+
+
+# torch would wrap a method with this name in a function that imports the compiler, which takes seconds.
+_Retry.__torch_dispatch__ = _Retry._dispatch  # type: ignore[method-assign,assignment]
 
 
 def _parameters(optimizer: Optimizer) -> list[Tensor]:

@@ -266,7 +266,8 @@ class MasterOptimizer:
         """Let the task change the gradient. It may also replace a `.grad`, or set it to None. Return the parameters without one."""
         self._attach(gradient, unused)
         given = {name: param.grad for name, param in self._named.items()}
-        with explained(f"before_optimizer_step() of task {self._task.name!r} failed"):
+        room = nullcontext() if self._fallback is None else self._fallback.making_room(self._optimizer)
+        with explained(f"before_optimizer_step() of task {self._task.name!r} failed"), room:
             self._task.before_optimizer_step(dict(self._named))
         self._view.keep_assignments()
         unused = {name for name, param in self._named.items() if param.grad is None}

@@ -500,6 +500,6 @@ class Accumulator:
         """Drop the gradient that is being computed, and all gradients that `close` has not returned, because the run ends."""
         self.abandon_in_flight()
         self._samples["abandoned"] += self.pending_samples
-        self._pending, self._sum = _Pending(), None
+        self._pending, self._sum, self._published = _Pending(), None, None
         if self._spreader is not None:
             self._spreader.clear()

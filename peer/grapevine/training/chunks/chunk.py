@@ -253,6 +253,8 @@ class LocalGradientWorker:
             if may_make_room and (warning or size == 1):
                 may_make_room = False
                 if self.make_room():
+                    if self._max_samples < math.inf:
+                        log.info("whole batches are tried again, because the optimizer has left the device")
                     self._max_samples = math.inf
                     continue
             if size > 1:

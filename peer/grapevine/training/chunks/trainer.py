@@ -211,7 +211,7 @@ class Trainer:
             if self._planner.stop_splitting():
                 self._gradient_worker.part_samples = self._chunk_samples
         log.warning(
-            "a second gradient does not fit, so this peer contributes only whole batches. As a straggler, it counts in fewer rounds",
+            "the device has no memory for a second gradient, so each batch is one pass. That costs speed only if this peer falls behind",
             extra=event("one-gradient"),
         )
 
@@ -239,6 +239,8 @@ class Trainer:
         if is_stuck := self._thread.is_alive():
             abandon(self._thread)
             release_generators()
+        elif isinstance(self._gradient_worker, LocalGradientWorker):
+            self._gradient_worker.free_gradient()  # the final mean needs the memory
         return not is_stuck
 
     def take_part(self, position: int, num_samples: int) -> None:
