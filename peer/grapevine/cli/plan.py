@@ -64,7 +64,7 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int, p
         return
     _print(console, shown.rows, shown.draw())
     if need:
-        console.print(f"\nwith D-PSGD or MATCHA and {config.optimizer}, {need.describe()}", soft_wrap=True)
+        console.print(f"\nD-PSGD or MATCHA with {config.optimizer}, {need.describe()}", soft_wrap=True)
 
 
 class _Shown(NamedTuple):
