@@ -77,7 +77,7 @@ def test_the_error_names_an_unsupported_value() -> None:
 
 def test_a_file_of_a_newer_version_is_refused() -> None:
     packed = snapshot().pack().numpy().tobytes().replace(b'"format": "1"', b'"format": "9"')
-    with pytest.raises(BadSnapshot, match="only reads formats up to 2; update Grapevine"):
+    with pytest.raises(BadSnapshot, match="only reads formats up to 3; update Grapevine"):
         unpack(packed)
 
 

@@ -41,6 +41,7 @@ from grapevine.options.config import Config
 from grapevine.options.request import CHECKPOINT_AT_STOP_SECONDS
 from grapevine.security.keyring import is_local
 from grapevine.system import stopping
+from grapevine.system.allocator import release_free_memory
 from grapevine.system.event_loop import Interrupted, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
@@ -243,6 +244,8 @@ class Peer(BasePeer):
     async def _train(self) -> None:
         control, trainer, task_steps = self.control, self.parts.trainer, self._task_steps
         self._checkpoints.begin(self.parts.algorithm.state.samples_clock, is_late=self._joining.is_late)
+        if self._joining.resumed:
+            release_free_memory()  # that of the snapshot
         self._announce_training()
         self.runner.interpreter.origin = time.monotonic()
         trainer.begin()

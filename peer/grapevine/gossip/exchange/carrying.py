@@ -21,6 +21,7 @@ a copy of the sent vector. A peer with L links starts an exchange only while few
 from __future__ import annotations
 
 import math
+import mmap
 from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
@@ -37,6 +38,8 @@ from grapevine.wire.slice_header import SliceHeader
 
 #: A healthy neighbour answers an exchange that it has not planned within this many of its rounds.
 ANSWER_ROUNDS: Final = 3
+#: A buffer of this size has its own pages. malloc would keep those of all the smaller buffers that growing slices leave behind.
+MAPPED_BYTES: Final = 1 << 20
 
 
 @dataclass(slots=True, eq=False)
@@ -260,8 +263,14 @@ class CarriedExchanges:
                 return self.buffers[at]
         if free:
             del self.buffers[free[0]]
-        self.buffers.append(torch.empty(num_bytes, dtype=torch.uint8))
+        self.buffers.append(_new_buffer(num_bytes))
         return self.buffers[-1]
+
+
+def _new_buffer(num_bytes: int) -> Tensor:
+    if num_bytes < MAPPED_BYTES:
+        return torch.empty(num_bytes, dtype=torch.uint8)
+    return torch.frombuffer(mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY), dtype=torch.uint8)
 
 
 def _shaped(buffer: Tensor, like: Tensor) -> Tensor:
