@@ -62,7 +62,9 @@ class Host:
         self.fault_watch = SimpleNamespace(summary=list)
         self.health = SimpleNamespace(watch=lambda name, work: None)
         final = Validation(1, 0, "mean", 40, 320, 1.0, 0.25, None, (("F1", 0.5),))
-        self.validator = SimpleNamespace(listeners=[], described_best=lambda: None, validate_final=lambda *_: final)
+        self.validator = SimpleNamespace(
+            listeners=[], best_model=SimpleNamespace(described=lambda: None), validate_final=lambda *_: final
+        )
         self.runner = SimpleNamespace(master=SimpleNamespace(rounds=40))
         self.stopped = asyncio.Event()
         self.config, self.edge_advice = validated({}), str

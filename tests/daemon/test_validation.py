@@ -216,7 +216,7 @@ async def test_the_best_model_survives_a_resume(resume: str, tmp_path: Path) -> 
 @in_virtual_time
 async def test_every_host_gets_the_best_model(limit: dict[str, Any], tmp_path: Path) -> None:
     run = Running(peers=5, monitor="loss", eval_steps=10, folder=tmp_path, **limit)
-    with mock.patch("grapevine.daemon.best_copy.PIECE_BYTES", 200):
+    with mock.patch("grapevine.daemon.best_model.PIECE_BYTES", 200):
         await run.rig.run()
     best = min(each.loss for each in run.seen[0])
     assert [loss_of_file(tmp_path / f"{i}.best") for i in range(5)] == pytest.approx([best] * 5, rel=1e-5)
@@ -225,7 +225,7 @@ async def test_every_host_gets_the_best_model(limit: dict[str, Any], tmp_path: P
 
 @in_virtual_time
 async def test_a_host_refuses_a_best_model_that_is_too_large(tmp_path: Path) -> None:
-    with mock.patch("grapevine.daemon.validation.FILE_BYTES", 0):
+    with mock.patch("grapevine.daemon.best_model.FILE_BYTES", 0):
         run = Running(peers=2, monitor="loss", eval_steps=5, max_rounds=12, folder=tmp_path)
     await run.rig.run()
     assert os.listdir(tmp_path) == ["0.best"]
@@ -274,7 +274,7 @@ async def test_private_sites_get_the_best_model_by_the_test_set_of_peer_0(tmp_pa
     run = Running(partition="own", monitor="loss", eval_steps=4, max_rounds=7, folder=tmp_path)
     await run.rig.run()
     validator(run.peers[1]).validate_final(torch.tensor([0.5, 1, 1.5, 2, 2.5, 3, 0]), 7, 168, bool)  # the optimum
-    best = [validator(peer).described_best() or {} for peer in run.peers]
+    best = [validator(peer).best_model.described() or {} for peer in run.peers]
     assert {(each["round"], each["peer"]) for each in best} == {(7, 0)}
     assert [loss_of_file(Path(each["path"])) for each in best] == pytest.approx([best[0]["value"]] * 3, rel=1e-5)
 
@@ -296,7 +296,7 @@ async def test_the_patience_of_a_resumed_run_has_its_new_intervals(tmp_path: Pat
     await first.rig.run()
     second = Running(peers=2, early_stopping_patience=10, eval_steps=2, checkpoint=tmp_path)
     await second.rig.run()
-    assert second.seen[0][-1].round - (validator(second.peers[0]).described_best() or {})["round"] in (20, 21)
+    assert second.seen[0][-1].round - (validator(second.peers[0]).best_model.described() or {})["round"] in (20, 21)
 
 
 @pytest.mark.parametrize(

@@ -152,7 +152,7 @@ async def _run(
         if results.fatal is None and has_model:
             await _check_final_loss(peer, results, reporter)
         final = await _validate_final(peer, results, reporter) if results.fatal is None and has_model else None
-        results.best = await asyncio.to_thread(peer.validator.described_best)
+        results.best = await asyncio.to_thread(peer.validator.best_model.described)
         report = {
             **summary.as_dict(),
             "seconds_to_target": results.seconds_to_target,

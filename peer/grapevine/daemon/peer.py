@@ -15,7 +15,7 @@ from torch import Tensor
 
 from grapevine.assembly.parts import has_replicas, has_sites, make_round_settings, max_rounds, num_train_samples
 from grapevine.daemon.base_peer import AddressBook, BasePeer, BoundPorts
-from grapevine.daemon.best_copy import QUESTION as OF_BEST
+from grapevine.daemon.best_model import QUESTION as OF_BEST
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.joining import JoiningWithState
 from grapevine.daemon.partition_watch import PartitionWatch
@@ -213,7 +213,8 @@ class Peer(BasePeer):
         )
         validator.rests, self.monitor.validation = self.monitor.rests, lambda: validator.shown
         end.before_final = validator.before_final
-        self.answer = lambda question: (validator if question.startswith(OF_BEST) else end.final_state).answer(question)
+        best = validator.best_model
+        self.answer = lambda question: (best if question.startswith(OF_BEST) else end.final_state).answer(question)
         self.health.watch("evaluation", validator.current_work)
         return validator
 

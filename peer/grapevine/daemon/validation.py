@@ -4,7 +4,7 @@ One peer, usually that with the lowest id, evaluates the model of the run on the
 peers show the same values. That model is the mean of all replicas, or the peer's own replica if the algorithm has only one model. The
 other peers keep training. If that peer is lost, the next one takes over.
 
-With `--monitor`, the same peer saves each model that is the best so far, and the others copy the last one at the end (best_copy.py).
+With `--monitor`, the same peer saves each model that is the best so far, and the others copy the last one at the end (best_model.py).
 For early stopping, it declares the last evaluated model the final one, which ends the training of all peers (task_end.py).
 """
 
@@ -18,22 +18,19 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
-from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 from torch import Tensor
 
 from grapevine.assembly.parts import parameter_server_of
-from grapevine.daemon import best_copy
+from grapevine.daemon.best_model import BestModel
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.task_end import TaskEnd
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.outcome import Outcome
 from grapevine.members.records import State
-from grapevine.members.validation import MEAN, REPLICA, Best, Monitor, Validation
+from grapevine.members.validation import MEAN, REPLICA, Best, Validation
 from grapevine.monitoring.evaluation import MIN_PAUSE, EvaluationThread, Pace, pause_after
-from grapevine.monitoring.report.best_model import BestFile
-from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -41,14 +38,12 @@ from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.replica import Replica
-from grapevine.training.task import TaskError, overrides, suggest
+from grapevine.training.task import TaskError, overrides
 
 log = logging.getLogger("grapevine.evaluation")
 
 #: If the first mean takes longer than this, the default validations use a replica, and leave the links to the training.
 GATHER_SECONDS: Final = 5.0
-#: Limit the size of a best model that another peer sends. `saved_state` may return several copies of the weights, in another dtype.
-FILE_BYTES, FILE_BYTES_PER_ELEMENT = 1 << 30, 32
 
 
 class Validator:
@@ -64,6 +59,7 @@ class Validator:
     Attributes:
         newest: The latest validation of the run's model, by any peer.
         of_replica: The latest one of this peer's replica, with `--metrics-eval-every`.
+        best_model: Has the best validation and its file.
         seconds: The total duration of this peer's evaluations, and their number.
         listeners: Each gets all new values of `newest`, and `on_replica` those of `of_replica`.
         rests: Returns whether a peer is idle, so that its replica is old.
@@ -84,23 +80,18 @@ class Validator:
     ) -> None:
         self.newest: Validation | None = None
         self.of_replica: Validation | None = None
-        self.best: Best | None = None
+        self.best_model = BestModel(config, replica, control)
         self.seconds = (0.0, 0)
         self.listeners: list[Callable[[Validation], object]] = []
         self.on_replica: Callable[[Validation], object] = lambda seen: None
         self.rests: Callable[[int], bool] = lambda peer: False
         self.changed = Change()
-        self.file = BestFile(config, control.peer, type(replica.task).__name__)
         self.thread = EvaluationThread()
         self._config, self._replica, self._control, self._end = config, replica, control, end
         self._progress, self._snapshot, self._fail, self._epoch_samples = progress, snapshot, fail, epoch_samples
         self._evaluator = Evaluator(replica, config.eval_samples, config.batch_size)
-        sign = 1 if config.monitor_mode == "min" else -1
-        self._monitor = Monitor(sign, config.early_stopping_patience, config.early_stopping_threshold)
         self._loop, self._pace = asyncio.get_running_loop(), Pace(4 * replica.model.layout.dim)
-        own = chain(replica.module.parameters(), replica.module.buffers())
-        self._max_file_bytes = FILE_BYTES + FILE_BYTES_PER_ELEMENT * sum(each.numel() for each in own)
-        self._has_gathered = self._has_slow_links = self._is_validator_absent = self._was_not_finite = False
+        self._has_gathered = self._has_slow_links = self._is_validator_absent = False
         self._is_automatic = config.eval_steps is None and has_memory
         self._due_at = self._next_position = math.inf
         self._tasks: list[asyncio.Task[None]] = []
@@ -114,24 +105,20 @@ class Validator:
         """The validation for the metrics and the web page of this peer."""
         return self.of_replica if self._config.metrics_eval_every else self.newest
 
+    @property
+    def best(self) -> Best | None:
+        return self.best_model.best
+
     def current_work(self) -> int | None:
         """Return a number that changes with each batch, or None between evaluations."""
         return None if (work := self.thread.current_work()) is None else work + self._evaluator.num_batches
-
-    def described_best(self) -> dict[str, Any] | None:
-        """Return the report's entry for the best model. Its `path` is None if this host does not have the file."""
-        if (best := self.best) is None:
-            return None
-        fields = {name: getattr(best, name) for name in ("value", "round", "samples", "peer")}
-        path = str(self.file.path) if self.file.has(best) else None
-        return {"monitor": self._config.monitor, "mode": self._config.monitor_mode, **fields, "path": path}
 
     # life cycle
 
     async def prepare(self, *, continues: bool) -> None:
         """Find the best model so far if the run `continues`. Call this before the peer announces its training."""
         if self._config.checkpoint is not None or self._config.monitor:
-            self.best = await asyncio.to_thread(self.file.begin, continues=continues)
+            await self.best_model.begin(continues=continues)
             self._read_records()
 
     def start(self) -> None:
@@ -164,11 +151,7 @@ class Validator:
     async def finish(self) -> None:
         """After the training, read the last results of the others, and check the file of the best model."""
         self._read_records()
-        if (best := self.best) is None or self.file.path is None:
-            return
-        if not await asyncio.to_thread(self.file.restore, best) and best.peer == self._control.peer:
-            lost = event("best-model-lost", path=str(self.file.path))
-            log.warning("%s no longer has the best model, from round %d", self.file.path, best.round, extra=lost)
+        await self.best_model.check_file()
 
     async def before_final(self, neighbor: int | None, model: Tensor | None) -> None:
         """Get the best model before this peer accepts the final one [d], which comes from `neighbor` or from this peer."""
@@ -179,33 +162,8 @@ class Validator:
                     vector = model[: self._replica.model.layout.dim]
                     await self.thread.run(partial(self.validate_final, vector, *self._progress()[:2]))
             self._control.announce(self._control.coordination.members.own.state, best=self.best)
-        await self._copy_best(neighbor)
-
-    async def _copy_best(self, neighbor: int | None) -> None:
-        """Copy the file of the best model if this host lacks it: from a peer that has the final model, else from its writer."""
         self._read_records()
-        control, best = self._control, self.best
-        if best is None or self.file.path is None or self._is_file_private:
-            return
-        for source in dict.fromkeys((neighbor, best.peer)):
-            is_reachable = source is not None and source != control.peer and source in control.coordination.connected()
-            if (
-                is_reachable
-                and source in control.neighbors.addresses
-                and not await asyncio.to_thread(self.file.restore, best)
-            ):
-                await best_copy.fetch(
-                    self.file, best, control, source, self._config.round_timeout, self._max_file_bytes
-                )
-
-    async def answer(self, question: bytes) -> Tensor | None:
-        """Reply to a request of `_copy_best`."""
-        return None if self._is_file_private else await best_copy.answer(self.file, self.best, question)
-
-    @property
-    def _is_file_private(self) -> bool:
-        """Whether the file may have more than the module's state, which alone may leave a site with private data."""
-        return self._config.partition == "own" and overrides(self._replica.task, "saved_state")
+        await self.best_model.copy(neighbor)
 
     def validate_final(self, model: Tensor, round: int, samples: int, cancelled: IsCancelled) -> Validation:
         """Evaluate the final model [d], which may be the best one. This blocks. Raises TaskError, Fatal and Cancelled."""
@@ -286,7 +244,7 @@ class Validator:
         self._show(seen)
         state = self._control.coordination.members.own.state
         self._control.announce(state, validation=seen.shortened(), best=self.best)
-        if outcome is not None and competes and self._monitor.should_stop(self.best, seen, self._position):
+        if outcome is not None and competes and self.best_model.monitor.should_stop(self.best, seen, self._position):
             await self._end.stop_with(model, outcome._replace(is_stopped_early=True, seconds=seen.seconds))
         return True
 
@@ -345,25 +303,8 @@ class Validator:
             seen = begun._replace(loss=result.loss, accuracy=result.accuracy, metrics=(*result.metrics.items(),))
             self.seconds = self.seconds[0] + time.monotonic() - began, self.seconds[1] + 1
             if competes:
-                self._keep_if_best(model, seen)
+                self.best_model.keep_if_best(model, seen)
         return seen
-
-    def _keep_if_best(self, model: Tensor, seen: Validation) -> None:
-        values, name = seen.values(), str(self._config.monitor)
-        if name not in values:
-            raise Fatal(ExitCode.CONFIG, f"--monitor: the validation has no metric {name!r}; {suggest(name, values)}")
-        if name in dict(seen.metrics) and (name == "loss" or (name == "accuracy" and seen.accuracy is not None)):
-            raise Fatal(
-                ExitCode.CONFIG, f"--monitor {name}: evaluate() returns a metric with this built-in name; rename it"
-            )
-        if not math.isfinite(values[name]) and not self._was_not_finite:
-            self._was_not_finite = True
-            message = "--monitor: %s is %s in round %d, so this model is not saved as the best one, and counts as no improvement"
-            log.warning(message, name, values[name], seen.round, extra=event("monitor-not-finite"))
-        self.best = self._monitor.choose(self.best, self.file.written())  # the record of its peer may not have arrived
-        if (best := self._monitor.improved(self.best, seen, values[name])) is not None:
-            self.file.write(best, partial(pack_model, self._config, self._replica, model, is_final=False))
-            self.best = best
 
     # the records of the other peers
 
@@ -372,7 +313,7 @@ class Validator:
         members = self._control.coordination.members
         records = [held.member for held in members.held.values()]
         if self._config.monitor:
-            self.best = self._monitor.choose(self.best, *(each.best for each in records))
+            self.best_model.adopt(*(each.best for each in records))
         published = (each.validation for each in records if each.validation is not None)
         newest = max(published, key=lambda each: (each.number, -each.peer), default=None)
         if newest is not None and (self.newest is None or newest.number > self.newest.number):

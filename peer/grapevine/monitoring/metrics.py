@@ -42,8 +42,10 @@ from grapevine_topology import Schedule
 class Validates(Protocol):
     """What the metrics read of a `Validator` (daemon/validation.py)."""
 
-    best: Best | None
     seconds: tuple[float, int]
+
+    @property
+    def best(self) -> Best | None: ...
 
     @property
     def shown(self) -> Validation | None: ...

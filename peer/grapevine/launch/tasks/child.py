@@ -72,7 +72,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
             peer.fault_watch.is_repeating = lambda: any(j < peer.peer for j in peer.control.coordination.connected())
             summary = await peer.run(address_book, linger=True)
         channel.send("missing_sites", peer.missing_sites)
-        channel.send("best", await asyncio.to_thread(peer.validator.described_best))
+        channel.send("best", await asyncio.to_thread(peer.validator.best_model.described))
         channel.send("split", peer.split)
         channel.send("summary", summary.as_dict())
     except Fatal as fatal:

@@ -72,7 +72,7 @@ class RemoteReplica:
         return loss, accuracy
 
     def validate(self, vector: Tensor, facts: Mapping[str, int], cancelled: IsCancelled) -> dict[str, Any] | None:
-        """Save the final model [d] as the best one if it is. Return `Validator.described_best`, or None if no peer answers."""
+        """Save the final model [d] as the best one if it is. Return `BestModel.described`, or None if no peer answers."""
         only = only_validator(self._launcher.config)
         children = [each for each in self._launcher.children if only in (None, each.peer)]
         found = self._wait(lambda: self._ask(children, {"method": "validate", **facts}, vector), cancelled)

@@ -75,7 +75,7 @@ class ReplicaService:
                 self._validator.validate_final(vectors[0], request["rounds"], request["samples"], cancelled)
             except TaskError as error:
                 raise Fatal(ExitCode.TASK, str(error)) from None
-            return self._validator.described_best(), None
+            return self._validator.best_model.described(), None
         with code_of_task():
             member = getattr(self._evaluator, method)
             return member if method == "sizes" else member(*vectors, cancelled), None
