@@ -120,7 +120,7 @@ def test_the_experiment_of_the_guide_runs_and_resumes(
     monkeypatch.setattr("grapevine.compare.report_page.write_plots", lambda *_: [])
     guide = (Path(__file__).parents[2] / "docs/guides/paper.md").read_text().replace("\\\n", "")
     (command,) = re.findall(r"^grapevine (.*fashion-mnist --scenario.*)", guide, re.MULTILINE)
-    command += " --task digits --peers 2 --algorithms dpsgd --seeds 1 --target-loss 2.1 --max-rounds 30"
+    command += " --task digits --peers 2 --algorithms matcha --seeds 1 --target-loss 2.1 --max-rounds 30"
     words = [*command.split(), "--out", str(tmp_path)]
     done = grapevine(*words)
     assert done.code == 0, done.err
