@@ -10,6 +10,7 @@ import signal
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -212,6 +213,21 @@ def test_an_interrupted_comparison_continues_with_resume(tmp_path: Path) -> None
     assert [result.cell for result in results] == cells
     assert all(path.stat().st_mtime_ns == before for path, before in saved.items()), "finished cells must not run again"
     assert json.loads((tmp_path / "settings.json").read_text())["simulated"] is True
+
+
+@pytest.mark.slow
+def test_the_runs_of_another_version_open_but_get_no_new_ones(tmp_path: Path) -> None:
+    base, (first, second) = validated(BASE), matrix(["none"], ["dpsgd"], ["first"], 2)
+    run = partial(run_cells, base=base, folder=tmp_path, simulated=True, on_result=lambda result: None)
+    run([first])
+    (path,) = (tmp_path / "cells").iterdir()
+    content = json.loads(path.read_text())
+    content["report"]["grapevine"] = "0.5.0"
+    path.write_text(json.dumps(content))
+    assert run([first])[0].report == content["report"]
+    with pytest.raises(ConfigError, match=r"are from Grapevine 0\.5\.0"):
+        run([second])
+    assert list((tmp_path / "cells").iterdir()) == [path]
 
 
 @pytest.mark.processes

@@ -1,8 +1,9 @@
-"""Hash the user's code and topology, so that `compare --resume` does not mix results from before and after an edit."""
+"""Keep `compare --resume` from mixing results from before and after an upgrade, or an edit of the user's code or topology."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -14,6 +15,7 @@ from grapevine.options.config import Config
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.options.task_names import is_own_task
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.version import __version__
 from grapevine.training.loading import load_task_class
 
 #: For each run (`Cell.key`), the hashes of its "task", "topology" and "algorithm".
@@ -46,10 +48,21 @@ def check_unchanged(configs: Mapping[Cell, Config], folder: Path, before: Finger
             if option == "algorithm":
                 pattern = folder / "cells" / f"*-{cell.algorithm.replace(':', '.')}-*"
                 fix += f", or delete {pattern} to repeat only its runs"
-            elif option == "topology" and config.has_default_graph:
-                fix += ", or pass --topology ring if the runs are from version 0.5.0 or earlier"
             raise ConfigError(
                 f"--resume: {option} {getattr(config, option)} has changed since the runs in {folder}; {fix}"
+            )
+
+
+def check_version(folder: Path) -> None:
+    """Raise ConfigError if `folder` has a run of another version. Its defaults may differ, so new runs would not be comparable."""
+    for path in (folder / "cells").glob("*.json"):
+        try:
+            version = json.loads(path.read_text())["report"]["grapevine"]
+        except (OSError, ValueError, KeyError, TypeError):  # a damaged run is repeated
+            continue
+        if version != __version__:
+            raise ConfigError(
+                f"--resume: the runs in {folder} are from Grapevine {version}; finish them with that version, or choose another --out"
             )
 
 

@@ -29,7 +29,7 @@ from grapevine.assembly.parts import (
 )
 from grapevine.compare.baseline import baseline_options, train_alone
 from grapevine.compare.cells import ALONE, UNWEIGHTED, Cell, CellResult, load, save
-from grapevine.compare.fingerprints import check_unchanged, make_fingerprints
+from grapevine.compare.fingerprints import check_unchanged, check_version, make_fingerprints
 from grapevine.compare.theory import theory
 from grapevine.gossip.algorithms import traits_of
 from grapevine.launch.tasks.forkserver import context
@@ -201,6 +201,7 @@ def run_cells(
         The results of all runs, in the order of `cells`.
 
     Raises:
+        ConfigError: If runs are missing, and the finished ones are from another version.
         Fatal: If a run fails before training.
     """
     results: dict[Cell, CellResult] = {}
@@ -209,6 +210,8 @@ def run_cells(
             results[cell] = kept
             on_result(kept)
     missing = {cell: _without_unused_weights(config_of(cell, base), folder) for cell in cells if cell not in results}
+    if missing:
+        check_version(folder)
     # Real runs would slow each other down, so they run one after the other.
     real = ((cell, _real(cell, config, partial(on_log, cell))) for cell, config in missing.items())
     reports = _virtual(missing, base) if simulated else real
