@@ -49,6 +49,15 @@ def test_non_iid_data_get_no_graph_of_pairs(peers: int, graph: str, grapevine: G
     assert graph in grapevine("plan", "--algorithm", "dpsgd", "--peers", str(peers), "--partition", "own").out
 
 
+def test_the_plan_of_dpsgd_has_all_edges_and_nothing_of_matcha(grapevine: Grapevine) -> None:
+    words = "plan", "--algorithm", "dpsgd", "--peers", "4"
+    shown = grapevine(*words).out
+    assert "edges of each round: 0-1 0-3 1-2 2-3" in shown
+    assert "matching" not in shown
+    assert json.loads(grapevine(*words, "--json").out)["spectral_gap"] == pytest.approx(2 / 3)
+    assert "--matchings: dpsgd does not have this option" in grapevine(*words, "--matchings", "random").err
+
+
 @pytest.mark.parametrize(
     ("options", "graph"),
     [

@@ -253,7 +253,7 @@ def invite(address: AnyPeer, secret_file: SecretFile = None, certificates: Certi
 def plan(
     config: Config,
     algorithm: Annotated[
-        str, typer.Option("--algorithm", help="Without --topology, show the default graph of matcha or of dpsgd")
+        str, typer.Option("--algorithm", help="Show the rounds of matcha or of dpsgd, by default on its default graph")
     ] = "matcha",
     as_json: AsJson = False,
     rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds to show")] = 24,
@@ -262,10 +262,10 @@ def plan(
         parameters_option("Show a peer's memory for this many float32 parameters, such as 7B or 1.3e9"),
     ] = None,
 ) -> None:
-    """Print a gossip topology and its active edges in each round. For a static graph, this is the MATCHA schedule."""
-    from grapevine.cli.plan import show_plan, with_graph_of
+    """Print a gossip topology and its active edges in each round. For a static graph, the default is the MATCHA schedule."""
+    from grapevine.cli.plan import show_plan
 
-    show_plan(with_graph_of(algorithm, config), console, as_json=as_json, rounds=rounds, parameters=parameters)
+    show_plan(config, algorithm, console, as_json=as_json, rounds=rounds, parameters=parameters)
 
 
 def _keyrings(address: str, secret_file: Path | None, certificates: Path | None) -> list[Keyring]:

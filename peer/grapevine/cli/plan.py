@@ -31,6 +31,7 @@ from grapevine_topology import (
     describe_varying,
     draw_rounds,
     draw_schedule,
+    metropolis,
     reuse_solutions,
 )
 from grapevine_topology.describe import describe_directed, describe_matcha
@@ -40,21 +41,27 @@ from grapevine_topology.matcha import STEPS, compute
 from grapevine_topology.varying import PeriodicSchedule, VaryingSchedule
 
 
-def with_graph_of(algorithm: str, config: Config) -> Config:
+def _with_graph_of(algorithm: str, config: Config) -> Config:
     """Return the config with the default graph of this algorithm. `--degree` and `--base-k` select their graph. Raise ConfigError."""
     if algorithm not in ("matcha", "dpsgd"):
         raise ConfigError(f"--algorithm: use matcha or dpsgd, not {algorithm!r}; for another algorithm, set --topology")
+    given = config.model_dump(exclude_unset=True)
+    if algorithm == "dpsgd":
+        for message in validated({**given, "algorithm": algorithm}).misplaced().values():
+            raise ConfigError(message)
     has_graph_option = bool(config.misplaced().keys() & {"degree", "base_k"})
     if "topology" in config.model_fields_set or not (algorithm == "dpsgd" or has_graph_option):
         return config
-    given = config.model_dump(exclude_unset=True)
     graph = validated({**given, "algorithm": "dpsgd"}).topology
     return validated({**given, "topology": graph}).with_origins(config.origins)
 
 
-def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int, parameters: int | None = None) -> None:
+def show_plan(
+    config: Config, algorithm: str, console: Console, *, as_json: bool, rounds: int, parameters: int | None = None
+) -> None:
     """Print the topology, and which peers exchange in the first rounds. Raise TopologyError if the topology is impossible, and ConfigError
     if an option has no effect."""
+    config = _with_graph_of(algorithm, config)
     for name, message in config.misplaced().items():
         if name == "topology_options" or (name in CHOICE_OPTIONS and CHOICE_OPTIONS[name].choice == "topology"):
             raise ConfigError(message)
@@ -65,7 +72,7 @@ def show_plan(config: Config, console: Console, *, as_json: bool, rounds: int, p
     if isinstance(topology, DirectedSchedule):
         shown = _directed(topology)
     elif isinstance(topology, Topology):
-        shown = _static(config, topology, rounds)
+        shown = _matcha(config, topology, rounds) if algorithm == "matcha" else _static(topology)
     else:
         shown = _varying(topology, rounds)
     if as_json:
@@ -100,7 +107,21 @@ def _memory(config: Config, topology: Topology | VaryingSchedule | DirectedSched
     return memory_of(config, model, plan, topology, busiest)
 
 
-def _static(config: Config, topology: Topology, rounds: int) -> _Shown:
+def _static(topology: Topology) -> _Shown:
+    """Describe a fixed graph of which each round uses all edges."""
+    gap = metropolis(topology).spectral_gap
+    weights = "Metropolis" if topology.weights is None else "given"
+    facts = {"num_peers": topology.num_peers, "num_edges": len(topology.edges), "spectral_gap": gap}
+    rows = {
+        "topology": f"{topology.name}, {topology.num_peers} peers, {len(topology.edges)} edges, undirected, "
+        f"max degree {topology.max_degree}",
+        "spectral gap": f"{gap:.6f}  of the {weights} weights (D-PSGD)",
+    }
+    edges = " ".join(f"{i}-{j}" for i, j in topology.edges)
+    return _Shown(facts | {"edges": topology.edges}, rows, lambda: f"edges of each round: {edges}")
+
+
+def _matcha(config: Config, topology: Topology, rounds: int) -> _Shown:
     assert isinstance(config.method, MatchaOptions)
     budget = config.method.budget
     reuse_solutions({topology.digest(): compute(topology, budget, _progress())})
@@ -110,11 +131,7 @@ def _static(config: Config, topology: Topology, rounds: int) -> _Shown:
         alpha, rho = "mean Metropolis weight of an active edge", "contraction per round as the matchings take turns"
     else:
         alpha, rho = "mixing parameter", "expected contraction in a round of random matchings"
-    weights = "Metropolis" if topology.weights is None else "given"
-    rows = {
-        "topology": f"{topology.name}, {facts['num_peers']} peers, {facts['num_edges']} edges, undirected, "
-        f"max degree {topology.max_degree}",
-        "spectral gap": f"{facts['spectral_gap']:.6f}  of the {weights} weights (D-PSGD)",
+    rows = _static(topology).rows | {
         "budget": f"{budget:g}  on average {facts['expected_matchings_per_round']:.3f} of {len(facts['matchings'])} matchings per round",
         "lambda2": f"{facts['lambda2']:.6f}  of the expected Laplacian",
         "alpha": f"{facts['alpha']:.6f}  {alpha}",
