@@ -158,3 +158,14 @@ def test_peers_of_a_task_behind_nat_need_no_address(make: Make, tmp_path: Path) 
     first.wait_for("without the secret of this cluster")
     peers = [first, *(network.command(host, f"{line} --peer {host}") for host in (1, 2))]
     assert all("final model of the run, from 3 peers" in each.finish() for each in peers)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("partition", "graph"), [("iid", "base"), ("sorted", "random-regular")])
+def test_the_default_graphs_work_behind_nat(make: Make, partition: str, graph: str) -> None:
+    network = make(5, public=[0])
+    line = f"peer --peers 5 --min-peers 5 --address {FIRST} --algorithm dpsgd --partition {partition} --max-rounds 20"
+    peers = [network.command(host, f"{line} --save model.pt --peer {host}") for host in range(5)]
+    for output in (each.finish() for each in peers):
+        assert f"topology {graph}" in output
+        assert "final model of the run, from 5 peers" in output
