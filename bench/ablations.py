@@ -267,8 +267,12 @@ ABLATIONS: Final = {
     ),
     "drift": Ablation("drift correction", "ring of four", TaskRun(FAST), {"correct_drift": False}),
     "drift-slow": Ablation(
-        "drift correction", "transfer 20", TaskRun(Cell(4, "ring", 0.3, 20)), {"correct_drift": False}
+        "drift correction", "round trip 0.3, transfer 20", TaskRun(Cell(4, "ring", 0.3, 20)), {"correct_drift": False}
     ),
+    "drift-very-slow": Ablation(
+        "drift correction", "the same with transfer 200", TaskRun(Cell(4, "ring", 0.3, 200)), {"correct_drift": False}
+    ),
+    "drift-near": Ablation("drift correction", "transfer 200", TaskRun(SLOW), {"correct_drift": False}),
     "drift-straggler": Ablation(
         "drift correction",
         "batches in one pass, a 4x straggler",
