@@ -210,11 +210,13 @@ for phase in range(5):
     assert 0 < printed("mapped-4", output) <= printed("mapped-0", output)
 
 
+#: The sites average different epochs, because two peers can have the same weights after the same step.
 AVERAGE = """
 optimizer, average = sgd(model), torch.optim.swa_utils.AveragedModel(model)
-for _ in range(2):
+for epoch in range(2):
+    if epoch == site:
+        average.update_parameters(model)
     train(optimizer)
-    average.update_parameters(model)
 """
 BEST = """
 optimizer, saved = sgd(model), []
