@@ -16,30 +16,28 @@ from grapevine.launch.tasks.forkserver import start_early
 from grapevine.launch.tasks.results import Results
 from grapevine.launch.tasks.up import LocalRun
 from grapevine.monitoring.report.observation import Observation
-from grapevine.monitoring.terminal.live import ProgressView, headline
-from grapevine.monitoring.terminal.table import Row, Screen, update_rows
+from grapevine.monitoring.terminal.live import LiveView
 from grapevine.options.config import Config, validated
 from grapevine.options.sources import from_file
 from grapevine.system.event_loop import run_loop
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 
-class LastFrame(ProgressView):
-    """Takes the place of the live view of `grapevine up`. It shows nothing, but keeps the last frame for the picture."""
+class LastFrame(LiveView):
+    """The live view of `grapevine up`. It shows nothing, but keeps the last frame for the picture."""
 
     def __init__(self, config: Config) -> None:
         super().__init__(Console(quiet=True), config)
-        self._rows: dict[int, Row] = {}
         self.picture = Console(record=True, width=116, file=io.StringIO(), force_terminal=True, force_interactive=False)
 
     def show(
         self, curve: Sequence[Observation], statuses: Sequence[StatusReply | None], alone: Sequence[Observation] = ()
     ) -> None:
-        update_rows(self._rows, dict(enumerate(statuses)))
+        super().show(curve, statuses, alone)
         training = [status is not None and status.state == State.STATE_TRAINING for status in statuses]
         if training and all(training):
             self.picture.export_text(clear=True)
-            self.picture.print(Screen(headline(self._config, curve, alone), self._rows.values()))
+            self.picture.print(self._live.renderable)
 
 
 def main() -> None:
