@@ -51,7 +51,7 @@ def main() -> None:
     frame = LastFrame(config)
     with Results(config, frame) as results:
         run_loop(LocalRun(results, frame).run())
-    frame.picture.save_svg(str(arguments.out), title="make run")
+    frame.picture.save_svg(str(arguments.out), title=f"make run, with --max-seconds {arguments.at:g}")
     print(arguments.out)
 
 
