@@ -256,7 +256,10 @@ def plan(
         str, typer.Option("--algorithm", help="Show the rounds of matcha or of dpsgd, by default on its default graph")
     ] = "matcha",
     as_json: AsJson = False,
-    rounds: Annotated[int, typer.Option("--rounds", min=1, help="Number of rounds to show")] = 24,
+    rounds: Annotated[
+        int,
+        typer.Option("--rounds", min=1, help="Number of rounds to show of MATCHA, or of a graph that never repeats"),
+    ] = 24,
     parameters: Annotated[
         int | None,
         parameters_option("Show a peer's memory for this many float32 parameters, such as 7B or 1.3e9"),
