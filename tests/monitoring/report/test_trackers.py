@@ -36,7 +36,7 @@ class Broken:
 
 
 @pytest.mark.parametrize("fails", ["log", "close", ""])
-def test_a_broken_tracker_does_not_delay_the_training(fails: str) -> None:
+def test_a_broken_tracker_does_not_delay_the_training(fails: str, caplog: pytest.LogCaptureFixture) -> None:
     broken = Broken(fails)
     tracker = Tracker(Adapter(broken.log, broken.close))
     for step in range(2000):
@@ -44,6 +44,8 @@ def test_a_broken_tracker_does_not_delay_the_training(fails: str) -> None:
     tracker.close(seconds=0.5)
     tracker.close()
     broken.released.set()  # a call that waits for the hanging tracker never gets here
+    tracker._thread.join(timeout=60)  # otherwise its warning would appear in the next test
+    assert caplog.messages[-1] == "the experiment tracker failed: no connection"
 
 
 def test_a_refused_value_costs_no_other_one(caplog: pytest.LogCaptureFixture) -> None:

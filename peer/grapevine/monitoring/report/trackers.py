@@ -197,7 +197,8 @@ class Tracker:
             self._thread.join(max(until - time.monotonic(), 0.0))
 
     def _run(self) -> None:
-        while (point := self._points.get()) is not None:
+        # A full queue has no room for the None of `close`.
+        while not (self._has_ended and self._points.empty()) and (point := self._points.get()) is not None:
             self._write(self._names.translate(point[0]), point[1])
         try:
             self._adapter.close()
