@@ -67,6 +67,21 @@ def test_a_task_imports_the_modules_beside_it_and_grapevine_those_of_python(fold
     assert import_module("queue").Queue
 
 
+def test_the_search_for_a_task_is_repeated_only_in_another_folder(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = type(load_task("circle:Own"))
+    with monkeypatch.context() as patch:
+        patch.setattr("grapevine.training.loading.searched_first", lambda _: pytest.fail("a second search"))
+        assert type(load_task("circle:Own")) is first
+    (other := folder / "other").mkdir()
+    monkeypatch.chdir(other)
+    (other / "circle.py").write_text(
+        "import grapevine.training.tasks.digits as digits\nclass Own(digits.DigitsMLP): name = 'other'\n"
+    )
+    assert load_task("circle:Own").name == "other"
+
+
 @pytest.mark.slow
 def test_processes_of_grapevine_ignore_the_modules_in_the_current_folder(folder: Path) -> None:
     for command in (own_process.command("grapevine", "--version")[1:], ["-m", "grapevine", "--version"]):

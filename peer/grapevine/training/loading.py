@@ -40,6 +40,8 @@ class Setup(NamedTuple):
 
 
 _IMPORTED: Final[WeakKeyDictionary[ModuleType, Setup]] = WeakKeyDictionary()
+#: The folder that was searched first for each module. The search takes milliseconds, and each simulated peer would repeat it.
+_SEARCHED: Final[WeakKeyDictionary[ModuleType, str]] = WeakKeyDictionary()
 #: The name in `sys.modules` of the module that has the class from the caller of `grapevine.fit`.
 _OF_CALLER: Final = "__grapevine_caller__"
 
@@ -160,14 +162,18 @@ def _load_class(spec: str, *, imports_again: bool) -> tuple[type[Task], Setup]:
 def _import(name: str, folder: str, *, again: bool) -> ModuleType:
     if again:
         sys.modules.pop(name, None)
+    if (module := sys.modules.get(name)) and _SEARCHED.get(module) == folder and folder in sys.path:
+        return module
     with explained(f"module {name!r} could not be imported"), searched_first(folder):
         try:
-            return importlib.import_module(name)
+            module = importlib.import_module(name)
         except ModuleNotFoundError as error:
             if error.name and (name == error.name or name.startswith(error.name + ".")):
                 hint = f"; for a file, write {name}.py" if "/" in name else ""
                 raise TaskError(f"there is no module {name!r} in {folder} or on the python path{hint}.") from error
             raise
+    _SEARCHED[module] = folder
+    return module
 
 
 def _import_file(given: str, *, again: bool) -> ModuleType:
