@@ -72,16 +72,18 @@ def own_variables(request: pytest.FixtureRequest) -> Iterator[None]:
         references,  # torch must not be imported before OMP_NUM_THREADS is set
     )
 
-    all_roots = references._roots
+    all_roots, of_pytest = references._roots, {"_pytest", "pytest", "pluggy", "xdist", "execnet"}
 
     def is_own(root: references.Reference) -> bool:
         module, is_function, _ = root.path.partition(":")
         if module.startswith("tests."):
             return bool(is_function) or module == request.module.__name__
-        return module.partition(".")[0] not in ("_pytest", "pytest", "pluggy", "xdist", "execnet")
+        return module.partition(".")[0] not in of_pytest
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(references, "_roots", lambda: [*filter(is_own, all_roots())])
+        # The `__loader__` of a test module and each `request` lead to the whole session.
+        patch.setattr(references, "_CLOSED", references._CLOSED | of_pytest)
         yield
 
 
