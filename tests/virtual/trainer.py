@@ -54,6 +54,9 @@ class LoopTrainer(Trainer):
         if self._running is not None:
             self._running.call_soon(self._begin)
 
+    def wait_for_pass(self, timeout: float) -> None:
+        """Return at once. The pass begins in a callback, which can't run while the caller waits."""
+
     def close(self, round: int, reason: str) -> Accumulated:
         done = super().close(round, reason)
         if self._accumulator.is_outdated and self._running is not None and self._work is not None:
