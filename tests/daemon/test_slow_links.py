@@ -74,7 +74,9 @@ def reports_of(cluster: VirtualCluster, peer: int) -> list[Any]:
         {"algorithm": "dpsgd"},
         {"algorithm": "matcha", "wire_dtype": "bf16"},
         {"algorithm": "choco-sgd"},
-        {"peers": 8, "topology": "random-regular", "degree": 2, "random_graph_every": 1},
+        pytest.param(
+            {"peers": 8, "topology": "random-regular", "degree": 2, "random_graph_every": 1}, marks=pytest.mark.nightly
+        ),
     ],
     ids=["dpsgd", "matcha", "choco-sgd", "random"],
 )

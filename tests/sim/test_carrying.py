@@ -56,7 +56,7 @@ class SlowEdges(Simulation):
     """Peers with random models and batches of one second. A transfer on the edge i < j takes `seconds(i, j)`."""
 
     def __init__(self, seconds: Callable[[int, int], float], **options: Any) -> None:
-        base = {"task": f"{__name__}:OnlyMixing", "chunks": 1, "batch_size": 1, "chunk_seconds": 1.0}
+        base = {"task": f"{__name__}:OnlyMixing", "chunks": 1, "batch_size": 1, "chunk_seconds": 1.0, "eval_every": 1e6}
         super().__init__(config(**{**base, **options}))
         self.reports: list[list[RoundReport]] = [[] for _ in self.peers]
         self.network.vector_arrival = lambda i, j, num_bytes, now: now + seconds(min(i, j), max(i, j))  # type: ignore[assignment, method-assign]

@@ -32,7 +32,7 @@ def timing(num_peers: int, **values: object) -> Config:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_peers", [2, 8, 32])
+@pytest.mark.parametrize("num_peers", [2, 8, pytest.param(32, marks=pytest.mark.nightly)])
 def test_peers_of_different_speeds_together_reach_the_sum_of_their_speeds(num_peers: int) -> None:
     report = simulate(timing(num_peers))
     fastest = 32 / PART_SECONDS

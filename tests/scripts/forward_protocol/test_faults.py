@@ -31,7 +31,9 @@ def outcomes(simulation: Simulation) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(20), 33, 85])
+@pytest.mark.parametrize(
+    "seed", [*range(8), 33, 85, *(pytest.param(k, marks=pytest.mark.nightly) for k in range(8, 20))]
+)
 def test_random_faults_leave_the_weights_and_figures_of_one_machine(seed: int) -> None:
     simulate(draw(seed))
 
