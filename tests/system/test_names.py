@@ -80,6 +80,7 @@ def test_the_search_for_a_task_is_repeated_only_in_another_folder(
         "import grapevine.training.tasks.digits as digits\nclass Own(digits.DigitsMLP): name = 'other'\n"
     )
     assert load_task("circle:Own").name == "other"
+    assert load_task("circle:Own").name == "other", "also when both folders are in sys.path"
 
 
 @pytest.mark.slow
