@@ -35,7 +35,7 @@ forks.preload()
 if sys.platform == "linux":
     multiprocessing.set_start_method("fork", force=True)
 
-pytest_plugins = ["tests.failures", "tests.skips"]
+pytest_plugins = ["tests.durations", "tests.failures", "tests.skips"]
 
 
 @pytest.hookimpl(wrapper=True)
