@@ -56,7 +56,7 @@ test-processes: $(VENV)/test-ready
 	$(BIN)/pytest -n $(WORKERS) -m "(processes or docker) and not (scripts or smoke)"
 
 # The next three targets together run each test with the marker `scripts` once. .ci/install names the Debian packages that they need.
-CLUSTERS := tests/launch
+CLUSTERS := tests/scripts/launch
 TRACKERS := tests/scripts/test_trackers.py
 # MARKERS='scripts and not nightly' selects what CI runs for each commit
 MARKERS ?= scripts

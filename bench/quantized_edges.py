@@ -30,7 +30,7 @@ from grapevine.gossip.mixing.formats import Mixing, PlainMixing
 from grapevine.gossip.mixing.moments import INT8, MomentMixing
 from grapevine.gossip.mixing.replicas import ReplicaMixing
 from grapevine.gossip.mixing.slice_mixing import NO_WORK
-from grapevine.training.flat import FlatModel
+from grapevine.training.model.flat import FlatModel
 from grapevine.wire.slice_header import Span
 from grapevine_topology.schedule import make_plan
 

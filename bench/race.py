@@ -39,7 +39,7 @@ from support.baselines import KINDS, baseline_config, simulate_baseline
 from support.result_file import ResultFile
 from support.results_page import insert
 
-from grapevine.launch.tasks.forkserver import context
+from grapevine.launch.forking.forkserver import context
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from grapevine.system.exit_codes import Fatal

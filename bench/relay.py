@@ -37,9 +37,9 @@ from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.flat import FlatModel
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import build_model
 
 

@@ -15,16 +15,17 @@ import time
 
 from prometheus_client.exposition import choose_encoder
 
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BoundPorts
 from grapevine.options.config import validated
 from grapevine.system.event_loop import run_loop
+from grapevine.tasks.peer import TaskPeer
 from tests.transport.memory import MemoryNetwork
 
 #: The Accept header of Prometheus, which selects the OpenMetrics format.
 ACCEPT = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.1"
 
 
-async def trained(neighbors: int) -> Peer:
+async def trained(neighbors: int) -> TaskPeer:
     """Train on a star topology with `neighbors` leaves. Return the central peer, which has statistics for all of them."""
     config = validated(
         {
@@ -37,7 +38,7 @@ async def trained(neighbors: int) -> Peer:
         }
     )
     network, addresses, complete = MemoryNetwork(), dict[int, str](), asyncio.Event()
-    peers = [Peer(config, i, network.transport_of) for i in range(config.peers)]
+    peers = [TaskPeer(config, i, network.transport_of) for i in range(config.peers)]
 
     async def exchange_addresses(bound: BoundPorts) -> dict[int, str]:
         addresses[bound.peer] = bound.address
@@ -50,7 +51,7 @@ async def trained(neighbors: int) -> Peer:
     return peers[0]
 
 
-def scrape_ms(peer: Peer, repeats: int) -> tuple[float, int]:
+def scrape_ms(peer: TaskPeer, repeats: int) -> tuple[float, int]:
     """Return how many milliseconds of CPU time one request for the metrics takes (median), and how many lines the response has."""
     encode, _ = choose_encoder(ACCEPT)
     taken = []

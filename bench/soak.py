@@ -40,9 +40,9 @@ from grapevine.options.config import Config, validated
 from grapevine.security.keyring import Keyring, new_keyring
 from grapevine.security.secret import VARIABLE
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.flat import FlatModel
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import build_model
 from grapevine.transport.client import PeerClient, PeerUnreachable
 

@@ -6,7 +6,7 @@ processors, and some tests would need eight times as much processor time.
 **A test must pass on a busy computer,** so it does not expect an event within a number of steps. Its script calls `open_end.reach` in
 each step. The test causes a fault while it holds the script there (`Machine.held`), waits for steps or events (`Machine.wait_for_step`,
 `Machine.wait_for_event`), and then ends the training with the fixture `open_end`. A task with a fixed length waits for its fault in the
-same way (`HeldDigits` in launch/tasks.py).
+same way (`HeldDigits` in tasks/launch/tasks.py).
 
 - Tests fork their processes from a server that has imported torch (forks.py). A few start new interpreters, as users do. In forked
   processes, load does not make the planner stop sharding a forward pass of 30 ms or more (scripts/steady_planner.py).

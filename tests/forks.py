@@ -11,7 +11,7 @@ from importlib import import_module
 from multiprocessing import forkserver
 from typing import Any, Final
 
-from grapevine.launch.tasks.forkserver import OPTIMIZER_MODULE, PRELOAD
+from grapevine.launch.forking.forkserver import OPTIMIZER_MODULE, PRELOAD
 
 #: What the fork server imports for users.
 USUAL: Final = tuple(PRELOAD)

@@ -12,14 +12,14 @@ from pathlib import Path
 
 from rich.console import Console
 
-from grapevine.launch.tasks.forkserver import start_early
-from grapevine.launch.tasks.results import Results
-from grapevine.launch.tasks.up import LocalRun
+from grapevine.launch.forking.forkserver import start_early
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.live import LiveView
 from grapevine.options.config import Config, validated
 from grapevine.options.sources import from_file
 from grapevine.system.event_loop import run_loop
+from grapevine.tasks.launch.results import Results
+from grapevine.tasks.launch.up import LocalRun
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 

@@ -42,12 +42,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from grapevine.assembly.parts import make_scenario, make_shares, make_stragglers
 from grapevine.options.config import Config, validated
-from grapevine.training.data import Indices, SampleStream
+from grapevine.training.data.reading import batch_reader
+from grapevine.training.data.sampling import Indices, SampleStream
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.flat import FlatModel
 from grapevine.training.loading import load_task
-from grapevine.training.reading import batch_reader
-from grapevine.training.replica import Replica
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.replica import Replica
 from grapevine.training.stragglers import Slowness
 from grapevine.training.task import build_model
 

@@ -33,14 +33,14 @@ __all__ = [
 
 if TYPE_CHECKING:
     from grapevine.checkpoints.registered import register_state as register_state
-    from grapevine.launch.tasks.fit import FitError as FitError
-    from grapevine.launch.tasks.fit import FitResult as FitResult
-    from grapevine.launch.tasks.fit import fit as fit
     from grapevine.scripts.cluster import Cluster as Cluster
     from grapevine.scripts.cluster import clock as clock
     from grapevine.scripts.cluster import part as part
     from grapevine.scripts.own_loop import join as join
     from grapevine.scripts.runtime.daemon_connection import ClusterError as ClusterError
+    from grapevine.tasks.launch.fit import FitError as FitError
+    from grapevine.tasks.launch.fit import FitResult as FitResult
+    from grapevine.tasks.launch.fit import fit as fit
     from grapevine.training.task import Task as Task
     from grapevine_topology.declared_option import option as option
 
@@ -69,7 +69,7 @@ def __getattr__(name: str) -> Any:
 
             return Task
         if name in ("fit", "FitResult", "FitError"):
-            from grapevine.launch.tasks import fit
+            from grapevine.tasks.launch import fit
 
             return getattr(fit, name)
         if name == "option":

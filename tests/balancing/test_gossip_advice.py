@@ -12,7 +12,7 @@ from grapevine.assembly.parts import check_method
 from grapevine.balancing import pace
 from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice, traffic_fixes
 from grapevine.balancing.shards import ShardAssignment
-from grapevine.daemon.ring_watch import RingWatch
+from grapevine.daemon.watches.ring_watch import RingWatch
 from grapevine.options.config import validated
 from grapevine.options.methods import METHODS
 from grapevine.options.request import ClusterRequest
@@ -122,4 +122,4 @@ def test_int8_is_not_suggested_to_a_run_that_compresses(options: dict[str, Any],
     assert ("int8" in times.pace.fix) == suggests
     times.mixes_gradients()
     assert ("int8" in times.pace.fix) == suggests
-    assert ("int8" in RingWatch(Mock(), validated(options).model_dump(), is_script=False)._fix) == suggests
+    assert ("int8" in RingWatch(Mock(), validated(options).model_dump(), prints=False)._fix) == suggests

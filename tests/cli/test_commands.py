@@ -23,9 +23,9 @@ GRAPH_0 = [[[1, 5], [6, 7], [0, 4], [2, 3]], [[1, 7], [3, 6]], [[1, 0], [3, 7], 
 def in_an_empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Run each test in an empty folder. Do not start the fork server (the process from which peers are started), because few tests need
     it."""
-    monkeypatch.setattr("grapevine.launch.tasks.forkserver.start_early", lambda config: None)
+    monkeypatch.setattr("grapevine.launch.forking.forkserver.start_early", lambda config: None)
     # Otherwise messages about long waits would appear on a busy machine.
-    monkeypatch.setattr("grapevine.launch.tasks.up.LONG_WAIT", 100.0)
+    monkeypatch.setattr("grapevine.tasks.launch.up.LONG_WAIT", 100.0)
     monkeypatch.chdir(tmp_path)
 
 
@@ -285,7 +285,7 @@ def test_an_unexpected_exception_is_one_json_line(grapevine: Grapevine, monkeypa
     def broken(*_: object) -> None:
         raise ZeroDivisionError("a bug")
 
-    monkeypatch.setattr("grapevine.launch.tasks.up.check", broken)
+    monkeypatch.setattr("grapevine.tasks.launch.up.check", broken)
     done = grapevine("up", "--log-format", "json")
     *_, entry = [json.loads(line) for line in done.err.splitlines()]
     assert (done.code, entry["level"], entry["code"]) == (1, "critical", 1)

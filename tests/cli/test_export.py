@@ -122,7 +122,7 @@ def test_if_all_checkpoints_are_damaged_the_error_has_their_number(tmp_path: Pat
 
 async def test_the_export_of_running_peers_is_their_mean(tmp_path: Path) -> None:
     rig = Rig(config(task=TASK, peers=3, max_rounds=3), "grpc").build()
-    running = [asyncio.create_task(peer.run(rig.address_book, linger=True)) for peer in rig.peers]
+    running = [asyncio.create_task(peer.run(rig.address_book, linger=lambda: None)) for peer in rig.peers]
     while any(peer.state != "finished" for peer in rig.peers):
         await asyncio.sleep(0.01)
     await export_running(rig.peers[1].bound.address, [KEYRING], tmp_path / "model", Console(quiet=True), TASK)

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 from grapevine.assembly.parts import make_schedule
 from grapevine.cli.options import allowed_task
-from grapevine.daemon.peer_parts import identity
+from grapevine.daemon.parts import identity
 from grapevine.options.config import validated
 from grapevine.options.task_names import is_same_task
 from grapevine.system.exit_codes import ConfigError

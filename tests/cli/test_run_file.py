@@ -13,7 +13,7 @@ from grapevine.cli.app import app
 from grapevine.options.scripts import SCRIPT_OPTIONS
 from grapevine.options.sources import OF_LAUNCHERS, ONLY_OF_SCRIPTS
 from tests.conftest import Grapevine
-from tests.launch.test_slurm import VARIABLES
+from tests.scripts.launch.test_slurm import VARIABLES
 
 HOSTS = 'hosts = "a,b"\npython = "p"\nport = 7001'
 

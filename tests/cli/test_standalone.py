@@ -19,14 +19,14 @@ from rich.console import Console
 from grapevine.cli import standalone
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot
-from grapevine.launch.tasks.results import Results
 from grapevine.members.validation import Validation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import validated
 from grapevine.options.plan import Workload, resolve
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
-from grapevine.training.replica import Replica
+from grapevine.tasks.launch.results import Results
+from grapevine.training.model.replica import Replica
 from tests.daemon.tasks import Linear
 
 REPORT = {

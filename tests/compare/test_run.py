@@ -39,7 +39,7 @@ from grapevine.system.logs import line
 from tests.compare.partial_report import send_partial_report
 from tests.conftest import Grapevine
 from tests.launch.forked_command import fork_instead_of_popen
-from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command
+from tests.tasks.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command
 
 BASE = {
     "peers": 3,
@@ -81,7 +81,7 @@ def test_the_command_line_of_a_config_results_in_the_same_config(monkeypatch: py
         raise Fatal(ExitCode.CONFIG, "end of the test")
 
     monkeypatch.delenv("GRAPEVINE_SAVE")
-    monkeypatch.setattr("grapevine.launch.tasks.up.check", check)
+    monkeypatch.setattr("grapevine.tasks.launch.up.check", check)
     CliRunner().invoke(app, ["up", *words])
     assert seen == [config]
 

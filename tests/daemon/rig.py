@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 
 import torch
 
-from grapevine.daemon.base_peer import BasePeer
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.options.config import Config, validated
 from grapevine.options.default_graph import MAX_RING_PEERS
+from grapevine.tasks.peer import TaskPeer
 from grapevine.transport.base import Transport
 from grapevine.transport.grpc import GrpcTransport
 from tests.transport.memory import MemoryNetwork
@@ -60,7 +60,7 @@ class Rig:
     config: Config
     over: str = "memory"
     network: MemoryNetwork = field(default_factory=MemoryNetwork)
-    peers: list[Peer] = field(default_factory=list)
+    peers: list[TaskPeer] = field(default_factory=list)
     configs: dict[int, Config] = field(default_factory=dict)
     _addresses: dict[int, str] = field(default_factory=dict)
 
@@ -71,7 +71,7 @@ class Rig:
     def build(self) -> Rig:
         torch.set_num_threads(1)  # as in the process of a peer
         make_transport = self.network.transport_of if self.over == "memory" else grpc_transport
-        self.peers += [Peer(self.configs.get(i, self.config), i, make_transport) for i in range(self.config.peers)]
+        self.peers += [TaskPeer(self.configs.get(i, self.config), i, make_transport) for i in range(self.config.peers)]
         return self
 
     async def run(self, *, delays: Sequence[float] | None = None) -> list[PeerSummary]:

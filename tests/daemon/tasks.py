@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
-from grapevine.daemon.trainer_choice import HEAVY_FROM
+from grapevine.tasks.placement import HEAVY_FROM
 from grapevine.training.task import Task
 
 NUM_SAMPLES, NUM_INPUTS = 96, 6

@@ -436,12 +436,12 @@ def test_a_peer_with_many_checkpoints_offers_the_newest_ones(monkeypatch: pytest
     assert invalid_member_field(Member(0, checkpoints=found), 3) is None
 
 
-@pytest.mark.parametrize("failing", ["open_tracing", "Validator"])
+@pytest.mark.parametrize("failing", ["daemon.peer.open_tracing", "tasks.peer.Validator"])
 async def test_a_peer_that_can_not_be_built_stops_its_trainer_and_unlocks_its_checkpoints(
     tmp_path: Path, failing: str
 ) -> None:
     with (
-        mock.patch(f"grapevine.daemon.peer.{failing}", side_effect=OSError),
+        mock.patch(f"grapevine.{failing}", side_effect=OSError),
         mock.patch("grapevine.training.chunks.chunk.LocalGradientWorker.close") as close,
         pytest.raises(OSError) as kept,  # noqa: PT011
     ):

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from grapevine.daemon import round_runner
-from grapevine.daemon.peer import Peer
 from grapevine.members import digest as digests
 from grapevine.monitoring.web import cluster_monitor
 from grapevine.monitoring.web.cluster_monitor import full_state
+from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_metrics import scrape
 from tests.transport.faulty import FaultyWiring
@@ -47,18 +47,18 @@ async def until(holds: Callable[[], bool]) -> None:
         await asyncio.sleep(0.02)
 
 
-def page_of(peer: Peer) -> dict[str, Any]:
+def page_of(peer: TaskPeer) -> dict[str, Any]:
     """Return the data that the web page of this peer receives now."""
     return dict(json.loads(full_state(peer.monitor)))
 
 
-def waits_on_page_of(peer: Peer) -> dict[int, tuple[list[int], float]]:
+def waits_on_page_of(peer: TaskPeer) -> dict[int, tuple[list[int], float]]:
     """Return which peers wait according to the web page of this peer: for each one, the awaited peers and the seconds of waiting."""
     rows = page_of(peer)["peers"]
     return {row["peer"]: (row["waits_for"], row["waits_seconds"]) for row in rows if row.get("waits_for")}
 
 
-def log_of(peer: Peer) -> str:
+def log_of(peer: TaskPeer) -> str:
     return "\n".join(event.text for event in peer.monitor.events)
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from grapevine.daemon.control_links import ControlLinks
-from grapevine.daemon.peer import Peer
 from grapevine.members.records import Member, State
+from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import config
 
 
@@ -27,7 +27,7 @@ class Links:
 
 
 def control_links(links: Any) -> ControlLinks:
-    return Peer(config(topology="ring"), 0, lambda _: links).control
+    return TaskPeer(config(topology="ring"), 0, lambda _: links).control
 
 
 def linked(links: Links) -> ControlLinks:

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from grapevine.cli.evict import evict
-from grapevine.daemon.peer import Peer
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.security.authority_folder import AuthorityFolder
 from grapevine.security.eviction import is_signed_eviction, sign_eviction
 from grapevine.security.secret import new_secret
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.tasks.peer import TaskPeer
 from grapevine.wire.gossip_pb2 import Eviction
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.transport.rig import KEYRING
@@ -65,13 +65,13 @@ async def test_an_evicted_peer_ends_and_the_others_continue(algorithm: str) -> N
 
 async def test_a_peer_stays_out_if_it_ignores_the_order_or_restarts() -> None:
     async with training(closing="barrier") as (rig, runs):
-        rig.peers[0].control.evictions.on_own = lambda: None
+        rig.peers[0].control.evictions._on_own = lambda fatal: None
         await evict(rig.peers[2].bound.address, 0, [KEYRING])
         await check_others_continue(rig, 0)
         rig.peers[0].request_stop("it restarts")
         await runs[0]
         with pytest.raises(Fatal, match="peer 0 was evicted"):
-            await Peer(rig.config, 0, grpc_transport).run(rig.address_book)
+            await TaskPeer(rig.config, 0, grpc_transport).run(rig.address_book)
 
 
 async def test_invalid_orders_are_refused() -> None:

@@ -9,11 +9,11 @@ import socket
 import pytest
 import torch
 
-from grapevine.daemon.peer import Peer
 from grapevine.gossip.core.round import RoundReport
 from grapevine.members.deadlines import PRESETS, DeadlineBounds
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.tasks.peer import TaskPeer
 from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.daemon.tasks import Linear, Wider
@@ -32,7 +32,7 @@ async def test_peers_that_train_another_model_refuse_each_other(monkeypatch: pyt
     """All options are equal, also --task. One peer has another version of the task's file."""
     rig = Rig(config(start_timeout=10.0)).build()
     monkeypatch.setattr(Linear, "model", Wider.model)
-    rig.peers[3] = Peer(rig.config, 3, rig.network.transport_of)
+    rig.peers[3] = TaskPeer(rig.config, 3, rig.network.transport_of)
     fatal = await fails(rig)
     assert fatal.code is ExitCode.REFUSED
     assert "trains a different model: it has weight with shape [1, 6]" in fatal.message
@@ -41,7 +41,7 @@ async def test_peers_that_train_another_model_refuse_each_other(monkeypatch: pyt
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 async def test_a_missing_gpu_is_not_replaced_by_the_cpu() -> None:
     with pytest.raises(ConfigError, match=r"--device: torch .+ finds no CUDA device here"):
-        Peer(config(device="cuda"), 0, grpc_transport)
+        TaskPeer(config(device="cuda"), 0, grpc_transport)
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="this machine has no GPU")
@@ -86,7 +86,7 @@ async def test_an_occupied_port_is_named() -> None:
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         rig = Rig(config(peers=2), "grpc")
-        peer = Peer(rig.config, 0, lambda peer: grpc_transport(peer, address))
+        peer = TaskPeer(rig.config, 0, lambda peer: grpc_transport(peer, address))
         with pytest.raises(Fatal) as fatal:
             await peer.run(rig.address_book)
     assert fatal.value.code is ExitCode.PORT
@@ -102,7 +102,7 @@ async def test_an_occupied_port_is_named() -> None:
 )
 async def test_an_address_of_another_machine_is_reported_as_such(listen: str, why: str) -> None:
     rig = Rig(config(peers=2), "grpc")
-    peer = Peer(rig.config, 0, lambda peer: grpc_transport(peer, listen))
+    peer = TaskPeer(rig.config, 0, lambda peer: grpc_transport(peer, listen))
     with pytest.raises(Fatal, match=why):
         await peer.run(rig.address_book)
 
@@ -348,6 +348,6 @@ def test_invalid_options_are_refused() -> None:
 
 async def test_an_unknown_task_or_optimizer_is_refused_when_the_peer_is_built() -> None:
     with pytest.raises(TaskError, match="did you mean"):
-        Peer(validated({"task": "digitz"}), 0, grpc_transport)
+        TaskPeer(validated({"task": "digitz"}), 0, grpc_transport)
     with pytest.raises(TaskError, match="adam"):
-        Peer(config(optimizer="adaam"), 0, grpc_transport)
+        TaskPeer(config(optimizer="adaam"), 0, grpc_transport)

@@ -12,11 +12,11 @@ import torch
 
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
-from grapevine.daemon.peer import Peer
 from grapevine.gossip.core.effects import Gather, Reply
 from grapevine.gossip.exchange.exchanges import Exchanger
 from grapevine.members.records import Member as Record
 from grapevine.members.records import State
+from grapevine.tasks.peer import TaskPeer
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, LossReason
 from tests.daemon.rig import config
 from tests.transport.rig import Member, Rig, loss_reasons
@@ -38,7 +38,7 @@ RECORD = Record(0, version=1, process=1, state=State.TRAINING)
 def control_links(member: Member, algorithm: str = "ad-psgd") -> ControlLinks:
     """Return the `ControlLinks` of peer 1, which use the transport of `member`. Peer 1 does not run."""
     chosen = config(algorithm=algorithm, peers=2, **({"head": 1} if algorithm == "sync-sgd" else {}))
-    return Peer(chosen, 1, lambda _: member.transport).control
+    return TaskPeer(chosen, 1, lambda _: member.transport).control
 
 
 def make_exchanger(member: Member, algorithm: str = "ad-psgd") -> tuple[ControlLinks, Exchanger, asyncio.Event]:

@@ -16,12 +16,13 @@ import pytest
 import torch
 from torch import nn
 
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BoundPorts
 from grapevine.gossip.core.coordination import Status
 from grapevine.gossip.core.round import RoundReport
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.transport.memory import MemoryNetwork, MemoryTransport
@@ -38,15 +39,17 @@ class Machines:
         settings = {"peers": 5, "max_rounds": None, "chunks": 1, "chunk_seconds": 0.1, "start_timeout": 20.0, **values}
         self.config = config(**settings)
         self.network = MemoryNetwork()
-        self.peers: list[Peer] = []
+        self.peers: list[TaskPeer] = []
         self.transports: list[MemoryTransport] = []
         self.running: list[Running] = []
 
-    def start(self, slot: int, listen: str | None = None, **values: object) -> Peer:
+    def start(self, slot: int, listen: str | None = None, **values: object) -> TaskPeer:
         """Start the peer with the number `slot`.
 
         listen: its address, if it is not the default one. values: options that get other values."""
-        peer = Peer(self.config.model_copy(update=values), slot, lambda peer: self.network.transport_of(peer, listen))
+        peer = TaskPeer(
+            self.config.model_copy(update=values), slot, lambda peer: self.network.transport_of(peer, listen)
+        )
 
         async def addresses(bound: BoundPorts) -> Mapping[int, str]:
             return {i: MemoryNetwork.address(i) for i in range(self.config.peers)} | {slot: bound.address}
@@ -259,7 +262,7 @@ def test_an_empty_slot_returns_its_mixing_weight(monkeypatch: pytest.MonkeyPatch
     run_in_virtual_time(scene())
 
 
-def _keep(models: dict[int, list[torch.Tensor]], peer: Peer, report: RoundReport) -> None:
+def _keep(models: dict[int, list[torch.Tensor]], peer: TaskPeer, report: RoundReport) -> None:
     models.setdefault(report.round, []).append(peer.runner.master.params.clone())
 
 

@@ -14,16 +14,16 @@ import torch
 from torch import Tensor
 
 from grapevine.assembly.parts import make_accumulator, make_optimizer, make_schedule, make_shares
-from grapevine.daemon.peer_parts import identity
+from grapevine.daemon.parts import identity
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.core.algorithm import Optimizer
 from grapevine.options import methods
 from grapevine.options.config import Config
 from grapevine.sim.simulator import Simulation
 from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps
-from grapevine.training.data import SampleStream
-from grapevine.training.flat import FlatModel
+from grapevine.training.data.sampling import SampleStream
 from grapevine.training.loading import load_task
+from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import OPTIMIZERS, build_model
 from grapevine.transport.handshake import check_hello
 from tests.daemon.rig import Rig, config

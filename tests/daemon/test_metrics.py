@@ -15,14 +15,14 @@ import pytest
 import torch
 from prometheus_client import generate_latest
 
-from grapevine.daemon.peer import Peer
 from grapevine.gossip.core.round import RoundReport
 from grapevine.monitoring.metrics import METRICS, SECTIONS
 from grapevine.monitoring.prometheus_metrics import EVERY_SECONDS, LoopLag, PeerMetrics
+from grapevine.tasks.peer import TaskPeer
 from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from tests.daemon.rig import TASK, Rig, config
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.trainer import in_virtual_time
@@ -45,7 +45,7 @@ def scrape(metrics: PeerMetrics) -> Samples:
     return found
 
 
-def kept_reports(peer: Peer) -> list[RoundReport]:
+def kept_reports(peer: TaskPeer) -> list[RoundReport]:
     """Return a list to which the report of each later round of this peer is added."""
     reports: list[RoundReport] = []
     counted = peer.metrics.round
@@ -59,7 +59,7 @@ def kept_reports(peer: Peer) -> list[RoundReport]:
 
 
 async def test_a_counter_does_not_fall_with_its_source() -> None:
-    peer = Peer(config(), 0, MemoryNetwork().transport_of)
+    peer = TaskPeer(config(), 0, MemoryNetwork().transport_of)
     exported = []
     for samples in (5, 3, 8):
         peer.runner.totals.samples = samples

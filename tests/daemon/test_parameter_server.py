@@ -17,7 +17,7 @@ from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from tests.daemon.rig import Rig, config
 from tests.virtual.trainer import in_virtual_time
 
@@ -200,7 +200,7 @@ def test_an_sgd_optimizer_of_the_task_supports_the_staleness_aware_learning_rate
     options = config(algorithm="async-sgd", task="tests.gossip.tasks:OwnOptimizer", staleness_aware_lr=True)
     task = load_task(options.task)
     model = Replica(task, options.seed).model
-    assert make_optimizer(options, task, model, model.vector).scales_with_gradient
+    assert make_optimizer(options, task, model, model.vector).rule.scales_with_gradient
 
 
 @pytest.mark.slow

@@ -8,11 +8,11 @@ from collections.abc import Iterable
 import pytest
 import torch
 
-from grapevine.daemon.peer import Peer
 from grapevine.gossip.algorithms.relay import RelaySGD
 from grapevine.gossip.core.broadcast import Data, encode
 from grapevine.members.digest import ALONE_ROUNDS
 from grapevine.system.exit_codes import Fatal
+from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.daemon.test_metrics import scrape
@@ -21,7 +21,7 @@ from tests.virtual.loop import VirtualLoop
 from tests.virtual.trainer import run_peers
 
 
-def models(peers: Iterable[Peer]) -> torch.Tensor:
+def models(peers: Iterable[TaskPeer]) -> torch.Tensor:
     """Return the model of each peer [n, d], so that a test can compare them.
 
     The result contains all changes that have arrived, but not the peer's own changes that it has not sent yet."""

@@ -13,8 +13,8 @@ import torch
 
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import Snapshot, unpack
-from grapevine.daemon.peer import Peer
 from grapevine.daemon.snapshots import Snapshots
+from grapevine.tasks.peer import TaskPeer
 from grapevine.training.chunks.trainer import Trainer
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.virtual.trainer import SwitchableTask
@@ -22,7 +22,7 @@ from tests.virtual.trainer import SwitchableTask
 RESTARTED = 2
 
 
-async def _until_round(peer: Peer, round: int) -> None:
+async def _until_round(peer: TaskPeer, round: int) -> None:
     while peer.state != "training" or peer.runner.totals.round < round:
         await asyncio.sleep(0.005)
 
@@ -43,9 +43,9 @@ class Restarts:
         self.rig.peers[peer].request_stop("a test")
         await asyncio.wait([task for task in asyncio.all_tasks() if task.get_name() == f"peer-{peer}"])
 
-    def start(self, peer: int) -> tuple[Peer, asyncio.Task[object]]:
+    def start(self, peer: int) -> tuple[TaskPeer, asyncio.Task[object]]:
         address = self.rig._addresses[peer]
-        new = Peer(self.rig.config, peer, lambda new: grpc_transport(new, address))
+        new = TaskPeer(self.rig.config, peer, lambda new: grpc_transport(new, address))
         self.rig.peers[peer] = new
         return new, asyncio.create_task(new.run(self.rig.address_book))
 

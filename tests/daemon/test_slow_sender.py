@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 from torch import Tensor
 
-from grapevine.daemon.peer import Peer
 from grapevine.members.deadlines import PRESETS, DeadlineBounds
 from grapevine.members.records import Member, State
+from grapevine.tasks.peer import TaskPeer
 from grapevine.transport.base import ExchangeKey, LossReason, Transport
 from grapevine.transport.exchange import byte_view
 from grapevine.transport.records import to_wire
@@ -42,7 +42,7 @@ class SlowSender(RawClient):
     latest_closed: the latest round that the connected peer has closed.
     received: the votes and aborts of the connected peer, each with the round. A vote confirms an exchange, and an abort ends it."""
 
-    def __init__(self, address: str, peer: Peer) -> None:
+    def __init__(self, address: str, peer: TaskPeer) -> None:
         super().__init__(address, peer.parts.identity)
         self.latest_closed = -1
         self.received: list[tuple[str | None, int]] = []
@@ -133,7 +133,7 @@ class Exchanges:
         return created
 
 
-async def until(peers: list[Peer], rounds: int) -> None:
+async def until(peers: list[TaskPeer], rounds: int) -> None:
     while any(peer.runner.totals.rounds < rounds for peer in peers):
         await asyncio.sleep(0.01)
 

@@ -25,7 +25,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, Sp
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 
-from grapevine.launch.tasks.forkserver import context
+from grapevine.launch.forking.forkserver import context
 from grapevine.monitoring import spans
 from grapevine.monitoring.spans import MAX_EARLY, PeerSpans
 from grapevine.monitoring.tracing import check_tracing, open_tracing
@@ -235,7 +235,7 @@ def test_opentelemetry_is_not_imported_without_the_option() -> None:
 
 def test_a_missing_package_is_reported_in_one_sentence(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
     find = importlib.util.find_spec
-    monkeypatch.setattr("grapevine.launch.tasks.forkserver.start_early", lambda config: None)
+    monkeypatch.setattr("grapevine.launch.forking.forkserver.start_early", lambda config: None)
     monkeypatch.setattr("grapevine.monitoring.tracing.find_spec", lambda name: None if "sdk" in name else find(name))
     for arguments in (
         ("up", "--peers", "2"),

@@ -11,8 +11,8 @@ from grapevine.assembly.parts import make_schedule, make_shares
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.core.algorithm import Delivery
 from grapevine.options.config import Config
-from grapevine.training.data import SampleStream
-from grapevine.training.flat import FlatModel
+from grapevine.training.data.sampling import SampleStream
+from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import build_model
 from tests.daemon.rig import PATIENT, Rig, config
 from tests.daemon.tasks import NUM_INPUTS, Linear

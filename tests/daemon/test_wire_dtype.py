@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from grapevine.assembly.parts import handshake_options, make_schedule, make_wire
-from grapevine.daemon.peer_parts import identity
+from grapevine.daemon.parts import identity
 from grapevine.gossip.mixing.gossip_round import payload_bytes
 from grapevine.options.config import flag, validated
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
-from grapevine.training.flat import FlatModel
 from grapevine.training.loading import load_task
+from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import build_model
 from grapevine.transport.handshake import check_hello
 from grapevine.wire.compression import wire_format

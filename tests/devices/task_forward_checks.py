@@ -17,13 +17,13 @@ import torch
 from torch import Tensor, nn
 
 from grapevine import register_state
-from grapevine.daemon.trainer_choice import make_gradient_worker
-from grapevine.launch.tasks.single_machine import SingleMachine
 from grapevine.options.config import validated
+from grapevine.tasks.launch.single_machine import SingleMachine
+from grapevine.tasks.placement import make_gradient_worker
 from grapevine.training import devices
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.replica import Replica, StateInUse
+from grapevine.training.model.replica import Replica, StateInUse
 from grapevine.training.task import Batch, Task, TaskError
 from tests.devices import fake
 from tests.devices.device import IS_FAKE

@@ -9,17 +9,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from grapevine.daemon.peer_parts import assemble
 from grapevine.gossip.core import effects
 from grapevine.gossip.core.algorithm import Update
 from grapevine.gossip.core.link_model import LinkModel
 from grapevine.gossip.core.round import advance
 from grapevine.options.config import validated
+from grapevine.tasks.parts import assemble
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.training.devices import ModelLock
 from tests.devices import fake
 from tests.devices.device import open_device
-from tests.training.split_tasks import Plain
+from tests.training.chunks.split_tasks import Plain
 
 DEVICE = open_device()
 

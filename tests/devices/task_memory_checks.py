@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from grapevine.daemon.peer_parts import assemble
 from grapevine.gossip.core.algorithm import apply_own
 from grapevine.options.config import validated
+from grapevine.tasks.parts import assemble
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.training.devices import ModelLock
 from tests.devices import fake
 from tests.devices.device import open_device
-from tests.training.split_tasks import Plain
+from tests.training.chunks.split_tasks import Plain
 
 DEVICE = open_device()
 WIDTH, DEPTH = 128, 12

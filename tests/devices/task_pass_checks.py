@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.flat import FlatModel
+from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import build_model
 from grapevine.training.usage import Marks
 from tests.devices import fake

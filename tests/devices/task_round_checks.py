@@ -9,15 +9,15 @@ from collections import Counter
 import torch
 from torch import Tensor, nn
 
-from grapevine.daemon.peer_parts import assemble
 from grapevine.options.config import validated
+from grapevine.tasks.parts import assemble
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
 from grapevine.training.chunks.chunk import Chunk
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.training.vector_pool import VectorPool
 from tests.devices import fake
 from tests.devices.device import open_device
-from tests.training.split_tasks import Plain
+from tests.training.chunks.split_tasks import Plain
 
 DEVICE = open_device()
 

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import grapevine
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from tests.ports import free_address
 
 GENERATOR = runpy.run_path(str(Path(__file__).parents[2] / "bench" / "pages" / "api_page.py"))

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import Grapevine
-from tests.launch.tasks import held
 from tests.ports import free_address
+from tests.tasks.launch.tasks import held
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -147,7 +147,9 @@ def test_the_first_script_survives_with_the_stated_loss(folder: Path) -> None:
 def test_a_standalone_peer_of_the_readme_survives_the_other_one(folder: Path) -> None:
     (folder / "tests").symlink_to(ROOT / "tests")
     commands = block(README, "sh", "grapevine peer").replace("--max-seconds 30", "--max-rounds 200")
-    commands = commands.replace("grapevine peer", "HOLD_FOLDER=. grapevine peer --task tests.launch.tasks:HeldDigits")
+    commands = commands.replace(
+        "grapevine peer", "HOLD_FOLDER=. grapevine peer --task tests.tasks.launch.tasks:HeldDigits"
+    )
     assert "lost its link to peer 1" in output_of_survivor(commands, folder, "all 2 peers are ready", is_held=True)
 
 

@@ -14,15 +14,15 @@ import torch
 
 from grapevine.monitoring.report.model_file import open_model_file, pack_model
 from grapevine.options.config import validated
-from grapevine.training.data import EveryNth, SampleStream, with_shards
-from grapevine.training.flat import FlatModel
+from grapevine.training.data.reading import batch_reader
+from grapevine.training.data.sampling import EveryNth, SampleStream, with_shards
 from grapevine.training.loading import load_task
-from grapevine.training.reading import batch_reader
-from grapevine.training.replica import Replica
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import build_model
 from tests.examples.test_examples import LIMIT_SECONDS, ROOT, needs_fashion
-from tests.launch.tasks import Signs
-from tests.training.test_reading import Pairs
+from tests.tasks.launch.tasks import Signs
+from tests.training.data.test_reading import Pairs
 
 
 @pytest.mark.scripts

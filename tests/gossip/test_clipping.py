@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.assembly.parts import make_algorithm, make_schedule
+from grapevine.assembly.parts import make_algorithm, make_schedule, make_state
 from grapevine.gossip.core.effects import Inbox, MixResult, ModelPair
 from grapevine.gossip.mixing.clipping import MEMORY
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
@@ -23,7 +23,8 @@ WEIGHTS = {1: 0.1, 2: 0.3, 3: 0.2, 4: 0.15}
 
 
 def peer_with(model: Tensor, **options: Any) -> GossipAlgorithm:
-    algorithm = make_algorithm(validated({"clipped_gossip": 1, **options}), 0, model.clone(), Mock())
+    chosen = validated({"clipped_gossip": 1, **options})
+    algorithm = make_algorithm(chosen, make_state(chosen, 0, model.clone(), Mock()))
     assert isinstance(algorithm, GossipAlgorithm)
     return algorithm
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.assembly.parts import make_algorithm, make_policy, make_schedule
+from grapevine.assembly.parts import make_algorithm, make_policy, make_schedule, make_state
 from grapevine.gossip.actions import (
     Action,
     Advance,
@@ -56,7 +56,10 @@ class Scene:
 
     def __init__(self) -> None:
         chosen = config(algorithm="dpsgd", peers=3, topology="ring", closing="barrier", mixing_order="mix-first")
-        schedule, algorithm = make_schedule(chosen), make_algorithm(chosen, 0, torch.zeros(2), Mock())
+        schedule, algorithm = (
+            make_schedule(chosen),
+            make_algorithm(chosen, make_state(chosen, 0, torch.zeros(2), Mock())),
+        )
         self.exchanges: dict[int, FakeExchange] = {}
         self.driver = Mock(typical_round_seconds=lambda: 0.0, is_batch_done=lambda: False, num_started=lambda: 0)
         self.coordination = Coordination(

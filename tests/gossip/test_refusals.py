@@ -9,12 +9,13 @@ from pathlib import Path
 import pytest
 
 from grapevine.assembly.parts import BAD_INPUT, make_schedule, make_wire
-from grapevine.daemon.peer_parts import Parts, assemble
+from grapevine.daemon.parts import Parts
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.core.algorithm import Algorithm, Delivery, RoundBroken
 from grapevine.options.config import CHOICE_OPTIONS, Config, choices, flag
 from grapevine.options.methods import CHOICES, METHODS, HasParameterServer, LocalStepsOptions
 from grapevine.sim.simulator import Simulation
+from grapevine.tasks.parts import assemble
 from grapevine.wire.wire_dtype import KINDS
 from grapevine_topology import VARYING
 from tests.daemon.rig import config

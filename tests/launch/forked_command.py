@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import util
 from typing import Any, TextIO
 
-from grapevine.launch.tasks.forkserver import context
+from grapevine.launch.forking.forkserver import context
 from grapevine.system import own_process
 
 

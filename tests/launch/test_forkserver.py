@@ -9,7 +9,7 @@ from multiprocessing import forkserver
 
 import pytest
 
-from grapevine.launch.tasks.forkserver import OPTIMIZER_MODULE, context
+from grapevine.launch.forking.forkserver import OPTIMIZER_MODULE, context
 from grapevine.options.config import validated
 from tests import forks
 
@@ -22,13 +22,13 @@ from tests import forks
 def test_modules_for_optimizers_are_imported_only_if_peers_need_them(
     options: dict[str, object], makes_optimizers: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grapevine.launch.tasks.forkserver.PRELOAD", forks.USUAL)
+    monkeypatch.setattr("grapevine.launch.forking.forkserver.PRELOAD", forks.USUAL)
     monkeypatch.setattr(forkserver, "ensure_running", lambda: None)  # later tests would use this server
     monkeypatch.setattr(forkserver._forkserver, "_preload_modules", [])
     context(validated(options))
     modules = forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
     assert (OPTIMIZER_MODULE in modules) is makes_optimizers
-    assert modules[-1] == "grapevine.launch.tasks.freeze_gc", "modules that are imported later would not be frozen"
+    assert modules[-1] == "grapevine.launch.forking.freeze_gc", "modules that are imported later would not be frozen"
 
 
 ABANDONS = """

@@ -22,8 +22,8 @@ from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.system.version import __version__
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.launch.forked_command import ForkedCommand
-from tests.launch.test_up import DONE_WITHIN, wait_for
 from tests.ports import free_ports
+from tests.tasks.launch.test_up import DONE_WITHIN, wait_for
 
 
 @pytest.mark.slow

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.launch.test_up import DONE_WITHIN, start_command
 from tests.ports import free_ports
+from tests.tasks.launch.test_up import DONE_WITHIN, start_command
 
 
 @pytest.mark.processes

@@ -13,11 +13,11 @@ import torch
 
 from grapevine.security.keyring import private_keyring
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from grapevine.transport.client import PeerClient
 from tests.launch.forked_command import ForkedCommand
-from tests.launch.test_up import DONE_WITHIN, wait_for
 from tests.ports import free_ports
+from tests.tasks.launch.test_up import DONE_WITHIN, wait_for
 
 
 async def models(ports: list[int]) -> tuple[list[int], torch.Tensor]:

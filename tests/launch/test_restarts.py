@@ -17,7 +17,7 @@ from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.old_folders import KEPT_FOLDERS, set_aside
 from grapevine.checkpoints.snapshot import read
 from grapevine.cli import join
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BoundPorts
 from grapevine.launch.slots import start
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import InvitationAnswer, Slot, take_slot
@@ -26,6 +26,7 @@ from grapevine.options.config import Config, validated
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
+from grapevine.tasks.peer import TaskPeer
 from grapevine.transport.client import PeerUnreachable
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 from tests.daemon.rig import config
@@ -40,15 +41,15 @@ def options(folder: Path, **values: Any) -> Config:
     return config(**{**usual, "checkpoint": folder, "checkpoint_every": 0.02, **values})
 
 
-def train(command: Config, ids: Iterable[int] = (0, 1), rounds: int = 4) -> list[Peer]:
+def train(command: Config, ids: Iterable[int] = (0, 1), rounds: int = 4) -> list[TaskPeer]:
     """Start these peers as `grapevine peer` does, and stop them after some rounds."""
 
-    async def run() -> list[Peer]:
+    async def run() -> list[TaskPeer]:
         network, peers = MemoryNetwork(), []
         for i in ids:
             restarts = Restarts(command, i)
             assert not restarts.has_ended()
-            peers.append(Peer(restarts.config(), i, network.transport_of))
+            peers.append(TaskPeer(restarts.config(), i, network.transport_of))
             peers[-1].on_start.append(restarts.note_start)
 
         async def addresses(bound: BoundPorts) -> Mapping[int, str]:
@@ -67,7 +68,7 @@ def train(command: Config, ids: Iterable[int] = (0, 1), rounds: int = 4) -> list
     return run_peers(lambda loop: run())
 
 
-def first_round(peers: Iterable[Peer]) -> int:
+def first_round(peers: Iterable[TaskPeer]) -> int:
     return min(peer.totals.first_round for peer in peers)
 
 

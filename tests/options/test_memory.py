@@ -13,16 +13,16 @@ from torch import nn
 
 from grapevine.assembly.parts import make_schedule
 from grapevine.assembly.planning import memory_of, plan_of
-from grapevine.daemon import memory_check
-from grapevine.daemon.peer_parts import assemble
 from grapevine.gossip.mixing.references import MAX_EDGES
 from grapevine.options.config import SCRIPT, validated
 from grapevine.options.memory import MAX_REFERENCES, OTHER_ALGORITHMS, Footprint, MemoryNeed, size_text
 from grapevine.options.methods import CHOICES
 from grapevine.options.plan import Workload
 from grapevine.system.host_memory import host_bytes
+from grapevine.tasks import placement
+from grapevine.tasks.parts import assemble
 from grapevine.training.footprint import footprint_of, script_footprint
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from tests.conftest import Grapevine
 
 N: Final = 1_000_000
@@ -139,7 +139,7 @@ def test_a_peer_warns_before_its_first_pass(monkeypatch: pytest.MonkeyPatch, cap
     monkeypatch.setattr(Replica, "check", die)
     monkeypatch.setattr(logging.getLogger("grapevine"), "propagate", True)
     for size, peer, count in [(10**12, 0, 0), (1000, 1, 0), (1000, 0, 1)]:
-        monkeypatch.setattr(memory_check, "host_bytes", lambda size=size: size)
+        monkeypatch.setattr(placement, "host_bytes", lambda size=size: size)
         with pytest.raises(MemoryError):
             assemble(validated({"algorithm": "dpsgd", "peers": 3}), peer, lambda event: None)
         assert ("3 peers need about" in caplog.text) == count

@@ -25,7 +25,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from grapevine.channel.events import ClusterJoined, ClusterStarted, Event, decode_events, read_lines
 from grapevine.channel.variables import EVENTS
-from grapevine.launch.tasks.forkserver import context
+from grapevine.launch.forking.forkserver import context
 from grapevine.scripts.forward.protocol.log import NEAR_ENTRIES, NEAR_SECONDS
 from grapevine.system.own_process import exit_at_once
 from tests.scripts import steady_planner

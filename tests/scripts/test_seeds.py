@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, TensorDataset
 
-from grapevine.launch.tasks import forkserver
+from grapevine.launch.forking import forkserver
 from grapevine.scripts.runtime.seeds import common_entropy, seed_generators, seeded_numpy
 
 

@@ -41,7 +41,9 @@ async def run_both(settings: Config) -> tuple[Tensor, list[PeerSummary]]:
 
 @pytest.mark.parametrize("chunks", [0, 4])
 async def test_a_loss_that_depends_on_the_split_has_the_same_bits_as_in_the_daemon(chunks: int) -> None:
-    await run_both(config(task="tests.training.split_tasks:ClassWeights", chunks=chunks, closing="barrier", peers=2))
+    await run_both(
+        config(task="tests.training.chunks.split_tasks:ClassWeights", chunks=chunks, closing="barrier", peers=2)
+    )
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from torch import nn
 
 from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
-from tests.training.split_tasks import Plain
+from tests.training.chunks.split_tasks import Plain
 
 
 class Spectral(Plain):

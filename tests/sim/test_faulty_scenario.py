@@ -19,7 +19,7 @@ from grapevine.sim.faults import FaultyGradientWorker
 from grapevine.sim.simulate import simulate
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from grapevine.training.tasks.digits import DigitsMLP
 
 

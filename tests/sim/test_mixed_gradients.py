@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.utils.data import TensorDataset
 
-from grapevine.assembly.parts import make_algorithm, make_schedule
+from grapevine.assembly.parts import make_algorithm, make_schedule, make_state
 from grapevine.gossip.core.algorithm import Update
 from grapevine.gossip.core.effects import Accumulated, Exchange, Inbox
 from grapevine.gossip.core.round import advance
@@ -98,7 +98,7 @@ def test_a_partial_batch_has_its_weight_and_buffers_stay_local(
     optimizer = Mock(step=lambda gradient, clock, scale: steps.append((gradient * scale).tolist()))
     rounds, payloads = [], []
     for peer, (count, mean) in enumerate(zip(samples, (1.0, 6.0), strict=True)):
-        algorithm = make_algorithm(settings, peer, torch.ones(2), optimizer, num_params=1)
+        algorithm = make_algorithm(settings, make_state(settings, peer, torch.ones(2), optimizer, num_params=1))
         rounds.append(algorithm.round(make_schedule(settings).plan(0, peer)))
         advance(rounds[peer], None)
         done = Accumulated(torch.full([2], count * mean), count, 1, 0.0, (), "")

@@ -19,9 +19,9 @@ from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ExitCode
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.data import SampleStream
+from grapevine.training.data.sampling import SampleStream
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from tests.daemon.rig import config
 from tests.gossip import CLOSINGS
 

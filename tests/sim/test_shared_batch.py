@@ -11,7 +11,7 @@ import torch
 from grapevine.options.config import Config, validated
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
-from tests.daemon.test_shared_batch import shared
+from tests.tasks.test_shared_batch import shared
 from tests.virtual.one_machine import train_alone
 
 #: A part of 32 samples takes this time on the fastest machine.

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from grapevine.launch.tasks.forkserver import context
+from grapevine.launch.forking.forkserver import context
 from grapevine.system.logs import LINE_BYTES, JsonLines, configure_logs, event, line, plain
 
 LINES = 200

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.flat import FlatModel
+from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import Task
 
 NUM_SAMPLES = 30

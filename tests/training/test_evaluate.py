@@ -10,13 +10,13 @@ import pytest
 import torch
 from torch import nn
 
-from grapevine.launch.tasks.results import make_evaluator
 from grapevine.options.config import validated
+from grapevine.tasks.launch.results import make_evaluator
 from grapevine.training import evaluate
 from grapevine.training.evaluate import Cancelled, Evaluator, scalars_of
-from grapevine.training.flat import FlatModel
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import TaskError, build_model
 from tests.daemon.tasks import Linear
 from tests.training.counting import Counting

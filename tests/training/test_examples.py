@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.data import SampleStream
+from grapevine.training.data.sampling import SampleStream
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.flat import FlatModel
 from grapevine.training.loading import load_task
-from grapevine.training.optimizer import MasterOptimizer
-from grapevine.training.replica import Replica
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.replica import Replica
+from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.task import build_model
 
 ROOT = Path(__file__).parents[2]

@@ -16,10 +16,10 @@ from grapevine.cli.template import template
 from grapevine.launch.slots.start import local_slot
 from grapevine.options.sources import load
 from grapevine.system.exit_codes import ConfigError
-from grapevine.training.data import SampleStream
-from grapevine.training.loader_workers import stream_epochs
+from grapevine.training.data.loader_workers import stream_epochs
+from grapevine.training.data.sampling import SampleStream
+from grapevine.training.data.streams import Epochs
 from grapevine.training.seeding import seeded
-from grapevine.training.streams import Epochs
 
 OWN = {"partition": "own", "algorithm": "dpsgd"}
 

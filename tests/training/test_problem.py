@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset
 
-from grapevine.daemon.peer_parts import assemble
 from grapevine.options.config import validated
 from grapevine.options.problem import Problem
+from grapevine.tasks.parts import assemble
 from grapevine.training import problem
 from grapevine.training.problem import describe_problem
 from grapevine.transport.handshake import Identity, check_hello, encode_hello, identity_in, parse_control

@@ -16,8 +16,8 @@ from grapevine.sim.simulator import Simulation
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import Trainer
-from grapevine.training.data import SampleStream
-from grapevine.training.flat import FlatModel
+from grapevine.training.data.sampling import SampleStream
+from grapevine.training.model.flat import FlatModel
 from grapevine.training.stragglers import Slowness
 from grapevine.training.task import build_model
 from tests.daemon.rig import Rig, config

@@ -13,7 +13,7 @@ import torch
 from grapevine.assembly.training import optimizer_of
 from grapevine.options.config import validated
 from grapevine.training.devices import CPU
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from grapevine.training.seeding import seeded
 
 MODULE = "unseeded_task"

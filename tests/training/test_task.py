@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import OPTIMIZERS, Task, TaskError, build_model
 from tests.training.counting import Counting
 

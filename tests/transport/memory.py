@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from grapevine.daemon.base_peer import BasePeer
 from grapevine.members.records import Member
-from grapevine.transport.base import Listener, Transport
+from grapevine.transport.base import AnnounceExit, Listener, Transport
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.transport.grpc import PeerService
 from grapevine.transport.handshake import Handshake, Identity
@@ -245,10 +245,10 @@ class MemoryTransport(Transport):
     def _is_cut(self, peer: int) -> bool:
         return (wiring := self._network.wiring) is not None and not wiring.reachable(self.identity.peer, peer)
 
-    async def stop(self) -> None:
+    async def stop(self, announce_exit: AnnounceExit | None = None) -> None:
         if self._network.listening.get(self._listen) is self:
             del self._network.listening[self._listen]
-        await super().stop()
+        await super().stop(announce_exit)
         self.kill()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=1.0)

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from grapevine.daemon.peer import Peer
 from grapevine.gossip.core.effects import MixResult, ModelPair
 from grapevine.gossip.exchange.slices import are_equal
+from grapevine.tasks.peer import TaskPeer
 from grapevine.wire.slice_header import Span
 
 
@@ -27,7 +27,7 @@ class End(NamedTuple):
     change: Tensor | int
 
 
-def _difference(peer: Peer, j: int, pair: ModelPair) -> Tensor:
+def _difference(peer: TaskPeer, j: int, pair: ModelPair) -> Tensor:
     """Return the neighbour's model minus this peer's, in the elements of an exchange that is about to be mixed."""
     if pair.own is None or pair.remote is None:
         return pair.received - pair.sent
@@ -47,7 +47,7 @@ class CarriedLog:
     def __init__(self) -> None:
         self.exchanges: dict[object, list[End]] = defaultdict(list)
 
-    def watch(self, peer: Peer) -> None:
+    def watch(self, peer: TaskPeer) -> None:
         carried: Any = peer.runner.interpreter.carried
         collect = carried.collect
 

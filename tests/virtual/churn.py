@@ -8,7 +8,7 @@ from typing import NamedTuple, cast
 from unittest import mock
 
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from grapevine.transport.client import PeerUnreachable
 from grapevine.transport.control import ControlSender
 from grapevine.wire.gossip_pb2 import ControlMessage

@@ -15,12 +15,13 @@ import networkx
 import torch
 from torch import Tensor
 
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BoundPorts
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.core.round import RoundReport
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.shared_batch.leading.team import RETRY_COST
+from grapevine.tasks.peer import TaskPeer
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
 from grapevine_topology.healing import HealingSchedule
 from tests.transport.faulty import FaultyStream, FaultyWiring
@@ -92,7 +93,7 @@ class Daemon:
     reports: (report, begin, end) of each round.
     sums: for algorithms that sum along a ring: for each round, the id of the set of members (view) that computed the sum."""
 
-    peer: Peer
+    peer: TaskPeer
     transport: Transport
     process: Process
     running: asyncio.Task[PeerSummary] | None = None
@@ -134,7 +135,9 @@ class VirtualCluster:
         return daemon
 
     def _make(self, i: int, process: Process) -> Daemon:
-        peer = Peer(self.schedule.config, i, lambda peer: Transport(self.network, peer.parts.identity, service=peer))
+        peer = TaskPeer(
+            self.schedule.config, i, lambda peer: Transport(self.network, peer.parts.identity, service=peer)
+        )
         transport = peer.transport
         assert isinstance(transport, Transport)
         transport.process = process

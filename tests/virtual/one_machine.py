@@ -10,9 +10,9 @@ from torch import Tensor
 from grapevine.assembly.parts import make_optimizer
 from grapevine.options.config import Config
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.data import SampleStream, partition_dataset
+from grapevine.training.data.sampling import SampleStream, partition_dataset
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 
 
 def models_alone(settings: Config) -> Iterator[Tensor]:

@@ -16,9 +16,10 @@ import pytest
 
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import read
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BoundPorts
 from grapevine.members.records import Checkpoint, choose_start
 from grapevine.options.config import Config
+from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import config
 from tests.daemon.test_checkpoints import settings, train
 from tests.transport.memory import MemoryNetwork
@@ -36,15 +37,15 @@ def checkpoints(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-async def begin(config: Config, delays: list[float], rounds: int = 4) -> list[Peer]:
+async def begin(config: Config, delays: list[float], rounds: int = 4) -> list[TaskPeer]:
     """Start each peer after its delay. When all have trained for this number of rounds, stop them. Return the peers."""
     network = MemoryNetwork()
-    peers = [Peer(config, i, network.transport_of) for i in range(PEERS)]
+    peers = [TaskPeer(config, i, network.transport_of) for i in range(PEERS)]
 
     async def addresses(bound: BoundPorts) -> Mapping[int, str]:
         return {i: network.address(i) for i in range(PEERS)}
 
-    async def live(peer: Peer) -> None:
+    async def live(peer: TaskPeer) -> None:
         await asyncio.sleep(delays[peer.peer])
         await peer.run(addresses)
 
@@ -109,7 +110,7 @@ def test_a_newer_checkpoint_that_appears_later_is_kept_and_reported(
 def test_a_restart_before_the_first_round_reports_no_lost_model(caplog: pytest.LogCaptureFixture) -> None:
     async def restart_early() -> None:
         network, options = MemoryNetwork(), config(peers=3, topology="ring", max_rounds=3)
-        waiting, stopped = (Peer(options, i, network.transport_of) for i in (0, 1))
+        waiting, stopped = (TaskPeer(options, i, network.transport_of) for i in (0, 1))
 
         async def addresses(bound: BoundPorts) -> Mapping[int, str]:
             return {i: network.address(i) for i in range(3)}
@@ -119,7 +120,7 @@ def test_a_restart_before_the_first_round_reports_no_lost_model(caplog: pytest.L
         stopped.request_stop("a restart")
         await second
         await stopped.close()
-        later = [Peer(options, i, network.transport_of) for i in (1, 2)]
+        later = [TaskPeer(options, i, network.transport_of) for i in (1, 2)]
         await asyncio.gather(first, *(peer.run(addresses) for peer in later))
         assert [peer.runner.totals.rounds for peer in (waiting, *later)] == [3, 3, 3]
 

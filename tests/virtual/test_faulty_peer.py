@@ -13,10 +13,10 @@ import pytest
 import torch
 
 from grapevine.checkpoints.snapshot import unpack
-from grapevine.daemon.peer import Peer
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.robustness.deferral import Deferral
 from grapevine.gossip.robustness.quarantine import STREAK
+from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.virtual.cluster import VirtualCluster
@@ -29,7 +29,7 @@ OTHERS = [name for name, kind in ALGORITHMS.items() if kind.screens_updates and 
 
 
 @asynccontextmanager
-async def running(**options: object) -> AsyncIterator[list[Peer]]:
+async def running(**options: object) -> AsyncIterator[list[TaskPeer]]:
     chosen = config(chunks=1, chunk_seconds=0.05, max_rounds=100_000, **options)
     cluster = VirtualCluster(Schedule(0, chosen, (), 0.002, False), cast(VirtualLoop, asyncio.get_running_loop()))
     try:
@@ -42,14 +42,14 @@ async def running(**options: object) -> AsyncIterator[list[Peer]]:
         await cluster.clean_up()
 
 
-async def train(peer: Peer, rounds: int) -> None:
+async def train(peer: TaskPeer, rounds: int) -> None:
     goal = peer.totals.rounds + rounds
     async with asyncio.timeout(30):
         while peer.totals.rounds < goal:
             await asyncio.sleep(0.05)
 
 
-def named_by(peer: Peer) -> list[int]:
+def named_by(peer: TaskPeer) -> list[int]:
     return [j for j, held in peer.control.coordination.members.held.items() if held.member.anomaly]
 
 

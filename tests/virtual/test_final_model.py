@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 
 from grapevine.daemon import mean_model
-from grapevine.daemon.peer import Peer
-from grapevine.daemon.task_end import TaskEnd, pack_integers, unpack_integers
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.members.anomaly import Anomaly
 from grapevine.system.exit_codes import Fatal
+from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.task_end import TaskEnd, pack_integers, unpack_integers
 from tests.daemon.rig import config
 from tests.daemon.tasks import Linear
 from tests.virtual.cluster import VirtualCluster
@@ -60,7 +60,7 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.004)
 
 
-async def ended(cluster: VirtualCluster, ids: Iterable[int] | None = None, seconds: float = 25) -> list[Peer]:
+async def ended(cluster: VirtualCluster, ids: Iterable[int] | None = None, seconds: float = 25) -> list[TaskPeer]:
     """Wait until these peers have exited, and check that they have the same final model. The default time excludes any time-out."""
     daemons = [cluster.current[i] for i in ids or sorted(cluster.current)]
     async with asyncio.timeout(seconds):
@@ -74,10 +74,10 @@ async def ended(cluster: VirtualCluster, ids: Iterable[int] | None = None, secon
 
 
 def end_of(cluster: VirtualCluster, peer: int) -> TaskEnd:
-    return cast(TaskEnd, cluster.current[peer].peer.end)
+    return cluster.current[peer].peer.end
 
 
-def assert_mean(peers: list[Peer]) -> None:
+def assert_mean(peers: list[TaskPeer]) -> None:
     mean = torch.stack([peer.runner.master.params for peer in peers]).mean(0)
     torch.testing.assert_close(peers[0].final_model()[0], mean)
 
@@ -100,7 +100,7 @@ async def test_all_peers_end_with_the_same_model(algorithm: str, limit: dict[str
             assert torch.equal(model, max(peers, key=lambda peer: peer.runner.master.rounds).runner.master.params)
         else:
             assert_mean(peers)
-            assert integers == peers[0].parts.integers
+            assert integers == peers[0].replica.integers
 
 
 @pytest.mark.parametrize("algorithm", ALL)

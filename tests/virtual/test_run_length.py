@@ -16,11 +16,11 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine import Task
 from grapevine.compare.baseline import train_alone
-from grapevine.daemon.peer import Peer
 from grapevine.monitoring.terminal.progress import RunProgress
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import Fatal
+from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import Rig, config
 from tests.virtual.test_final_model import ALL, ended, running, until
 from tests.virtual.trainer import in_virtual_time
@@ -174,8 +174,8 @@ async def test_a_majority_of_the_sites_waits_for_the_size_of_a_late_one() -> Non
     ).build()
     addresses = {peer.peer: rig.network.address(peer.peer) for peer in rig.peers}
 
-    async def start(peer: Peer) -> float | None:
-        peer.joining.is_patient = True
+    async def start(peer: TaskPeer) -> float | None:
+        peer.joining.rules = peer.joining.rules._replace(is_patient=True)
         await asyncio.sleep(20.0 if peer is rig.peers[-1] else 0.0)
         return (await peer.run(lambda _: asyncio.sleep(0, addresses))).epochs
 

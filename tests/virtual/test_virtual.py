@@ -69,5 +69,5 @@ def test_peers_that_all_reduce_large_gradients_keep_the_model_of_one_machine(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
-    monkeypatch.setattr("grapevine.daemon.task_steps.LOCAL_BYTES", 0)
+    monkeypatch.setattr("grapevine.tasks.task_steps.LOCAL_BYTES", 0)
     simulate(draw(seed, "shared-batch"))

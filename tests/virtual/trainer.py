@@ -110,7 +110,7 @@ def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int =
     torch.set_num_threads(1)
     inline = 0 if off_loop else round_runner.INLINE
     with (
-        mock.patch("grapevine.daemon.peer_parts.Trainer", LoopTrainer),
+        mock.patch("grapevine.tasks.parts.Trainer", LoopTrainer),
         mock.patch.object(round_runner, "INLINE", inline),
         # The random numbers must be the same if a run is repeated.
         mock.patch("grapevine.gossip.algorithms.relay.token_bytes", random.Random(seed).randbytes),

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import suppress
 from typing import Any, cast
 
@@ -24,7 +24,6 @@ from grapevine.gossip.core.algorithm import (
     Optimizer,
     PeerState,
     ScheduleOptions,
-    SecondMoment,
 )
 from grapevine.gossip.core.run_length import RunLength, sample_limit
 from grapevine.gossip.interpreter import RoundSettings
@@ -52,12 +51,19 @@ from grapevine.options.topology_file import static_graph
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.chunks.spreading import Spreader
-from grapevine.training.data import DataShare, EveryNth, PartitionError, PrivateSeeds, SampleStream, partition_dataset
+from grapevine.training.data.sampling import (
+    DataShare,
+    EveryNth,
+    PartitionError,
+    PrivateSeeds,
+    SampleStream,
+    partition_dataset,
+)
 from grapevine.training.devices import CPU, host_vector
-from grapevine.training.flat import FlatModel
 from grapevine.training.loading import task_option_values
-from grapevine.training.optimizer import MasterOptimizer
-from grapevine.training.own_optimizer import takes_num_steps
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.step.optimizer import MasterOptimizer
+from grapevine.training.step.own_optimizer import takes_num_steps
 from grapevine.training.stragglers import Slowness, StragglerError, parse
 from grapevine.training.task import Task, TaskError
 from grapevine.training.vector_pool import VectorPool
@@ -412,35 +418,32 @@ def nominal_chunk_seconds(config: Config, scenario: Scenario) -> float:
     return config.chunk_seconds or scenario.chunk_seconds or 0.0
 
 
-def make_algorithm(
-    config: Config,
-    peer: int,
-    params: Tensor,
-    optimizer: Optimizer,
-    num_elements: int | None = None,
-    num_params: int | None = None,
-    second_moments: Callable[[], Iterable[SecondMoment]] | None = None,
-    plan: TrainingPlan | None = None,
-    tensor_sizes: Sequence[int] = (),
-    moment_part: Callable[[], tuple[int, int]] | None = None,
-) -> Algorithm:
-    """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid.
+def make_state(
+    config: Config, peer: int, params: Tensor, optimizer: Optimizer, plan: TrainingPlan | None = None, **fields: Any
+) -> PeerState:
+    """Return the state with which a peer's algorithm begins.
 
     Args:
-        config: The options of the run.
-        peer: The id of the peer.
         params: The initial parameters [d], which are equal on all peers. The algorithm updates them in place.
         optimizer: Applies gradients to `params`.
-        num_elements: The size of the simulated model if `params` is empty, as with the task `timing`.
-        num_params: For a script, how many elements of `params` are parameters rather than buffers.
-        second_moments: For a script, returns the second moments of its Adam if neighbours average them.
         plan: The plan of a script. That of a task follows from `optimizer` and `params`.
-        tensor_sizes: For a script, the number of elements of each tensor in `params`.
-        moment_part: For a script, `PeerState.moment_part`.
+        fields: Further attributes of the state, such as `num_params` of a script.
     """
-    is_adam = isinstance(optimizer, MasterOptimizer) and optimizer.is_adam
+    is_adam = isinstance(optimizer, MasterOptimizer) and optimizer.rule.is_adam
     plan = plan or plan_of(config, Workload(is_adam=is_adam, fits_device=not params.is_cpu))
-    state = PeerState(
+    length = fields.setdefault("length", RunLength(config.max_samples, config.max_epochs))
+    if isinstance(optimizer, MasterOptimizer):
+        length.has_schedule = optimizer.schedule.follows_length
+        fields.update(
+            num_params=optimizer.num_params,
+            tensor_sizes=optimizer.tensor_sizes,
+            base_learning_rate=optimizer.rule.peak_rate,
+            learning_rate_factor=optimizer.learning_rate_factor,
+            relative_rate=optimizer.relative_rate,
+            prepare_gradient=optimizer.prepare_gradient,
+            second_moments=optimizer.rule.second_moments if plan.mix_moments else None,
+        )
+    return PeerState(
         peer=peer,
         num_peers=config.peers,
         params=params,
@@ -454,29 +457,20 @@ def make_algorithm(
         # for each gamma up to 2 R, and on some graphs they diverge from 3 R on. A greater gamma converges faster.
         consensus_step=_consensus_step(config) or wire_dtype(config).fraction,
         options=config.method,
-        num_elements=num_elements,
-        num_params=num_params,
         steps_locally=steps_locally(config),
         has_script=config.task == SCRIPT,
         quarantines=config.quarantine,
         may_quantize=config.wire_dtype is None,
         plan=plan,
-        second_moments=second_moments,
         staging=None if params.is_cpu else host_vector(params.numel(), params.device),
-        tensor_sizes=optimizer.tensor_sizes if isinstance(optimizer, MasterOptimizer) else tuple(tensor_sizes),
-        length=RunLength(config.max_samples, config.max_epochs),
+        **fields,
     )
-    if isinstance(optimizer, MasterOptimizer):
-        state.length.has_schedule = optimizer.has_schedule
-        state.num_params, state.learning_rate_factor = optimizer.num_params, optimizer.learning_rate_factor
-        state.base_learning_rate, state.relative_rate = optimizer.base_learning_rate, optimizer.relative_rate
-        state.prepare_gradient = optimizer.prepare_gradient
-        optimizer.hook_in_step &= not configured_class(config).prepares_gradients
-        if plan.mix_moments:
-            state.second_moments = optimizer.second_moments
-    state.moment_part = moment_part or state.moment_part
+
+
+def make_algorithm(config: Config, state: PeerState) -> Algorithm:
+    """Return the object that runs the algorithm of one peer. Raise ConfigError if the options are invalid."""
     algorithm = configured_class(config)(state)
-    if plan.mix_gradients and not plan.workload.is_script:
+    if state.plan.mix_gradients and not state.plan.workload.is_script:
         connect_gradients(algorithm, TaskGradientMixing(state))
     return algorithm
 
@@ -561,10 +555,12 @@ def make_accumulator(
     )
 
 
-def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor, epoch: int = 0) -> MasterOptimizer:
+def make_optimizer(
+    config: Config, task: Task, model: FlatModel, params: Tensor, epoch: int = 0, **options: Any
+) -> MasterOptimizer:
     """Return a peer's optimizer for `params`, the flattened parameters of `model`. `epoch` is the result of `epoch_samples`.
 
-    Raise TaskError, or ConfigError if the algorithm does not support this optimizer.
+    `options` are further arguments of `MasterOptimizer`. Raise TaskError, or ConfigError if the algorithm does not support this optimizer.
     """
     if takes_num_steps(task) and not (counts_samples(config) or config.max_rounds or config.max_seconds):
         raise ConfigError(
@@ -581,9 +577,10 @@ def make_optimizer(config: Config, task: Task, model: FlatModel, params: Tensor,
         num_steps=planned_steps(config, epoch),
         model=model,
         is_lr_given=config.is_lr_given,
+        **options,
     )
     scales_gradients = isinstance(config.method, AsyncSGDOptions) and config.method.staleness_aware_lr
-    if scales_gradients and not made.scales_with_gradient:
+    if scales_gradients and not made.rule.scales_with_gradient:
         which = config.optimizer if made.is_builtin else f"the optimizer of task {config.task}"
         raise ConfigError(
             f"--staleness-aware-lr: this option scales gradients, but the steps of {which} do not depend on their scale; "

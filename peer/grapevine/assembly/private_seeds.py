@@ -8,7 +8,7 @@ import secrets
 from grapevine.options.config import Config
 from grapevine.security.secret import SEEDS, create_secret
 from grapevine.system.exit_codes import ConfigError
-from grapevine.training.data import PrivateSeeds
+from grapevine.training.data.sampling import PrivateSeeds
 
 
 def private_seeds(config: Config, peer: int) -> PrivateSeeds | None:

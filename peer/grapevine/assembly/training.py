@@ -10,12 +10,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from grapevine.assembly.algorithm_class import configured_class
 from grapevine.assembly.parts import (
     counts_samples,
     epoch_samples,
     make_accumulator,
     make_algorithm,
     make_optimizer,
+    make_state,
     make_stream,
     parameter_server_of,
     planned_samples,
@@ -23,17 +25,21 @@ from grapevine.assembly.parts import (
     steps_locally,
 )
 from grapevine.gossip.core.algorithm import Algorithm, Optimizer, PeerState
-from grapevine.gossip.core.run_length import TICKS
+from grapevine.gossip.core.run_length import TICKS, Elapsed, RunLength, no_time_limit
 from grapevine.options.config import Config
 from grapevine.training.chunks.accumulator import Accumulator
-from grapevine.training.data import DataShare, PrivateSeeds
+from grapevine.training.data.reading import batch_reader, first_samples
+from grapevine.training.data.sampling import DataShare, PrivateSeeds
 from grapevine.training.devices import CPU
-from grapevine.training.local_state import UnchangedEntries
-from grapevine.training.optimizer import MasterOptimizer
-from grapevine.training.reading import batch_reader, first_samples
-from grapevine.training.replica import Replica
+from grapevine.training.model.local_state import UnchangedEntries
+from grapevine.training.model.replica import Replica
+from grapevine.training.step.learning_rates import ScheduleClock
+from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.task import TaskError, num_samples
 from grapevine.training.vector_pool import VectorPool
+
+#: Builds an optimizer for a vector [d].
+MakeOptimizer = Callable[[Tensor, ScheduleClock | None], Optimizer]
 
 
 def load_replica(
@@ -61,17 +67,26 @@ def initialize(config: Config, replica: Replica, shares: Sequence[DataShare]) ->
     replica.initialize(partial(batch_reader(data, replica.task.loader), indices, 0), seed)
 
 
-def optimizer_of(config: Config, replica: Replica, params: Tensor) -> MasterOptimizer:
+def optimizer_of(
+    config: Config, replica: Replica, params: Tensor, clock: ScheduleClock | None = None
+) -> MasterOptimizer:
     """Return a replica's optimizer for a vector [d]. Raises TaskError and ConfigError."""
+    has_server = parameter_server_of(config) is not None and not steps_locally(config) and config.peers > 1
+    why = f"with {config.algorithm}, the parameter server and its workers do not share that change; register it as a buffer"
+    guard = UnchangedEntries(replica.local_state, why, allowed=replica.moving_frozen)
     epoch = epoch_samples(config, replica.train_data)
     with replica.setting_up():
-        optimizer = make_optimizer(config, replica.task, replica.model, params, epoch)
-    replica.lr = optimizer.lr
-    if parameter_server_of(config) is not None and not steps_locally(config) and config.peers > 1:
-        why = f"with {config.algorithm}, the parameter server and its workers do not share that change; register it as a buffer"
+        optimizer = make_optimizer(
+            *(config, replica.task, replica.model, params, epoch),
+            clock=clock,
+            calls_hook=not configured_class(config).prepares_gradients,
+            after_step=guard.check if has_server else lambda: None,
+        )
+    replica.lr = optimizer.rule.lr
+    if has_server:
         if config.method.idle_peer is not None and (moving := replica.moving_frozen):
             raise TaskError(f"the forward pass changes the frozen parameter {moving[0]!r}, but {why}.")
-        optimizer.after_step = UnchangedEntries(replica.local_state, why, allowed=replica.moving_frozen).check
+        guard.allow_changes()
     return optimizer
 
 
@@ -79,52 +94,55 @@ def make_training(
     config: Config,
     peer: int,
     params: Tensor,
-    optimizer: Callable[[Tensor], Optimizer],
+    optimizer: MakeOptimizer,
     *,
     num_params: int = 0,
     num_elements: int | None = None,
     pool: VectorPool | None = None,
     epoch: int = 0,
+    elapsed: Elapsed = no_time_limit,
 ) -> tuple[Algorithm, Accumulator]:
-    """Return the results of `make_algorithm` and `make_accumulator`, which describe the arguments. They share one call of `optimizer`.
+    """Return a peer's algorithm, and the result of `make_accumulator`, which describes the arguments. They share one call of `optimizer`.
 
     Args:
+        num_elements: The size of the simulated model if `params` is empty, as with the task `timing`.
         epoch: The result of `epoch_samples`.
     """
-    accumulator = make_accumulator(config, params, optimizer, pool=pool, num_params=num_params)
-    stepping = accumulator.local_optimizer or optimizer(params)
-    algorithm = make_algorithm(config, peer, params, stepping, num_elements)
-    algorithm.state.length.epoch_samples = epoch
+    length = RunLength(config.max_samples, config.max_epochs, epoch, elapsed=elapsed)
+    clock = _schedule_clock(config, length, lambda: state, lambda: accumulator.local_step)
+    accumulator: Accumulator = make_accumulator(
+        config, params, lambda y: optimizer(y, clock), pool=pool, num_params=num_params
+    )
+    stepping = accumulator.local_optimizer or optimizer(params, clock)
+    state: PeerState = make_state(config, peer, params, stepping, num_elements=num_elements, length=length)
+    algorithm = make_algorithm(config, state)
     if accumulator.local_optimizer is not None:
-        algorithm.state.optimizer = _OuterOptimizer(partial(optimizer, params))
-    if isinstance(stepping, MasterOptimizer):
-        _follow_run(config, stepping, algorithm.state, accumulator)
+        algorithm.state.optimizer = _OuterOptimizer(partial(optimizer, params, None))
     return algorithm, accumulator
 
 
-def _follow_run(config: Config, optimizer: MasterOptimizer, state: PeerState, accumulator: Accumulator) -> None:
-    """Make a learning-rate schedule end with the run's limit, however many samples the rounds contain."""
-    length, samples = state.length, samples_per_step(config)
-    if counts_samples(config):
-        optimizer.projected = lambda: int(length.sample_limit) if length.sample_limit < math.inf else 0
-    elif (rounds := config.max_rounds) and planned_samples(config):
-        optimizer.projected = lambda: state.projected_clock(rounds)
-    optimizer.ticks = lambda: length.ticks
+def _schedule_clock(
+    config: Config, length: RunLength, state: Callable[[], PeerState], local_step: Callable[[], int]
+) -> ScheduleClock:
+    """Return a clock with which a learning-rate schedule ends at the run's limit, however many samples the rounds contain."""
+    samples, in_samples = samples_per_step(config), counts_samples(config)
+    rounds = 0 if in_samples or not planned_samples(config) else config.max_rounds
     # The steps of a long round follow the own clock, because the peers' models differ during them anyway.
-    optimizer.step_ticks = optimizer.ticks if accumulator.local_optimizer is None else length.own_ticks
+    step_ticks = length.own_ticks if steps_locally(config) else lambda: length.ticks
 
-    def run_steps() -> int:
-        round, clock = state.round_start
-        if not counts_samples(config):
-            return (
-                optimizer.step_ticks() - 1
-                if optimizer.steps_in_ticks
-                else round * config.local_steps + accumulator.local_step
-            )
-        clock = int(min(clock + samples * accumulator.local_step, length.sample_limit - 1))
-        return int(clock * TICKS / length.sample_limit) if optimizer.steps_in_ticks else clock // samples
+    def planned() -> int:
+        if rounds:
+            return state().projected_clock(rounds)
+        return int(length.sample_limit) if length.sample_limit < math.inf else 0
 
-    optimizer.run_steps = run_steps
+    def steps(in_ticks: bool) -> int:
+        round, clock = state().round_start
+        if not in_samples:
+            return step_ticks() - 1 if in_ticks else round * config.local_steps + local_step()
+        clock = int(min(clock + samples * local_step(), length.sample_limit - 1))
+        return int(clock * TICKS / length.sample_limit) if in_ticks else clock // samples
+
+    return ScheduleClock(planned, lambda: length.ticks, step_ticks, steps)
 
 
 class _OuterOptimizer:

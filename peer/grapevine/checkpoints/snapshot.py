@@ -3,7 +3,7 @@
 Checkpoints, joining peers and `grapevine export` use them. The bytes are a safetensors file, which all tools for this format can read. The
 metadata of the file contains all values that are not tensors, as JSON. So a snapshot is always a single file.
 
-The random numbers of a run are functions of the seed, the peer, the round and the position in the data (grapevine/training/data.py). A
+The random numbers of a run are functions of the seed, the peer, the round and the position in the data (training/data/sampling.py). A
 snapshot contains these four values, so it needs no state of a random generator.
 """
 

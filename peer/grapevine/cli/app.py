@@ -36,7 +36,7 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import configure_logs
 
 if TYPE_CHECKING:
-    from grapevine.launch.tasks.results import Results
+    from grapevine.tasks.launch.results import Results
 
     MakeResults = Callable[[Config, Reporter], Results]
 
@@ -86,15 +86,15 @@ def run_cluster(
 
 def _run_cluster(config: Config, *, open_page: bool, alone: bool, make_results: MakeResults | None) -> None:
     """Run the cluster of `grapevine up`, and print its results. Raise Interrupted or KeyboardInterrupt before training, and Fatal."""
-    from grapevine.launch.tasks.forkserver import started_early
+    from grapevine.launch.forking.forkserver import started_early
 
     is_live = console.is_interactive and config.log_format == "text"
     with lines_above(console) if is_live and sys.stderr.isatty() else nullcontext(), started_early(config):
         with console.status("loading torch ...") if is_live else nullcontext():
             from grapevine.launch.slots.process import check_open_files
-            from grapevine.launch.tasks.results import Results
-            from grapevine.launch.tasks.up import LocalRun
             from grapevine.monitoring.terminal.live import LiveView, ProgressView
+            from grapevine.tasks.launch.results import Results
+            from grapevine.tasks.launch.up import LocalRun
 
         check_open_files(0, config.peers)  # before the event loop, which also opens files
         keyring = find_keyring(config.certificates, config.secret_file, os.environ)
@@ -169,7 +169,7 @@ def compare(
     if config.log_format == "json":
         configure_logs(config.log_format, config.log_level, config.peer)
     if simulated:
-        from grapevine.launch.tasks.forkserver import start_early
+        from grapevine.launch.forking.forkserver import start_early
 
         start_early(config)
     from grapevine.cli.compare import run_comparison

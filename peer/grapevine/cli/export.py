@@ -26,7 +26,7 @@ from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
 from grapevine.training.loading import declared_options, load_task_class
-from grapevine.training.replica import progress_of
+from grapevine.training.model.replica import progress_of
 from grapevine.training.task import Task, TaskError
 
 #: The largest training state (model, optimizer and so on) that is accepted from a running peer, in bytes.

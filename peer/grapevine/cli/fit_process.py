@@ -1,4 +1,4 @@
-"""The process in which `grapevine.fit` runs `grapevine up` (launch/tasks/fit.py). It writes the results to a file for its caller."""
+"""The process in which `grapevine.fit` runs `grapevine up` (tasks/launch/fit.py). It writes the results to a file for its caller."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from grapevine.cli.app import NOT_OF_UP, run_cluster
 from grapevine.cli.entry import run_command
 from grapevine.cli.options import load_config, set_error_format
 from grapevine.cli.task_flags import options_of_task
-from grapevine.launch.tasks.fit_files import Outcome, Request
 from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config
 from grapevine.options.plug_ins import overridden
 from grapevine.system.caller_code import FOLDER_VARIABLE
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.tasks.launch.fit_files import Outcome, Request
 from grapevine_topology import TopologyError
 from grapevine_topology.suggestion import suggest
 
@@ -55,7 +55,7 @@ def _stop_without(caller: int, is_orphan: threading.Event) -> None:
 
 def _train(request: Request, folder: Path, outcome: Outcome) -> None:
     config = _config_of(request)
-    from grapevine.launch.tasks.fit_results import FitResults
+    from grapevine.tasks.launch.fit_results import FitResults
 
     run_cluster(config, make_results=partial(FitResults, folder=folder, outcome=outcome))
 

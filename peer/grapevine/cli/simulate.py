@@ -11,7 +11,6 @@ from typing import Any
 from rich.console import Console
 
 from grapevine.assembly.parts import parameter_server_of
-from grapevine.launch.tasks.results import Results
 from grapevine.monitoring.report.divergence import divergence
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.monitoring.report.observation import model_of
@@ -23,6 +22,7 @@ from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.user_errors import describe_error, position_of
+from grapevine.tasks.launch.results import Results
 from grapevine.training.task import TaskError
 
 #: With more peers that share their batches, a simulation takes minutes.

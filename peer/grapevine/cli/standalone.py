@@ -15,15 +15,13 @@ from rich.console import Console
 
 from grapevine.assembly.parts import reported_task_options
 from grapevine.balancing.gossip_advice import rate_advice
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BoundPorts
 from grapevine.launch.addresses import page_address
 from grapevine.launch.slots.graph_of_run import with_graph_of_run
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot, configured_slot
-from grapevine.launch.tasks.results import Results, loss_of, make_evaluator
 from grapevine.members.validation import Validation
-from grapevine.monitoring.evaluation import pause_after
 from grapevine.monitoring.report.divergence import is_suspicious
 from grapevine.monitoring.report.model_file import expected_bytes, pack_model
 from grapevine.monitoring.report.trackers import check_tracker
@@ -37,6 +35,9 @@ from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import detached, exit_after_sigterm
 from grapevine.system.user_errors import describe_error
+from grapevine.tasks.launch.results import Results, loss_of, make_evaluator
+from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.validation.evaluation import pause_after
 from grapevine.training.task import TaskError
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
@@ -115,7 +116,8 @@ async def _run(
     # The peer first loads its data on this thread. Only an exception can interrupt the loading, so ctrl-C must raise one.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
-        async with open_peer(slot, Peer) as peer:
+        make = partial(TaskPeer, on_replica=lambda seen: _track_validation(seen, results, "replica/"))
+        async with open_peer(slot, make, TaskPeer.prepare) as peer:
             if slot.config.save is not None:
                 results.reserve(expected_bytes(peer.replica))
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
@@ -123,9 +125,7 @@ async def _run(
             results.explain_missing_model()
             signals.enter_context(Signals(peer.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             exit_after_sigterm(peer.stop_seconds)
-            assert peer.validator is not None
             peer.validator.listeners.append(results.add_validation)
-            peer.validator.on_replica = lambda seen: _track_validation(seen, results, "replica/")
             peer.on_start.append(restarts.note_start)
             plan = peer.parts.algorithm.state.plan
             reporter.show_memory(peer.parts.memory)  # before a join, which can take long
@@ -183,7 +183,7 @@ async def _run(
     return report, bool(peer.resumed)
 
 
-def _save_model(peer: Peer, results: Results, facts: Mapping[str, object]) -> None:
+def _save_model(peer: TaskPeer, results: Results, facts: Mapping[str, object]) -> None:
     try:
         peer.load_final_state()
     except TaskError as error:
@@ -191,7 +191,7 @@ def _save_model(peer: Peer, results: Results, facts: Mapping[str, object]) -> No
     results.save_model(peer.final_model()[0], facts, partial(pack_model, results.config, peer.replica))
 
 
-def _advise(peer: Peer, reporter: Reporter) -> None:
+def _advise(peer: TaskPeer, reporter: Reporter) -> None:
     """Print what limits the speedup of gossip."""
     config, outcome = peer.config, peer.outcome
     num_batches = outcome.samples / (outcome.rounds * config.batch_size) if outcome and outcome.rounds else 1.0
@@ -201,7 +201,7 @@ def _advise(peer: Peer, reporter: Reporter) -> None:
         reporter.emit(message, "said")
 
 
-def _describe_model(peer: Peer, report: Mapping[str, Any], reporter: Reporter) -> dict[str, object]:
+def _describe_model(peer: TaskPeer, report: Mapping[str, Any], reporter: Reporter) -> dict[str, object]:
     """Print which model this peer has, and return the metadata of its file."""
     if (outcome := peer.outcome) is not None:
         kind = "part" if peer.split else "final"
@@ -219,7 +219,7 @@ def _describe_model(peer: Peer, report: Mapping[str, Any], reporter: Reporter) -
     return {"model": "replica", "peer": peer.peer, "rounds": report["round"], "samples": report["samples"]}
 
 
-async def _check_final_loss(peer: Peer, results: Results, reporter: Reporter) -> None:
+async def _check_final_loss(peer: TaskPeer, results: Results, reporter: Reporter) -> None:
     """Evaluate the saved model if it may have reached the target or diverged."""
     config, outcome = results.config, peer.outcome
     recent = peer.totals.train_loss if outcome is None else outcome.batch_loss
@@ -250,10 +250,9 @@ async def _check_final_loss(peer: Peer, results: Results, reporter: Reporter) ->
         reporter.emit(f"the model was not checked for divergence: {error.message}", "said", style="yellow")
 
 
-async def _validate_final(peer: Peer, results: Results, reporter: Reporter) -> Validation | None:
+async def _validate_final(peer: TaskPeer, results: Results, reporter: Reporter) -> Validation | None:
     """Evaluate the final model on the test set. Only with `--monitor` does an error fail the run."""
     config, outcome, background = results.config, peer.outcome, Background()
-    assert peer.validator is not None
     counts = (peer.runner.master.rounds, peer.parts.algorithm.state.samples_clock) if outcome is None else outcome[:2]
     validate = partial(peer.validator.validate_final, peer.final_model()[0], *counts)
     try:
@@ -301,14 +300,14 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
         reporter.console.print(f"page of peer {slot.number}: {page}", style="dim")
 
 
-def _announce_training(peer: Peer, reporter: Reporter) -> None:
+def _announce_training(peer: TaskPeer, reporter: Reporter) -> None:
     ready, peers = peer.num_ready(), peer.control.coordination.members.num_slots
     who = f"all {peers} peers are ready" if ready == peers else f"{ready} of {peers} peers are ready"
     resumed = f"; it continues in {peer.resumed}" if peer.resumed else ""
     reporter.emit(f"peer {peer.peer}: {who if peers > 1 else 'ready'}, training{resumed}", "training", style="dim")
 
 
-async def _show_progress(peer: Peer, reporter: Reporter) -> None:
+async def _show_progress(peer: TaskPeer, reporter: Reporter) -> None:
     """Print the round, the epoch and the time left every PROGRESS_SECONDS."""
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
@@ -321,7 +320,7 @@ async def _show_progress(peer: Peer, reporter: Reporter) -> None:
             reporter.emit(line, "peer-progress", **facts)
 
 
-async def _track(peer: Peer, results: Results) -> None:
+async def _track(peer: TaskPeer, results: Results) -> None:
     """Send the loss and other values of this peer to an experiment tracker, once a second."""
     while results.config.track is not None:
         await asyncio.sleep(TRACK_SECONDS)
@@ -331,7 +330,7 @@ async def _track(peer: Peer, results: Results) -> None:
             results.track({**known, "seconds": now.seconds}, now.round)
 
 
-async def _watch_loss(peer: Peer, results: Results) -> None:
+async def _watch_loss(peer: TaskPeer, results: Results) -> None:
     """End the run when its model has reached the target. Stop the peer if the code of the task fails."""
     config, background = results.config, Background()
     if config.target_loss is None:
@@ -339,7 +338,6 @@ async def _watch_loss(peer: Peer, results: Results) -> None:
     peer.health.watch("evaluation", background.current_work)
     try:
         evaluator = make_evaluator(config, peer.replica)
-        assert peer.end is not None
         elapsed = 0.0
         while True:
             await asyncio.sleep(config.eval_every)

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT, make_scenario, make_stragglers, nominal_chunk_seconds
-from grapevine.launch.tasks.results import loss_of
-from grapevine.launch.tasks.single_machine import SingleMachine
 from grapevine.monitoring.report.observation import Observation, time_at_loss
 from grapevine.monitoring.report.report import Run, make_report
 from grapevine.options.config import Config
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.tasks.launch.results import loss_of
+from grapevine.tasks.launch.single_machine import SingleMachine
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.stragglers import Slowness
 

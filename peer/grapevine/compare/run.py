@@ -32,7 +32,7 @@ from grapevine.compare.cells import ALONE, UNWEIGHTED, Cell, CellResult, load, s
 from grapevine.compare.fingerprints import check_unchanged, check_version, make_fingerprints
 from grapevine.compare.theory import theory
 from grapevine.gossip.algorithms import traits_of
-from grapevine.launch.tasks.forkserver import context
+from grapevine.launch.forking.forkserver import context
 from grapevine.options.config import Config, flag, validated
 from grapevine.options.plug_ins import is_class_spec
 from grapevine.options.scenario import files_of

@@ -7,39 +7,42 @@ import json
 import math
 import socket
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from torch import Tensor
 
 from grapevine.assembly.elasticity import growth_obstacle
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.balancing.gossip_advice import edge_advice
-from grapevine.daemon.control_links import Change, ControlLinks
-from grapevine.daemon.fault_watch import FaultWatch
+from grapevine.daemon.control_links import Change, ControlLinks, Progress
 from grapevine.daemon.healing import keep_healing
-from grapevine.daemon.health_watch import HealthWatch
 from grapevine.daemon.joining import Joining
-from grapevine.daemon.link_watch import LinkWatch
-from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.parts import Parts
+from grapevine.daemon.watches.fault_watch import FaultWatch
+from grapevine.daemon.watches.health_watch import HealthWatch
+from grapevine.daemon.watches.link_watch import LinkWatch
 from grapevine.gossip.core.broadcast import Broadcast
 from grapevine.gossip.core.coordination import Status
 from grapevine.gossip.partitions import component
+from grapevine.members.anomaly import Anomaly
 from grapevine.members.deadlines import PRESETS, start_seconds
 from grapevine.members.digest import Digest
 from grapevine.members.findings import finding_of, findings
+from grapevine.members.health import CheckpointHealth
 from grapevine.members.outcome import NO_LIMITS, Limits
 from grapevine.members.records import Checkpoint, Member, State
 from grapevine.members.script_status import ScriptStatus
+from grapevine.members.validation import Validation
 from grapevine.monitoring.metrics import MeteredPeer, Validates, plug_in_metrics
 from grapevine.monitoring.prometheus_metrics import LoopLag, PeerMetrics
 from grapevine.monitoring.report.edge_rates import EdgeRates
 from grapevine.monitoring.report.figures import Measured, PeerSummary, with_further
 from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
-from grapevine.options.config import SCRIPT, Config, options_of_run
+from grapevine.options.config import Config, options_of_run
 from grapevine.options.run_names import name_of
 from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -54,7 +57,7 @@ from grapevine_topology import Schedule
 if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
 
-#: For this many seconds, a slot that was offered to one joining script is offered to others only as a last choice.
+#: If peers search for their slots, one that was offered to a peer is offered to others only as a last choice for this many seconds.
 OFFER_SECONDS: Final = 30.0
 #: An invitation offers this many ids beyond the highest one in use, for hosts that join at the same time.
 NUM_NEW_SLOTS: Final = 32
@@ -85,22 +88,23 @@ class BasePeer(ABC):
     Args:
         make_transport: Creates the transport. It receives this object during construction, and may use its `peer` and `identity`.
         parts: The components of its algorithm, if it runs one.
+        checkpoints: The health of its checkpoints, if it writes any.
 
     Attributes:
         stop_reason: Why the training ended; "" before its end.
         on_start: Functions to call when the training starts.
-        on_evicted: Called with the error of an eviction, before the peer closes any connection.
-        on_training_caller: Called with the address and run name of each training peer that introduces itself.
-        script_status: Returns the script's status, or None for a task.
-        script_weights: Returns the script's packed weights, or None for a task.
     """
 
     #: Whether the number of peers may vary. If so, an empty slot is not reported as a missing peer.
     is_elastic = False
+    #: Whether important messages are also printed, because the user does not see the log.
+    prints_notices = False
+    #: Whether the training reads the heartbeats of all peers, so that a large cluster must flood them too.
+    needs_all_heartbeats = True
 
     totals: Totals
     exchanges: Exchanges
-    _joining: Joining
+    joining: Joining
 
     def __init__(
         self,
@@ -110,6 +114,7 @@ class BasePeer(ABC):
         make_transport: Callable[[Self], Transport],
         parts: Parts | None = None,
         spans: PeerSpans | None = None,
+        checkpoints: CheckpointHealth | None = None,
     ) -> None:
         self.config = config
         self.identity = identity
@@ -118,11 +123,6 @@ class BasePeer(ABC):
         self.bound = BoundPorts(peer, "", -1)
         self.stop_reason = ""
         self.on_start: list[Callable[[], object]] = []
-        self.on_evicted: Callable[[Fatal], object] = lambda fatal: None
-        self.on_training_caller: Callable[[str, str], object] = lambda address, run: None
-        self.script_status: Callable[[], ScriptStatus | None] = lambda: None
-        self.script_weights: Callable[[], Coroutine[Any, Any, Tensor | None]] = _no_weights
-        self.answer: Callable[[bytes], Coroutine[Any, Any, Tensor | None]] = lambda question: _no_weights()
         self._loop = asyncio.get_running_loop()
         self._offered: dict[int, float] = {}  # slots that a peer is about to take, and until when
         self._is_complete = False  # whether the training has ended because its goal is reached
@@ -136,22 +136,22 @@ class BasePeer(ABC):
         self.transport = make_transport(self)
         extra = () if parts is None else plug_in_metrics(parts.algorithm)
         self.metrics = PeerMetrics(name_of(config.run), peer, identity.settings, extra)
-        self.monitor = ClusterMonitor(peer, config, schedule, self._digest, self.links)
-        self.control = ControlLinks(
-            config, identity, schedule, parts, self.transport, self.metrics, self.monitor, spans, self._rival_seen.set
+        self.monitor = ClusterMonitor(
+            *(peer, config, schedule, self._digest, self.links),
+            validation=self._validation,
+            parts=lambda: self._sharding().parts,
+            reason=self._reason,
+            problems=lambda: self.health.problems,
+            end=self._end_of_training,
         )
+        self.control = ControlLinks(self, parts, spans)
         self.edge_rates = EdgeRates()
-        self._link_watch = LinkWatch(
-            self.control.coordination, self.transport, self.edge_rates, prints=config.task == SCRIPT
-        )
+        coordination, note, prints = self.control.coordination, self.monitor.note, self.prints_notices
+        self._link_watch = LinkWatch(coordination, self.transport, self.edge_rates, prints=prints)
         self.fault_watch = FaultWatch(
-            self.control.coordination.members, self.monitor.note, prints=config.task == SCRIPT
+            coordination.members, note, self._keep_checkpoints, self._is_repeating, prints=prints
         )
-        self.health = HealthWatch(peer, config.round_timeout, self.monitor.note, prints=config.task == SCRIPT)
-        self.monitor.problems = lambda: self.health.problems
-        self.control.evictions.on_own = self._leave_evicted
-        self.monitor.parts = lambda: self.control.progress().parts
-        self.monitor.end, self.monitor.reason = self._end_of_training, self._reason
+        self.health: HealthWatch = HealthWatch(peer, config.round_timeout, note, checkpoints, prints=prints)
 
     def _export(
         self, deadline: Callable[[int], float], fates: Mapping[str, int], validator: Validates | None = None
@@ -174,7 +174,7 @@ class BasePeer(ABC):
             fates=fates,
             validator=validator,
             figures=PeerSummary,
-            script=lambda: self.script_status(),
+            script=self.script_status,
             is_elastic=self.is_elastic,
             problems=self.monitor.problems,
             checkpoint_age=self.health.checkpoint_age,
@@ -184,10 +184,6 @@ class BasePeer(ABC):
     def state(self) -> str:
         """The state of this peer: starting, ready, training, finished, or draining (about to exit)."""
         return self.control.coordination.members.own.state.name.lower()
-
-    @property
-    def joining(self) -> Joining:
-        return self._joining
 
     @property
     def _broadcast(self) -> Broadcast | None:
@@ -254,23 +250,24 @@ class BasePeer(ABC):
             return
         self._background.append(neighbors.start(book))
         address = neighbors.addresses.get(self.peer, address)
-        hostname = socket.gethostname() if self.config.task == SCRIPT else ""
-        own = {"address": address, "hostname": hostname, "start_clock": self._joining.first_model}
+        searches = self.joining.rules.searches
+        hostname = socket.gethostname() if searches else ""
+        own = {"address": address, "hostname": hostname, "start_clock": self.joining.first_model}
         self.control.announce(State.STARTING, checkpoints=checkpoints, limits=limits, site_samples=site_samples, **own)
-        self._background += map(asyncio.create_task, (self._joining.keep_introducing(), self._defend_slot()))
+        self._background += map(asyncio.create_task, (self.joining.keep_introducing(), self._defend_slot()))
         self._background.append(asyncio.create_task(keep_healing(self.control)))
-        if self.config.task == SCRIPT:
-            self._background.append(asyncio.create_task(self._joining.keep_calling_first()))
-        if self.config.task == SCRIPT or self.config.addresses:  # the peers of `up` all have the same secret
-            self._background.append(asyncio.create_task(self._joining.waiting.keep_reporting_strangers()))
+        if searches:
+            self._background.append(asyncio.create_task(self.joining.keep_calling_first()))
+        if searches or self.config.addresses:  # the peers of `up` all have the same secret
+            self._background.append(asyncio.create_task(self.joining.waiting.keep_reporting_strangers()))
         with suppress(Interrupted):
-            await unless_stopped(self._stop_requested, self._joining.run())
+            await unless_stopped(self._stop_requested, self.joining.run())
         if self.peer in self.control.evictions.orders:
             self._raise_fatal()
 
     def allow_for_loading(self, seconds: float) -> None:
         """Wait longer for the other peers at the start, given how long this one needed to load its model and data."""
-        self._joining.timeout = start_seconds(self.config.start_timeout, seconds)
+        self.joining.timeout = start_seconds(self.config.start_timeout, seconds)
 
     async def _defend_slot(self) -> None:
         """Whenever another process uses the id of this peer during the training, check which of the two keeps it."""
@@ -278,7 +275,7 @@ class BasePeer(ABC):
             while True:
                 await self._rival_seen.next()
                 if self.state == "training":
-                    await self._joining.resolve_slot_conflict()
+                    await self.joining.resolve_slot_conflict()
         except Fatal as taken:
             self._fail(taken)
 
@@ -290,12 +287,6 @@ class BasePeer(ABC):
         """End the training of this peer."""
         self.stop_reason = self.stop_reason or reason
         self._interrupt()
-
-    def _leave_evicted(self) -> None:
-        fatal = Fatal(ExitCode.EVICTED, f"peer {self.peer} was evicted by the operator, and can't rejoin this run")
-        self.on_evicted(fatal)
-        self._fail(fatal)
-        self._stop_requested.set()
 
     def _fail(self, fatal: Fatal) -> None:
         self._fatal = self._fatal or fatal
@@ -316,8 +307,28 @@ class BasePeer(ABC):
             with suppress(Interrupted, TimeoutError):
                 async with asyncio.timeout(PRESETS[self.config.preset].most):
                     await unless_stopped(self._stop_requested, self.transport.goodbye())
-        self.transport.announce_exit = self._joining.announce_exit
-        await self.transport.stop()
+        await self.transport.stop(self.joining.introduce_to)
+
+    # events of the links (`Owner`)
+
+    def on_membership(self) -> None:  # noqa: B027
+        """Handle peers that have become reachable or unreachable, or that propose other members for the next all-reduce."""
+
+    def on_broadcast(self) -> None:  # noqa: B027
+        """Handle a received frame of the broadcast."""
+
+    def on_rival(self) -> None:
+        """Handle a record of another process that uses the id of this peer."""
+        self._rival_seen.set()
+
+    def on_evicted(self, fatal: Fatal) -> None:
+        """Handle the eviction of this peer, before it closes any connection."""
+        self._fail(fatal)
+        self._stop_requested.set()
+
+    def uses_link(self, peer: int) -> bool:
+        """Return whether the link to a peer must stay open, although the schedule may not need it."""
+        return False
 
     # requests of other processes
 
@@ -327,14 +338,22 @@ class BasePeer(ABC):
     @abstractmethod
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None: ...
 
+    async def answer(self, question: bytes) -> Tensor | None:
+        return None
+
+    async def script_weights(self) -> Tensor | None:
+        return None
+
+    def script_status(self) -> ScriptStatus | None:
+        return None
+
     def introduce(self, member: Member) -> Sequence[Member]:
         self.control.on_members(member.slot, [member])
         members = self.control.coordination.members
         return [members.own, *(held.member for slot, held in members.held.items() if slot != self.peer)]
 
-    def on_caller(self, member: Member, run: str) -> None:
-        if member.state is State.TRAINING:
-            self.on_training_caller(member.address, run)
+    def on_caller(self, member: Member, run: str) -> None:  # noqa: B027
+        """Handle a peer that introduces itself. It may belong to another run."""
 
     def evict(self, order: Eviction) -> str:
         """Carry out the operator's order, unless the run needs that peer. Return why it is refused, or ""."""
@@ -354,7 +373,7 @@ class BasePeer(ABC):
     def invitation(self) -> Invitation:
         """Return what a new peer needs to join: the run's options, the addresses, and the empty slots.
 
-        The new peer takes the first slot in the list. Scripts often start simultaneously, so recently offered slots are listed last.
+        The new peer takes the first slot in the list. Peers often start simultaneously, so recently offered slots are listed last.
         """
         now, coordination = self._loop.time(), self.control.coordination
         num_slots = coordination.members.num_slots
@@ -363,7 +382,7 @@ class BasePeer(ABC):
         empty.sort(key=lambda slot: self._offered.get(slot, now) > now)
         new = [*range(num_slots, min(num_slots + NUM_NEW_SLOTS, self.identity.max_peers))]
         new.sort(key=lambda slot: self._offered.get(slot, now) > now)
-        if (offered := empty or new) and self.config.task == SCRIPT:
+        if (offered := empty or new) and self.joining.rules.searches:
             self._offered[offered[0]] = now + OFFER_SECONDS
         options = options_of_run(self.config.model_dump(mode="json", exclude_unset=True))
         if self.config.resume != "auto":  # the new peer's old checkpoints must not undo a new start or a rollback
@@ -377,7 +396,7 @@ class BasePeer(ABC):
             release=__version__,
             hostnames=[record.hostname if record else "" for record in records],
             lost_slots=[record.slot for record in records if record and not coordination.is_alive(record.slot)],
-            is_joining=self.state == "starting" and not self._joining.begins,
+            is_joining=self.state == "starting" and not self.joining.rules.begins,
         )
 
     def status(self) -> StatusReply:
@@ -419,18 +438,21 @@ class BasePeer(ABC):
         """Return how many peers train or are ready to train, including this one."""
         return len(self.control.coordination.ready())
 
-    def _watch_script(self, work: Callable[[], int | None]) -> None:
-        """Report if the script hangs while it takes part in the training."""
-
-        def while_training() -> int | None:
-            script = self.script_status()
-            return work() if script and script.state in ("training", "resting", "fast_forwarding", "cut_off") else None
-
-        self.health.watch("script", while_training)
-
     def _rounds_to_save(self) -> int | None:
-        script = self.script_status()
-        return self.totals.rounds if script is None or script.state in ("training", "cut_off") else None
+        """Return the number of finished rounds, or None while the peer has no new state for a checkpoint."""
+        return self.totals.rounds
+
+    def _keep_checkpoints(self, anomaly: Anomaly) -> str:
+        return ""
+
+    def _is_repeating(self) -> bool:
+        return False
+
+    def _sharding(self) -> Progress:
+        return Progress()
+
+    def _validation(self) -> Validation | None:
+        return None
 
     def _end_of_training(self) -> PeerEnd | None:
         if self._fatal is not None:
@@ -468,7 +490,7 @@ class BasePeer(ABC):
             samples_of_workers={},
             finding=finding_of(self.control.coordination.members.own),
             screened=self.control.coordination.members.own.screened,
-            gain=self.control.progress().gain if self.config.peers > 1 or self.config.task == SCRIPT else 0.0,
+            gain=self._sharding().gain,
         )
 
     def links(self) -> list[Neighbor]:
@@ -493,7 +515,7 @@ class BasePeer(ABC):
         )
 
     def _reason(self) -> str:
-        return self.control.progress().limit()[1] or self.edge_advice()
+        return self._sharding().limit()[1] or self.edge_advice()
 
     def edge_advice(self) -> str:
         """Return a message about this peer's slowest gossip edge, or "" if it costs little."""
@@ -501,7 +523,3 @@ class BasePeer(ABC):
 
     def _shown_state(self) -> str:
         return "resting" if self.state == "training" and self.monitor.rests(self.peer) else self.state
-
-
-async def _no_weights() -> None:
-    return None

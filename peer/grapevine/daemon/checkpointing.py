@@ -27,7 +27,7 @@ from grapevine.checkpoints.snapshot import BadSnapshot, Selection, Snapshot, rea
 from grapevine.checkpoints.spool import SMALL_BYTES, Spool
 from grapevine.members.health import CheckpointHealth
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.stopping import SLOW_DISK_BYTES, detached
@@ -99,6 +99,9 @@ class StopBudget:
 class Checkpointing:
     """Finds, reads and writes the checkpoints of one peer. The constructor raises ConfigError.
 
+    Args:
+        by_folder: Whether only the folder selects the checkpoints, because the run has no fixed name and no `--resume PATH`.
+
     Attributes:
         are_used: Whether the run continues from checkpoints, if there are any.
         found: The newest checkpoints from which this peer can resume.
@@ -106,11 +109,10 @@ class Checkpointing:
         stop_by: The time of the event loop after which `finish` waits no longer.
     """
 
-    def __init__(self, config: Config, peer: int, fingerprint: str) -> None:
-        self._config = config
-        self._peer = peer
+    def __init__(self, config: Config, peer: int, fingerprint: str, *, by_folder: bool = False) -> None:
+        self._config, self._peer, self._by_folder = config, peer, by_folder
         source, run = _source(config)
-        files = [] if source is None else find_checkpoints(source, peer, fingerprint, run)
+        files = [] if source is None else find_checkpoints(source, peer, fingerprint, None if by_folder else run)
         self.are_used = source is not None
         self.found = tuple(Checkpoint(file.round, file.samples_clock) for file in files[-MAX_CHECKPOINTS:])
         self._paths = {file.round: file.path for file in files}
@@ -233,7 +235,7 @@ class Checkpointing:
             await take(consume)
         finally:
             copying = max(loop.time() - copy_began, 0.0)
-            # Before the copy, a script or a task saves its own state. A longer time is a wait for its step, which stops nothing.
+            # Before the copy, the trainer saves its own state. A longer time is a wait for its step, which stops nothing.
             stopped.set_result(min(loop.time() - began, max(PREPARE_SECONDS, 2 * copying) + copying))
             if self._stops is not None:
                 self._stops.add(stopped.result())
@@ -301,7 +303,7 @@ class Checkpointing:
         if kept is None:
             return ""
         how = f"add --resume {kept}"
-        if self._config.task == SCRIPT:
+        if self._by_folder:
             how = f"replace the folders peer-* in {kept.parent} by the kept ones"
         return f"Earlier checkpoints are kept in {kept}; to return to them, stop all peers, {how}, and start again"
 
@@ -349,8 +351,7 @@ def _source(config: Config) -> tuple[Path | None, str | None]:
     if config.resume == "never":
         return None, None
     if config.resume == "auto":
-        # The name of a script's run depends on the peer that begins it, so only the folder counts.
-        return config.checkpoint, None if config.task == SCRIPT else config.run
+        return config.checkpoint, config.run
     path = Path(config.resume)
     if not path.is_file() and not any(files_of(path, peer) for peer in range(config.peers)):
         raise ConfigError(

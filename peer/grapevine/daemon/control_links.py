@@ -10,14 +10,15 @@ import math
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from grapevine.daemon.evictions import PREFIX as OF_EVICTION
 from grapevine.daemon.evictions import Evictions
 from grapevine.daemon.neighbors import Neighbors
-from grapevine.daemon.peer_parts import Parts
-from grapevine.daemon.ring_watch import PREFIX as OF_RING_WATCH
-from grapevine.daemon.ring_watch import RingWatch
+from grapevine.daemon.parts import Parts
+from grapevine.daemon.watches.ring_watch import PREFIX as OF_RING_WATCH
+from grapevine.daemon.watches.ring_watch import RingWatch
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.core.broadcast import BroadcastLinks, decode, encode
 from grapevine.gossip.core.coordination import MAY_END_ROUND, Coordination, Status
@@ -25,7 +26,8 @@ from grapevine.gossip.round_closing.policies import make_closing
 from grapevine.members.records import Closed, Member, NewRecord, State, Tally
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import Config
+from grapevine.system.exit_codes import Fatal
 from grapevine.system.logs import event
 from grapevine.transport.base import RELEASED, ExchangeKey, Identity, LossReason, Transport
 from grapevine_topology import Schedule
@@ -53,10 +55,10 @@ class Progress(NamedTuple):
         limit: The bottleneck that limits the speedup.
     """
 
-    steps: int
-    parts: Mapping[int, float]
-    gain: float
-    limit: Callable[[], tuple[str, str]]
+    steps: int = 0
+    parts: Mapping[int, float] = MappingProxyType({})
+    gain: float = 0.0
+    limit: Callable[[], tuple[str, str]] = lambda: ("", "")
 
 
 class Handlers(NamedTuple):
@@ -87,39 +89,49 @@ class Change(asyncio.Event):
                 timer.cancel()
 
 
+class Owner(Protocol):
+    """What `ControlLinks` needs from its peer. `BasePeer` documents the members."""
+
+    config: Config
+    identity: Identity
+    schedule: Schedule
+    transport: Transport
+    metrics: PeerMetrics
+    monitor: ClusterMonitor
+    prints_notices: bool
+    needs_all_heartbeats: bool
+
+    def on_membership(self) -> None: ...
+
+    def on_broadcast(self) -> None: ...
+
+    def on_rival(self) -> None: ...
+
+    def on_evicted(self, fatal: Fatal) -> None: ...
+
+    def uses_link(self, peer: int) -> bool: ...
+
+
 class ControlLinks:
     """Dispatches the transport's events to the protocols, the log and the metrics. Implements `Listener`.
 
     Args:
         parts: The components of the peer's algorithm, or None if it runs none.
-        on_rival: Called while another process uses the id of this peer.
 
     Attributes:
         state_changed: Is set after a message, a new or lost link, a finished batch, or a request to stop.
+        view_changed: Is set after a change of the records or links, which may change the graph.
         refusals: The latest refused connection to each peer without a link.
         broadcast_links: The broadcast protocol, if the algorithm uses it.
-        progress: Returns the statistics of the protocol with which this peer shards its batches.
-        on_membership: Called when peers have become reachable or unreachable, or propose other members for the next all-reduce.
-        on_broadcast: Called after each frame of the broadcast.
     """
 
-    def __init__(
-        self,
-        config: Config,
-        identity: Identity,
-        schedule: Schedule,
-        parts: Parts | None,
-        transport: Transport,
-        metrics: PeerMetrics,
-        monitor: ClusterMonitor,
-        spans: PeerSpans | None,
-        on_rival: Callable[[], None],
-    ) -> None:
+    def __init__(self, owner: Owner, parts: Parts | None, spans: PeerSpans | None) -> None:
         algorithm, loop = None if parts is None else parts.algorithm, asyncio.get_running_loop()
-        self.peer = identity.peer
-        self.transport = transport
+        config, transport = owner.config, owner.transport
+        self.peer = owner.identity.peer
+        self.transport, self.prints_notices = transport, owner.prints_notices
         self.spans = spans
-        self.state_changed = Change()
+        self.state_changed, self.view_changed = Change(), Change()
         self.refusals: dict[int, RefusedLink] = {}
         self._protocols: dict[bytes, Handlers] = {}
         self.broadcast_links: BroadcastLinks | None = None
@@ -130,34 +142,27 @@ class ControlLinks:
             self.register(b"", Handlers(partial(self._receive_broadcast, links), links.link_up, links.link_down))
         self.ring_watch: RingWatch | None = None
         if isinstance(algorithm, RingAlgorithm):
-            self.ring_watch = RingWatch(
-                transport, config.model_dump(), is_script=config.task == SCRIPT, is_iid=config.is_iid
-            )
+            options = config.model_dump()
+            self.ring_watch = RingWatch(transport, options, prints=owner.prints_notices, is_iid=config.is_iid)
             self.register(OF_RING_WATCH, Handlers(self.ring_watch.receive))
-        self.progress: Callable[[], Progress] = lambda: Progress(0, {}, 0.0, lambda: ("", ""))
         self.coordination = Coordination(
             self.peer,
-            schedule,
+            owner.schedule,
             make_closing("none") if parts is None else parts.closing,
             transport,
             payload_means_closed=algorithm is not None and algorithm.sends_after_close,
             round_timeout=config.round_timeout,
             idle=() if algorithm is None else algorithm.idle_peers,
-            process=identity.process,
+            process=owner.identity.process,
+            on_view_change=self.view_changed.set,
+            wake_at=self._send_records_at,
+            needs_all_heartbeats=owner.needs_all_heartbeats,
         )
-        self.neighbors = Neighbors(self.coordination, transport, metrics)
-        self.evictions = Evictions(transport, self.coordination.members, self.on_members)
+        self.neighbors = Neighbors(self.coordination, transport, owner.metrics, owner.uses_link)
+        self.evictions = Evictions(transport, self.coordination.members, self.on_members, owner.on_evicted)
         self.register(OF_EVICTION, Handlers(lambda _, data: self.evictions.receive(data)))
-        records = self.coordination.dissemination
-        records.wake_at = self._send_records_at
         self._records_timer: asyncio.TimerHandle | None = None
-        records.needs_all_heartbeats = config.task == SCRIPT or config.method.shares_batches
-        self.on_membership: Callable[[], None] = lambda: None
-        self.on_broadcast: Callable[[], None] = lambda: None
-        self._algorithm = algorithm
-        self._metrics = metrics
-        self._monitor = monitor
-        self._on_rival = on_rival
+        self._owner, self._algorithm, self._metrics, self._monitor = owner, algorithm, owner.metrics, owner.monitor
         self._is_leaving = False
         self._seen: set[int] = set()  # peers that had a link, or whose missing link was logged
         self._now = loop.time
@@ -211,7 +216,7 @@ class ControlLinks:
         self.announce(State.DRAINING, is_complete=is_complete)
         self._is_leaving = True
         self.evictions.close()
-        self.coordination.dissemination.wake_at = None
+        self.coordination.dissemination.stop_delaying()
         if self._records_timer is not None:
             self._records_timer.cancel()
 
@@ -236,7 +241,7 @@ class ControlLinks:
             log.warning("peer %d has no link to peer %d", self.peer, peer, extra=event("no-link", neighbor=peer))
 
     def _membership_changed(self) -> None:
-        self.on_membership()
+        self._owner.on_membership()
         if not self._is_leaving:
             self.neighbors.update()
 
@@ -262,7 +267,7 @@ class ControlLinks:
         self.neighbors.add_addresses({after.slot: after.address for _, after in changes})
         is_claimed = self.coordination.members.rival is not None
         if is_claimed:
-            self._on_rival()
+            self._owner.on_rival()
         if changes or is_claimed:
             self.state_changed.set()
 
@@ -319,7 +324,7 @@ class ControlLinks:
 
     def _receive_broadcast(self, links: BroadcastLinks, peer: int, data: bytes) -> str:
         fault = links.receive(peer, decode(data))
-        self.on_broadcast()
+        self._owner.on_broadcast()
         return fault
 
     def on_refused(self, peer: int | None, field: str, message: str) -> None:

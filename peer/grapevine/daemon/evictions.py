@@ -16,6 +16,7 @@ from google.protobuf.message import DecodeError
 from grapevine.checkpoints.phases import first_run
 from grapevine.members.records import Member, Members
 from grapevine.security.eviction import is_signed_eviction
+from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
 from grapevine.wire.gossip_pb2 import Eviction
@@ -28,16 +29,21 @@ class Evictions:
 
     Args:
         store: Handles membership records, given their sender.
+        on_own: Called with the error if this peer itself is evicted.
 
     Attributes:
         orders: The order for each evicted peer.
-        on_own: Called when this peer itself is evicted.
     """
 
-    def __init__(self, transport: Transport, members: Members, store: Callable[[int, Sequence[Member]], None]) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        members: Members,
+        store: Callable[[int, Sequence[Member]], None],
+        on_own: Callable[[Fatal], None],
+    ) -> None:
         self.orders: dict[int, Eviction] = {}
-        self.on_own: Callable[[], None] = lambda: None
-        self._transport, self._members, self._store = transport, members, store
+        self._transport, self._members, self._store, self._on_own = transport, members, store, on_own
         self._fetching: asyncio.Task[None] | None = None
 
     def accept(self, order: Eviction) -> bool:
@@ -54,7 +60,7 @@ class Evictions:
         for neighbor in transport.linked():
             self.link_up(neighbor)
         if peer == self._members.slot:
-            self.on_own()
+            self._on_own(Fatal(ExitCode.EVICTED, f"peer {peer} was evicted by the operator, and can't rejoin this run"))
         else:
             transport.ban(peer)
             self._store(peer, [(self._members.get(peer) or Member(peer)).evicted()])

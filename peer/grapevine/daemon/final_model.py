@@ -14,10 +14,10 @@ from collections.abc import Collection, Mapping
 from torch import Tensor
 
 from grapevine.daemon.control_links import ControlLinks, Handlers
-from grapevine.daemon.mean_model import MeanModel, checksum
-from grapevine.daemon.partition_watch import PartitionWatch
+from grapevine.daemon.mean_model import Interim, MeanModel, checksum
 from grapevine.daemon.piece_streams import PREFIX
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.watches.partition_watch import PartitionWatch
 from grapevine.gossip.ending import Ending
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import Member, State
@@ -30,6 +30,7 @@ class FinalModel(ABC):
         size: The number of elements in the final model.
         timeout: How long a neighbour may be silent, in seconds.
         has_one_model: Whether all peers have the same model after a round. The leader's model is then copied.
+        interim: See `MeanModel`.
     """
 
     def __init__(
@@ -42,13 +43,13 @@ class FinalModel(ABC):
         timeout: float,
         *,
         has_one_model: bool,
+        interim: Interim | None = None,
     ) -> None:
         self._control, self._runner, self._partitions, self._ending = control, runner, partitions, ending
         self._members, self._has_one_model, self._timeout = control.coordination.members, has_one_model, timeout
         self._events = asyncio.get_running_loop()
-        self.means = MeanModel(control.peer, size, control.transport, self._read, timeout)
+        self.means = MeanModel(control.peer, size, control.transport, self._read, timeout, self._excluded, interim)
         control.register(PREFIX, Handlers(self.means.receive, link_down=self.means.link_down))
-        self.means.quarantined = self._excluded
 
     @abstractmethod
     def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int | None:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from typing import Final
 
-from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.daemon.control_links import ControlLinks
 from grapevine.gossip.core.healer import BATCH_SECONDS
 from grapevine.members.records import State
 from grapevine.system.logs import event
@@ -33,8 +33,7 @@ def heal(control: ControlLinks) -> None:
 
 async def keep_healing(control: ControlLinks) -> None:
     """Update the graph after each change of the members or links, until this is cancelled. Return at once if the graph is fixed."""
-    healer, changed = control.coordination.healer, Change()
-    control.coordination.on_view_change = changed.set
+    healer, changed = control.coordination.healer, control.view_changed
     while healer is not None:
         heal(control)
         await changed.next(healer.due_at - asyncio.get_running_loop().time())

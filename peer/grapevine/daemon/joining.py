@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.checkpoints.snapshot import BadSnapshot, Selection, Snapshot
@@ -24,13 +24,13 @@ from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import announcing_progress
 from grapevine.daemon.healing import heal
-from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.parts import Parts
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.waiting import Waiting
 from grapevine.gossip.core.catching_up import FAR_SECONDS, far_rounds
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, StartState, State, choose_start
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import Config
 from grapevine.options.scripts import has_open_size
 from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
 from grapevine.system.logs import event
@@ -47,7 +47,7 @@ RETRY_SECONDS: Final = 0.2
 #: An unconnected peer announces its address by sending its membership record at this interval, to this many peers.
 INTRODUCE_SECONDS: Final = 1.0
 INTRODUCE_TO: Final = 4
-#: The interval at which a script's lost peer 0 is contacted. It must be shorter than INTRODUCE_SECONDS, after which a restarted peer 0
+#: The interval at which a lost peer 0 is contacted. It must be shorter than INTRODUCE_SECONDS, after which a restarted peer 0
 #: would begin a new run.
 CALL_SECONDS: Final = 0.25
 #: A peer that can't begin a run gives up if none of the peers to which it is connected has trained for this many seconds.
@@ -66,34 +66,46 @@ QUICK_COPY_SECONDS: Final = 5.0
 TEMPORARY: Final = ("secret", "duplicate", "revoked", "evicted", "peer", "data")
 
 
+class StartRules(NamedTuple):
+    """How a peer finds and begins its run.
+
+    Attributes:
+        begins: Whether the peer may start a new run together with others. Otherwise it waits for peers that already train.
+        is_patient: Whether it waits up to LONGEST_WAIT_SECONDS while too few peers are present.
+        searches: Whether the peers search for their run and their slots, instead of getting them from options. Several can then ask for
+            a slot at once, runs can follow each other at one address, and `--peers` is only an upper bound.
+        expected: The expected number of peers, or 0 if unknown.
+        first_model: A checksum of the initial weights, if they can differ between peers. All peers then copy the weights of the peer with
+            the lowest id.
+        check: Called while the peer waits for a run to begin. It may raise Fatal.
+        copy_frozen: Copies the frozen weights of a neighbour, if they can differ between peers.
+    """
+
+    begins: bool = True
+    is_patient: bool = False
+    searches: bool = False
+    expected: int = 0
+    first_model: int = 0
+    check: Callable[[], object] = lambda: None
+    copy_frozen: Callable[[int], Awaitable[None]] | None = None
+
+
 class Joining:
     """Performs one peer's rendezvous with the others. The subclass `JoiningWithState` also loads the training state.
-
-    Args:
-        begins: Whether the peer may start a new run together with others.
 
     Attributes:
         resumed: Describes the round and model from which the peer resumed, for messages; "" for a new run.
         is_late: Whether the other peers already trained when this peer joined.
         timeout: `--start-timeout`, or more if the model is slow to load.
-        is_patient: Whether the peer waits up to LONGEST_WAIT_SECONDS while too few peers are present.
-        first_model: A checksum of the initial weights, if they can differ between peers. All peers then copy the weights of the peer with
-            the lowest id.
-        expected: For scripts: the expected number of peers, or 0 if unknown.
-        check: For scripts: called while the peer waits for a run to begin. It may raise Fatal.
-        copy_frozen: For scripts: copies the frozen weights of a neighbour.
+        expected, first_model: The current values of those of `rules`.
     """
 
-    def __init__(self, config: Config, control: ControlLinks, *, begins: bool) -> None:
+    def __init__(self, config: Config, control: ControlLinks, rules: StartRules) -> None:
         self.resumed = ""
         self.is_late = False
-        self.begins = begins
+        self.rules, self.expected, self.first_model = rules, rules.expected, rules.first_model
         self.timeout = config.start_timeout
-        self.is_patient = config.task != SCRIPT and "start_timeout" not in config.model_fields_set
-        self.waiting = Waiting(config, control)
-        self.first_model = self.expected = 0
-        self.check: Callable[[], object] = lambda: None
-        self.copy_frozen: Callable[[int], Awaitable[None]] | None = None
+        self.waiting = Waiting(config, control, prints=control.prints_notices)
         self._config = config
         self._control = control
         self._coordination = control.coordination
@@ -135,7 +147,7 @@ class Joining:
         if (healer := coordination.healer) and not healer.begins_incomplete and self._may_begin_incomplete():
             healer.begins_incomplete = True
             heal(self._control)
-        if not self.begins and (self._is_alone or self._is_deserted()):
+        if not self.rules.begins and (self._is_alone or self._is_deserted()):
             raise Fatal(ExitCode.ABSENT, f"peer {self._peer}: all members of the run left before this peer could join")
         if (earlier := coordination.members.rival) is not None:
             self._state_lost |= earlier.state is State.TRAINING or earlier.round > 0
@@ -149,10 +161,10 @@ class Joining:
                 self._control.announce(State.STARTING)
             if self._has_records() and await self._catch_up():
                 return True
-        elif self.begins and self._has_records() and not self._can_begin():
+        elif self.rules.begins and self._has_records() and not self._can_begin():
             await self._agree()
         if not coordination.has_begun:
-            self.check()
+            self.rules.check()
         self._check_time()
         return self._can_begin()
 
@@ -177,7 +189,7 @@ class Joining:
 
     @property
     def _min_peers(self) -> int | None:
-        """The number of peers needed to start (`--min-peers`). For elastic scripts, it drops to 1 after `--start-timeout`."""
+        """The number of peers needed to start (`--min-peers`). For a run of open size, it drops to 1 after `--start-timeout`."""
         if self._loop.time() < self._deadline:
             return self.expected or self._config.min_peers
         return self._overdue_min_peers
@@ -185,7 +197,7 @@ class Joining:
     @property
     def _overdue_min_peers(self) -> int | None:
         config = self._config
-        is_open = config.task == SCRIPT and has_open_size(config.algorithm, config.partition)
+        is_open = self.rules.searches and has_open_size(config.algorithm, config.partition)
         return 1 if config.min_peers and is_open else config.min_peers
 
     def _may_begin_incomplete(self) -> bool:
@@ -199,7 +211,7 @@ class Joining:
         Over its first link, it receives the records of all peers that are connected with each other. But there can be a second group of
         peers. So the peer waits up to LINK_SECONDS for its other links; one that can't begin a run only for those whose addresses it has.
         With `--min-peers 1`, it may also start without any link."""
-        wanted = [j for j in self._neighbors.wanted if self.begins or j in self._neighbors.addresses]
+        wanted = [j for j in self._neighbors.wanted if self.rules.begins or j in self._neighbors.addresses]
         linked = [j for j in wanted if self._coordination.is_linked(j)]
         if linked and self._linked_at is None:
             self._linked_at = self._loop.time()
@@ -261,7 +273,7 @@ class Joining:
     def _can_wait(self) -> bool:
         """Return whether this peer waits for the others beyond `--start-timeout`. Waiting does not cure a revoked certificate."""
         is_revoked = any(each.field == "revoked" for each in self._control.refusals.values())
-        return self.is_patient and self.begins and not (is_revoked or self._coordination.has_begun)
+        return self.rules.is_patient and self.rules.begins and not (is_revoked or self._coordination.has_begun)
 
     def _check_refusals(self) -> None:
         """Raise Fatal if all neighbours refuse the options of this peer. If only some do, their own options may be wrong."""
@@ -271,12 +283,9 @@ class Joining:
         temporary = (*TEMPORARY, "run") if self.expected else TEMPORARY  # a neighbour is about to leave the last phase
         reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in temporary]
         if reasons and len(reasons) == len(wanted):
-            has_moved_on = (
-                self._config.task == SCRIPT and reasons[0].field == "run"
-            )  # the script then looks for the run again
-            raise Fatal(
-                ExitCode.ABSENT if has_moved_on else ExitCode.REFUSED, f"peer {self._peer}: {reasons[0].message}"
-            )
+            has_moved_on = self.rules.searches and reasons[0].field == "run"  # the search then begins again
+            code = ExitCode.ABSENT if has_moved_on else ExitCode.REFUSED
+            raise Fatal(code, f"peer {self._peer}: {reasons[0].message}")
 
     async def keep_introducing(self) -> None:
         """Regularly send the record of this peer to peers without a link to it, because they may not have its address. Never returns.
@@ -288,7 +297,7 @@ class Joining:
             has_links = bool(self._transport.linked())
             is_training = self._coordination.members.own.state >= State.TRAINING
             if has_links and is_training:
-                await asyncio.gather(*map(self._introduce_to, self._next_unknown(1)))
+                await asyncio.gather(*map(self.introduce_to, self._next_unknown(1)))
                 continue
             addresses = dict(self._neighbors.addresses)
             missing = self._neighbors.missing()
@@ -297,7 +306,7 @@ class Joining:
             if has_links or is_training or (self.expected or self._config.min_peers) != 1:
                 missing = missing[:INTRODUCE_TO]
             missing += [j for j in self._next_unknown(INTRODUCE_TO) if j not in missing]
-            answers = await asyncio.gather(*(self._introduce_to(j) for j in missing))
+            answers = await asyncio.gather(*(self.introduce_to(j) for j in missing))
             has_links |= bool(self._transport.linked())
             self._is_alone = not has_links and not any(answers) and addresses == self._neighbors.addresses
 
@@ -313,20 +322,16 @@ class Joining:
     async def keep_calling_first(self) -> None:
         """Keep contacting the address of peer 0 while it is lost, if this peer has the lowest remaining id. Never returns.
 
-        A script's peer 0 may restart without its files. This tells it that the run still exists, so it must not begin a new one.
+        Peer 0 may restart without its files. This tells it that the run still exists, so it must not begin a new one.
         """
         coordination = self._coordination
         while True:
             await asyncio.sleep(CALL_SECONDS)
             is_lowest = self._peer != 0 and self._present()[0] == self._peer
             if is_lowest and coordination.members.own.state is State.TRAINING and not coordination.members.has_left(0):
-                await self._introduce_to(0)
+                await self.introduce_to(0)
 
-    async def announce_exit(self, slot: int) -> None:
-        """Send the last record of this peer to another one, without using their link."""
-        await self._introduce_to(slot)
-
-    async def _introduce_to(self, slot: int) -> bool:
+    async def introduce_to(self, slot: int) -> bool:
         """Send the record of this peer to the address of another one. Return whether a running neighbour answers there."""
         if slot not in self._neighbors.addresses:
             return False
@@ -407,10 +412,9 @@ class JoiningWithState(Joining):
         control: ControlLinks,
         checkpoints: Checkpointing,
         snapshots: Snapshots,
-        *,
-        begins: bool,
+        rules: StartRules,
     ) -> None:
-        super().__init__(config, control, begins=begins)
+        super().__init__(config, control, rules)
         self._algorithm = parts.algorithm
         self._checkpoints = checkpoints
         self._snapshots = snapshots
@@ -428,7 +432,7 @@ class JoiningWithState(Joining):
         it, at most `--start-timeout`."""
         coordination = self._coordination
         own, present = coordination.members.own, self._present()
-        expected = self.expected or (self._config.task == SCRIPT and self._config.min_peers) or self._config.peers
+        expected = self.expected or (self.rules.searches and self._config.min_peers) or self._config.peers
         if self._checkpoints.are_used and self._loop.time() < self._deadline and len(present) < expected:
             self._name_absent(present, expected)
             return
@@ -546,14 +550,14 @@ class JoiningWithState(Joining):
     async def _get_frozen(self, source: Member) -> bool:
         """Copy the frozen weights of a peer, from any neighbour that has them. Return whether this peer has them now."""
         members = self._coordination.members
-        if self.copy_frozen is None or members.own.loop.frozen == source.loop.frozen:
+        if self.rules.copy_frozen is None or members.own.loop.frozen == source.loop.frozen:
             return True
         if members.own.state is State.READY:
             self._control.announce(State.STARTING)
         for j in sorted(self._transport.linked()):
             if (record := members.get(j)) is not None and record.loop.frozen == source.loop.frozen:
                 try:
-                    await self.copy_frozen(j)
+                    await self.rules.copy_frozen(j)
                     self._copied_at = self._loop.time()
                     return True
                 except PeerUnreachable as missing:
@@ -577,7 +581,7 @@ class JoiningWithState(Joining):
     async def _restore_site(self, *, is_late: bool) -> None:
         """Add a site's private state from its newest checkpoint to the state of another site. Raises BadSnapshot."""
         if self._config.partition == "own" and self._checkpoints.found:
-            own = await self._read(self._checkpoints.found[-1].round, lambda _: self._snapshots.private_parts)
+            own = await self._read(self._checkpoints.found[-1].round, lambda _: (self._snapshots.private_part,))
             self._snapshots.restore_private(own, is_late=is_late)
 
     async def _restore(self, snapshot: Snapshot | None) -> Checkpoint | None:
@@ -602,9 +606,8 @@ class JoiningWithState(Joining):
         try:
             return await self._snapshots.fetch(peer, on_progress=on_progress)
         except PeerUnreachable as missing:
-            if (
-                num_frames > self._most_frames
-            ):  # a long copy has used up `--start-timeout`, but deserves another attempt
+            # A long copy has used up `--start-timeout`, but deserves another attempt.
+            if num_frames > self._most_frames:
                 self._most_frames, self._copied_at = num_frames, self._loop.time()
             self._refusal = f"peer {peer} did not send its model: {missing}"
             return None

@@ -89,6 +89,9 @@ class Summand(NamedTuple):
         return cls(read, lambda: vector, on_mean)
 
 
+Interim = Callable[[int], Awaitable[Summand]]
+
+
 class MeanModel:
     """One peer's side of the model averaging.
 
@@ -96,14 +99,14 @@ class MeanModel:
         size: The number of elements in the model, d.
         read: Given a slice and a round count, returns a copy of that piece of the local model, after that many rounds if possible.
         timeout: How long a neighbour may be silent, in seconds.
+        quarantined: Returns the peers that receive a mean, but do not contribute to it.
+        interim: Returns this peer's part in a mean that was requested during the training, after this many steps.
 
     Attributes:
         received: The buffer in which incoming pieces of the mean are assembled.
         mean: The latest complete mean.
         num_left_out: How many peers are missing from the last mean that this peer computed.
         num_summands: How many peers have contributed to it.
-        quarantined: Returns the peers that receive a mean, but do not contribute to it.
-        interim: Returns this peer's part in a mean that a script has requested after this many steps.
     """
 
     def __init__(
@@ -113,12 +116,13 @@ class MeanModel:
         transport: Transport,
         read: Callable[[slice, int], Awaitable[Tensor]],
         timeout: float,
+        quarantined: Callable[[], Collection[int]] = tuple,
+        interim: Interim | None = None,
     ) -> None:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
         self.num_left_out = self.num_summands = 0
-        self.quarantined: Callable[[], Collection[int]] = tuple
-        self.interim: Callable[[int], Awaitable[Summand]] | None = None
+        self.quarantined, self.interim = quarantined, interim
         self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
         self._surveys: deque[int] = deque(maxlen=KEPT_SURVEYS)
         self._streams = streams = Streams(peer, transport, self._serve, timeout)

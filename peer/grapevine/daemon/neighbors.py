@@ -22,20 +22,22 @@ HASTY_LINGER: Final = 60.0
 class Neighbors:
     """Chooses the peers to which this peer keeps links, and gives their addresses to the transport.
 
+    Args:
+        is_in_use: Returns whether a mean is being transferred over the link to a peer.
+
     Attributes:
         wanted: The peers to which this peer needs a link now.
         addresses: The address of each peer. The user supplies the initial values. Membership records override them, because a restarted
             peer may have a new address.
-        is_in_use: Returns whether a mean is being transferred over the link to a peer.
     """
 
-    def __init__(self, coordination: Coordination, transport: Transport, metrics: PeerMetrics) -> None:
+    def __init__(
+        self, coordination: Coordination, transport: Transport, metrics: PeerMetrics, is_in_use: Callable[[int], bool]
+    ) -> None:
         self.wanted: set[int] = set()
         self.addresses: dict[int, str] = {}
-        self.is_in_use: Callable[[int], bool] = lambda peer: False
-        self._coordination = coordination
-        self._transport = transport
-        self._metrics = metrics
+        self._coordination, self._transport = coordination, transport
+        self._metrics, self._is_in_use = metrics, is_in_use
         self._now = asyncio.get_running_loop().time
         self._is_started = False
         self._lingering: dict[int, float] = {}  # former neighbours, and until when their links stay open
@@ -89,7 +91,7 @@ class Neighbors:
             self.update()
             now = self._now()
             self._lingering = {peer: until for peer, until in self._lingering.items() if now < until}
-            needed = self.wanted | self._lingering.keys() | set(filter(self.is_in_use, self._transport.linked()))
+            needed = self.wanted | self._lingering.keys() | set(filter(self._is_in_use, self._transport.linked()))
             if not needed.issuperset(self._transport.linked()) and self._is_mean_pending():
                 needed.update(self._transport.linked())
             self._transport.keep_only(needed)

@@ -12,15 +12,14 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 import torch
 from torch import Tensor
 
-from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.daemon.exchanging import LinkCarrier, LinkExchange
-from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.parts import Parts
 from grapevine.gossip.actions import (
     Action,
     Advance,
@@ -34,27 +33,21 @@ from grapevine.gossip.actions import (
     WaitForChange,
     WaitForExchanges,
 )
-from grapevine.gossip.core.algorithm import RoundBroken, Update, zeros
+from grapevine.gossip.core.algorithm import RoundBroken, Update
 from grapevine.gossip.core.effects import (
-    Accumulated,
     AllReduceGradient,
-    BatchGradient,
     ComputeShard,
     Effect,
-    ExtraSamples,
     Inbox,
     Publish,
 )
 from grapevine.gossip.core.round import RoundReport, advance
 from grapevine.gossip.interpreter import RoundInterpreter, RoundSettings
-from grapevine.gossip.round_closing.policies import CloseReason
 from grapevine.members.digest import MAX_SHARES
 from grapevine.monitoring.report.totals import Totals
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import version_of
-from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.devices import CPU, ModelLock
-from grapevine.training.optimizer import MasterOptimizer
 from grapevine.transport.base import ExchangeKey
 
 log = logging.getLogger("grapevine.peer")
@@ -83,26 +76,15 @@ class Master:
     rounds: int = 0
 
 
-class BatchSharing(Protocol):
-    """Shards each batch across the peers and all-reduces their gradients (`TaskSteps`)."""
-
-    def part(self, num_samples: int) -> slice: ...
-
-    async def all_reduce(
-        self, effect: AllReduceGradient, part: Accumulated, seconds: float
-    ) -> BatchGradient | ExtraSamples: ...
-
-
 class RoundRunner:
     """Runs the rounds of one peer in sequence. Implements `Driver` for the `RoundInterpreter` in `interpreter`.
 
     Args:
-        catch_up: Executes a `CatchUp` action, which brings a lagging peer to the state of the others.
+        delegate: Executes the actions that need more than the trainer and the transport: `CatchUp`, and those of a shared batch.
 
     Attributes:
         totals: Statistics of the finished rounds.
         exchanges: Statistics of the finished exchanges.
-        task_steps: Runs the steps together with the other peers if they share the batches of a task; otherwise None.
     """
 
     def __init__(
@@ -110,7 +92,7 @@ class RoundRunner:
         parts: Parts,
         control: ControlLinks,
         settings: RoundSettings,
-        catch_up: Callable[[CatchUp], Awaitable[bool]],
+        delegate: Callable[[Action], Awaitable[object]],
     ) -> None:
         algorithm, state = parts.algorithm, parts.algorithm.state
         self.carrier = LinkCarrier(control, self._on_exchange_changed)
@@ -122,17 +104,15 @@ class RoundRunner:
         self.exchanges.waited = self.interpreter.waits.waited
         self.master = Master(state.params, ModelLock(state.params.device))
         self.num_parameters = state.num_parameters
-        self.task_steps: BatchSharing | None = None
         self._algorithm = algorithm
         self._schedule = parts.schedule
         self._trainer = parts.trainer
         self._control = control
-        self._catch_up = catch_up
+        self._delegate = delegate
         self._loop = asyncio.get_running_loop()
         self._exchanges_changed = Change()
         self._is_small = state.params.is_cpu and state.params.numel() <= INLINE // state.wire.work
-        optimizer = parts.trainer.local_optimizer or state.optimizer
-        self._step_lock = optimizer.lock if isinstance(optimizer, MasterOptimizer) else None
+        self._step_lock = parts.step_lock
         self._num_queued = 0  # of the calls on the math thread
         self._math_thread = ThreadPoolExecutor(1, thread_name_prefix="grapevine-math")
         self._math_calls, self._is_in_math = 0, False
@@ -173,7 +153,7 @@ class RoundRunner:
     async def off_loop(self, work: Callable[[], T]) -> T:
         """Run a function on the math thread, so that it does not block the event loop.
 
-        With small vectors, run it directly, unless an optimizer step might have to wait for the objects of the task.
+        With small vectors, run it directly, unless an optimizer step might have to wait for `Parts.step_lock`.
         """
         if self._is_small and not (self._num_queued or self._is_in_math):
             if self._step_lock is None:
@@ -295,14 +275,13 @@ class RoundRunner:
         return self._trainer.samples.started
 
     def computes_whole_batch(self) -> bool:
-        return isinstance(self._trainer, Trainer) and self._trainer.computes_whole_batch
+        return self._trainer.computes_whole_batch
 
     def revoke(self, num_samples: int, fate: str) -> None:
         self._trainer.revoke(num_samples, fate)
 
     def reset_optimizer(self) -> None:
-        if isinstance(optimizer := self._trainer.local_optimizer, MasterOptimizer | ScriptOptimizer):
-            optimizer.reset()
+        self._trainer.reset_optimizer()
 
     def typical_round_seconds(self) -> float:
         return self.totals.typical_round_seconds
@@ -351,25 +330,17 @@ class RoundRunner:
                 return was_in_flight
             case Compute(work):
                 return await self.off_loop(lambda: self._locked(work))
-            case CatchUp():
-                return await self._catch_up(action)
             case Publish(message):
                 assert control.broadcast_links is not None
                 control.broadcast_links.publish(message)
                 return Inbox({})
-            case ComputeShard():
-                return self._take_part(action)
-            case AllReduceGradient():
-                assert self.task_steps is not None
-                assert self.interpreter.gradients is not None
-                return await self.task_steps.all_reduce(
-                    action, self.interpreter.gradients, self.interpreter.accumulating
-                )
+            case CatchUp() | ComputeShard() | AllReduceGradient():
+                return await self._delegate(action)
         return None
 
     def _open_batch(self, round: int, overlaps: bool) -> None:
         self._trainer.open(round, self.master.params, self.master.lock, self._algorithm.state.samples_clock)
-        if overlaps and not self._is_small and isinstance(self._trainer, Trainer):
+        if overlaps and not self._is_small:
             self._trainer.wait_for_pass(START_SECONDS)  # otherwise the algorithm may take the lock first, and delay it
 
     def _locked(self, work: Callable[[], T]) -> T:
@@ -400,13 +371,3 @@ class RoundRunner:
             self._control.state_changed.set()
         elif not self.interpreter.exchanger.pending:
             self._exchanges_changed.set()
-
-    def _take_part(self, effect: ComputeShard) -> Accumulated | None:
-        """Give the trainer this peer's shard of a batch. If the shard is empty, return its result instead."""
-        assert self.task_steps is not None
-        part = self.task_steps.part(effect.num_samples)
-        if part.stop <= part.start:
-            return Accumulated(zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA))
-        assert isinstance(self._trainer, Trainer), "only a task shares its batches in rounds"
-        self._trainer.take_part(effect.position + part.start, part.stop - part.start)
-        return None

@@ -17,24 +17,22 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, TypeVar, cast
 
-import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from grapevine.assembly.parts import has_replicas, has_sites, plug_in_options
 from grapevine.checkpoints.compact_moments import compact, expand
-from grapevine.checkpoints.script_optimizer import ScriptOptimizer
-from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader, pack_tree, unpack_tree
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
-from grapevine.daemon.peer_parts import Parts
+from grapevine.daemon.parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.run_clock import RunClock
 from grapevine.daemon.sent_copies import SentCopies
@@ -46,9 +44,6 @@ from grapevine.options.config import Config
 from grapevine.options.task_names import is_same_task
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
-from grapevine.system.stopping import detached
-from grapevine.training.replica import StateInUse
-from grapevine.training.task import TaskError
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
@@ -57,44 +52,55 @@ T = TypeVar("T")
 
 #: The options that a snapshot contains. A peer compares some of them with its own, and a resumed run keeps its default graph.
 SETTINGS: Final = ("run", "task", "algorithm", "topology", "optimizer", "peers", "seed")
-#: The room for a script's variables or a task's local state, whose size does not depend on the trained model. A site sends only its model.
+#: The room for the trainer's own state, whose size does not depend on the trained model. A site sends only its model.
 VARIABLE_BYTES: Final = 16 << 30
 #: A joining peer gets the exact moments of a smaller model, because they take only seconds on a slow link.
 COMPACT_BYTES: Final = 1 << 20
-#: The tensors of a script's snapshot that hold the state which the script has packed.
-SCRIPT_COPIES: Final = ("optimizer.state", "optimizer.moments")
 #: If replicas may differ, a joining peer also gets a copy that was taken for another peer at most this many seconds ago.
 SHARED_SECONDS: Final = 30.0
 #: The interval at which a request checks whether the copy for another peer is sent.
 SENT_SECONDS: Final = 0.2
 
 
-class Snapshots:
+class Snapshots(ABC):
     """The snapshots of one peer. Methods that load one raise BadSnapshot if it does not fit, and leave the state unchanged.
 
+    A subclass saves and loads the state that only the trainer knows.
+
     Args:
+        checkpoints: The checkpoints of this peer, whose memory counts against that of a copy for another peer.
         seconds: Returns how long this process has trained.
+        fetch_optimizer: Gets the optimizer's state from another process, given whether it is for a local checkpoint. It returns a function
+            that replaces `state_dict`.
 
     Attributes:
         clock: The training time of the run, which snapshots save and restore.
         max_bytes: The maximum size of a snapshot that this peer accepts. With Adam, a normal one is 3 times as large as the model.
-        optimizer_state: For a script, supplies the part of a snapshot that holds the script's state.
-        checkpoints: The checkpoints of this peer, whose memory counts against that of a copy for another peer.
-        has_common_optimizer: Whether the optimizers of all peers have the same state.
     """
 
+    #: The attribute of a snapshot that has a site's private state.
+    private_part: ClassVar[str]
+    #: The prefixes of the names of the tensors that are copies already, so that they never change.
+    _copies: ClassVar[tuple[str, ...]]
+    #: Whether all peers count the same position in the data.
+    _has_common_position: ClassVar[bool] = False
+
     def __init__(
-        self, config: Config, parts: Parts, control: ControlLinks, runner: RoundRunner, seconds: Callable[[], float]
+        self,
+        config: Config,
+        parts: Parts,
+        control: ControlLinks,
+        runner: RoundRunner,
+        checkpoints: Checkpointing,
+        seconds: Callable[[], float],
+        fetch_optimizer: Callable[[bool], Awaitable[Callable[[], dict[str, Any]]]] | None = None,
     ) -> None:
         self.clock = RunClock(control.coordination, seconds)
         self.max_bytes = 16 * runner.master.params.nbytes + parts.model_bytes + (64 << 20)
         if config.partition != "own":
             self.max_bytes += VARIABLE_BYTES
-        self.optimizer_state: Callable[[bool], Awaitable[Callable[[], dict[str, Any]]]] | None = None
-        self.has_common_optimizer = parts.trainer.local_optimizer is None
-        self.checkpoints: Checkpointing | None = None
         self._sent, self._taking = SentCopies(), asyncio.Lock()
-        self._config = config
+        self._config, self._checkpoints, self._fetch_optimizer = config, checkpoints, fetch_optimizer
         self._task_options = plug_in_options(config, "task")
         self._peer = control.peer
         self._parts = parts
@@ -115,6 +121,33 @@ class Snapshots:
     def typical_bytes(self) -> int:
         """About the size of a checkpoint with Adam and two slow edges."""
         return 4 * self._runner.master.params.nbytes + self._parts.model_bytes
+
+    # the state of the trainer
+
+    @property
+    def _integers(self) -> Mapping[str, Tensor]:
+        """The model's integer buffers, if this process has them."""
+        return {}
+
+    @property
+    def _has_common_optimizer(self) -> bool:
+        """Whether the optimizers of all peers have the same state."""
+        return self._parts.trainer.local_optimizer is None
+
+    async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
+        """Call `pack` with `Snapshot.task_state`, off the event loop. Raises BadSnapshot."""
+        return await self._runner.off_loop(partial(pack, {}))
+
+    def _load_trainer_state(self, state: Mapping[str, Any], integers: Mapping[str, Tensor]) -> None:  # noqa: B027
+        """Load `Snapshot.task_state` and the integer buffers."""
+
+    @abstractmethod
+    def restore_private(self, snapshot: Snapshot, *, is_late: bool) -> None:
+        """Load only the private state of a site, which other sites never send, from an older local checkpoint.
+
+        Args:
+            is_late: Whether the others have trained on.
+        """
 
     # snapshots of this peer
 
@@ -156,7 +189,7 @@ class Snapshots:
         self._requests.append(asyncio.get_running_loop().create_future())
         return await self._requests[-1]
 
-    async def between_rounds(self, checkpoints: Checkpointing, *, is_last: bool, position: int | None = None) -> None:
+    async def between_rounds(self, *, is_last: bool, position: int | None = None) -> None:
         """Answer the waiting calls of `next`, and write a checkpoint if one is due.
 
         Args:
@@ -164,6 +197,7 @@ class Snapshots:
             position: See `_take`.
         """
         round, round_seconds = self._runner.master.rounds, self._runner.totals.typical_round_seconds
+        checkpoints = self._checkpoints
         if is_last:
             await checkpoints.finish()
         if not all(request.done() for request in self._requests):
@@ -193,12 +227,10 @@ class Snapshots:
 
         def pack(snapshot: Snapshot, is_constant: Callable[[str], bool]) -> tuple[Tensor, object]:
             layout = snapshot.layout(checksum=False)
-            if self.checkpoints is not None:
-                self.checkpoints.make_room(layout.nbytes)
+            self._checkpoints.make_room(layout.nbytes)
             return layout.pack(), self._version()
 
-        if self.checkpoints is not None:
-            await self.checkpoints.drain()
+        await self._checkpoints.drain()
         packed, version = await self._take(pack, with_edges=False)
         self._sent.add(packed, version, asyncio.get_running_loop().time())
         return packed
@@ -214,7 +246,7 @@ class Snapshots:
             position: The position in the data, if the trainer has moved on in a cancelled round.
         """
         algorithm = self._parts.algorithm
-        of_script = None if self.optimizer_state is None else await self.optimizer_state(with_edges)
+        fetched = None if self._fetch_optimizer is None else await self._fetch_optimizer(with_edges)
         settings = {name: getattr(self._config, name) for name in SETTINGS}
         if self._task_options:
             settings["task options"] = self._task_options
@@ -233,40 +265,30 @@ class Snapshots:
         if not with_edges and self.states_may_differ and self._runner.master.params.nbytes >= COMPACT_BYTES:
             settings["compact"] = True
 
-        def is_constant(name: str) -> bool:
-            """These parts are copies already. The packed state of a script is replaced, but never changed."""
-            return name.startswith("task_state.") or (of_script is not None and name in SCRIPT_COPIES)
-
         def pack(task_state: Mapping[str, Any]) -> T:
             with self._runner.master.lock:
                 model = algorithm.model_to_share()
                 if not is_finite(model):
                     raise BadSnapshot("holds a model with NaN or infinite values")
-                optimizer = (of_script or self._optimizer.state_dict)()
+                optimizer = (fetched or self._optimizer.state_dict)()
                 snapshot = Snapshot(
                     settings=settings,
-                    fingerprint=self._parts.fingerprint,
+                    fingerprint=self._parts.identity.fingerprint,
                     peer=self._peer,
                     round=self._runner.master.rounds,
                     samples_clock=algorithm.state.samples_clock,
                     seconds=self.clock.seconds(),
                     position=self._parts.trainer.position if position is None else position,
                     model=model,
-                    integers=self._parts.integers,
+                    integers=self._integers,
                     optimizer=compact(optimizer) if "compact" in settings else optimizer,
                     algorithm={name: getattr(algorithm, name) for name in algorithm.saved_attributes},
                     edges=algorithm.edges() if with_edges else {},
                     task_state=task_state,
                 )
-                return consume(snapshot, is_constant)
+                return consume(snapshot, lambda name: name.startswith(self._copies))
 
-        try:
-            with suppress(StateInUse):
-                return await self._runner.off_loop(lambda: pack(self._task_state(with_edges, 0.0)))
-            state = await detached(self._task_state, with_edges, self._config.round_timeout)
-        except TaskError as error:
-            raise BadSnapshot(f"lacks a part of the task: {error}".removesuffix(".")) from None
-        return await self._runner.off_loop(partial(pack, state))
+        return await self._with_trainer_state(pack, is_own=with_edges)
 
     @property
     def _own_ticks_key(self) -> str:
@@ -281,13 +303,6 @@ class Snapshots:
         )
         if is_valid and has_sites(self._config):
             length.epoch_samples = settings["epoch samples"]
-
-    def _task_state(self, is_own: bool, seconds: float) -> dict[str, Any]:
-        if (replica := self._parts.replica) is None:
-            return {}
-        state = replica.state_dict(only_module=self._config.partition == "own" and not is_own, seconds=seconds)
-        replica.local_state.warn_about_unsaved(state)
-        return state
 
     # snapshots of other peers
 
@@ -360,34 +375,33 @@ class Snapshots:
 
     async def take_over(self, snapshot: Snapshot, round: int) -> None:
         """Continue in that round with the snapshot of another peer, during the training."""
-        await self._runner.off_loop(lambda: self._load(snapshot, {}, has_optimizer=self.has_common_optimizer))
-        await self._runner.off_loop(lambda: self._load_task_state(snapshot.task_state, snapshot.integers))
+        await self._runner.off_loop(lambda: self._load(snapshot, {}, has_optimizer=self._has_common_optimizer))
+        await self._runner.off_loop(lambda: self._load_trainer_state(snapshot.task_state, snapshot.integers))
         self._continue_length(snapshot.settings)
         await self._runner.resume(round, (snapshot.samples_clock, snapshot.model))
 
     async def restore(self, snapshot: Snapshot) -> None:
         """Load a snapshot of any peer before the training starts. The state of another algorithm or optimizer is not loaded."""
-        snapshot = self._with_offsets(snapshot)
         old = snapshot.settings
         same_task = is_same_task(old.get("task"), self._config.task)
         same_algorithm = old.get("algorithm") == self._config.algorithm
         same_order = (old.get("peers"), old.get("seed")) == (self._config.peers, self._config.seed)
         same_data = same_order and snapshot.peer == self._peer
-        integers = self._parts.integers if same_algorithm else None
+        integers = self._integers if same_algorithm else None
         same_optimizer = same_task and old.get("optimizer") == self._config.optimizer
         load = partial(self._load, snapshot, integers, has_optimizer=same_optimizer)
         if self._parts.algorithm.broadcast is None:
             await self._runner.off_loop(load)
         else:
             load()  # on the event loop, as no message may be handled until `resume` has ended
-        self._load_task_state(snapshot.task_state, snapshot.integers)
+        self._load_trainer_state(snapshot.task_state, snapshot.integers)
         self._warn_about_options(old.get("task options"))
         if same_algorithm and same_data and snapshot.edges:
             try:
                 self._parts.algorithm.restore_edges(snapshot.edges)
             except Exception as error:  # a damaged file can cause any exception
                 raise BadSnapshot(f"can't be used: the state of its edges is invalid ({error})") from None
-        if same_task and (same_data or self._parts.task is None):  # all scripts count the same steps
+        if same_task and (same_data or self._has_common_position):
             self._parts.trainer.seek(snapshot.position)
         elif not self._parts.algorithm.has_rounds:  # the position of a peer with average speed
             self._parts.trainer.seek(snapshot.samples_clock // self._config.peers)
@@ -409,64 +423,6 @@ class Snapshots:
             message = "peer %d: the run continues with other options of the task: %s"
             log.warning(message, self._peer, ", ".join(changed), extra=event("task-options-changed"))
 
-    def _with_offsets(self, snapshot: Snapshot) -> Snapshot:
-        """Migrate a snapshot of format 1, whose vectors have no offsets for the parameters that the forward pass writes to."""
-        if self._parts.replica is None or not self._parts.replica.written or snapshot.task_state:
-            return snapshot
-        model = self._parts.replica.model
-        dim = model.layout.dim
-        params = torch.empty(dim, dtype=torch.float32, device="meta")
-        size = dim - sum(offset.numel() for _, offset in model.layout.offsets(params))
-        if not _fits(snapshot.model, params[:size]):
-            return snapshot  # padding would hide that it has another model
-
-        def padded(name: str, saved: Any) -> Any:
-            live = getattr(self._parts.algorithm, name, None)
-            is_short = (
-                isinstance(saved, Tensor)
-                and isinstance(live, Tensor)
-                and (saved.shape, live.shape) == ((size,), (dim,))
-            )
-            return pad(saved, (0, dim - size)) if is_short else saved
-
-        algorithm = {name: padded(name, saved) for name, saved in snapshot.algorithm.items()}
-        return replace(snapshot, model=pad(snapshot.model, (0, dim - size)), algorithm=algorithm, edges={})
-
-    def _load_task_state(self, state: Mapping[str, Any], integers: Mapping[str, Tensor]) -> None:
-        try:
-            if self._parts.replica is not None:
-                self._parts.replica.load_state_dict(state, integers)
-        except TaskError as error:
-            raise BadSnapshot(f"can't be used: {error}".removesuffix(".")) from None
-
-    @property
-    def private_parts(self) -> tuple[str, ...]:
-        """The attributes of a snapshot that `restore_private` needs."""
-        return ("optimizer",) if self._parts.replica is None else ("task_state",)
-
-    def restore_private(self, snapshot: Snapshot, *, is_late: bool) -> None:
-        """Load only the private state of a site, which other sites never send, from an older local checkpoint."""
-        if self._parts.replica is None:
-            self.restore_script(snapshot, is_late=is_late)
-        else:
-            self._load_task_state({name: part for name, part in snapshot.task_state.items() if name != "module"}, {})
-
-    def restore_script(self, snapshot: Snapshot, *, is_late: bool = False) -> None:
-        """Load only the script's private state, which other sites never send, from an older local checkpoint.
-
-        Args:
-            is_late: Whether the others have trained on. The optimizers and their schedules are then outdated, and left out.
-        """
-        saved = ScriptOptimizer("")
-        try:
-            saved.load_state_dict(dict(snapshot.optimizer))
-        except ValueError as error:
-            raise BadSnapshot(f"can't be used: {error}") from None
-        if is_late and saved.state is not None:
-            parts = unpack_tree(saved.state.numpy().data, copy=False)
-            saved.state = pack_tree({name: parts[name] for name in ("reads", "inventory") if name in parts})
-        self._optimizer.state, self._optimizer.steps = saved.state, saved.steps
-
     def _load(
         self, snapshot: Snapshot, integers: Mapping[str, Tensor] | None, *, has_optimizer: bool, has_model: bool = False
     ) -> None:
@@ -478,7 +434,9 @@ class Snapshots:
         algorithm = self._parts.algorithm
         self._sent.outdate()
         with self._runner.master.lock:
-            if snapshot.fingerprint != self._parts.fingerprint or not _fits(snapshot.model, algorithm.state.params):
+            if snapshot.fingerprint != self._parts.identity.fingerprint or not fits(
+                snapshot.model, algorithm.state.params
+            ):
                 raise BadSnapshot("holds a different model")
             if not is_finite(snapshot.model):
                 raise BadSnapshot("holds a model with NaN or infinite values")
@@ -488,7 +446,7 @@ class Snapshots:
                 values += [(name, getattr(algorithm, name), snapshot.algorithm.get(name)) for name in names]
                 values += [(name, live, snapshot.integers.get(name)) for name, live in integers.items()]
             for name, live, saved in values:
-                if not _fits(saved, live):
+                if not fits(saved, live):
                     raise BadSnapshot(f"can't be used: {name} is invalid")
             if has_optimizer:
                 try:
@@ -504,7 +462,8 @@ class Snapshots:
                 algorithm.continue_with(snapshot.model)
 
 
-def _fits(saved: object, live: object) -> bool:
+def fits(saved: object, live: object) -> bool:
+    """Return whether a saved value can replace a live one."""
     if isinstance(live, Tensor) and isinstance(saved, Tensor):
         return saved.shape == live.shape and saved.dtype == live.dtype and not saved.is_meta
     return type(saved) is type(live)

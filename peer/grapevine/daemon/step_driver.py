@@ -19,7 +19,7 @@ from grapevine.allreduce.low_rank import compressed_bytes
 from grapevine.allreduce.vector_sum import VectorAllReduce, time_limit, wait_for
 from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
 from grapevine.daemon.control_links import ControlLinks, Handlers, Progress
-from grapevine.daemon.link_watch import longest_round_trip
+from grapevine.daemon.watches.link_watch import longest_round_trip
 from grapevine.shared_batch.events import Begin, Copy, Donate, Failed, Result, StepEvent, Transfer
 from grapevine.shared_batch.leader import SMALL_BYTES
 from grapevine.shared_batch.leading.roster import OTHER_MODEL
@@ -112,9 +112,8 @@ class StepDriver:
         return self._events.time()
 
     def attach(self, control: ControlLinks) -> None:
-        """Receive the messages without a prefix and the link events of a peer, and provide its progress."""
+        """Receive the messages without a prefix and the link events of a peer."""
         control.register(b"", Handlers(self.receive, self.link_up, self.link_down, self.close))
-        control.progress = self.progress
 
     def progress(self) -> Progress:
         steps = self.steps

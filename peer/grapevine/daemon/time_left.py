@@ -1,4 +1,4 @@
-"""Estimates which limit ends a task's run first, and when."""
+"""Estimates which limit ends a run first, and when."""
 
 from __future__ import annotations
 

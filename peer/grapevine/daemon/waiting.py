@@ -10,7 +10,7 @@ from typing import Final
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.members.deadlines import notice_pauses
 from grapevine.members.records import State
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import Config
 from grapevine.security.keyring import is_local
 from grapevine.system.logs import event
 from grapevine.system.own_process import print_notice
@@ -24,10 +24,10 @@ CHECK_SECONDS: Final = 2.0
 
 
 class Waiting:
-    """Reports on the absent peers, with pauses that grow."""
+    """Reports on the absent peers, with pauses that grow. `prints` is whether to also print the reports, because the log is hidden."""
 
-    def __init__(self, config: Config, control: ControlLinks) -> None:
-        self._config, self._control = config, control
+    def __init__(self, config: Config, control: ControlLinks, *, prints: bool) -> None:
+        self._config, self._control, self._prints = config, control, prints
         self._now = asyncio.get_running_loop().time
 
     def absent(self) -> list[int]:
@@ -56,7 +56,7 @@ class Waiting:
                 waited = f"peer {self._control.peer} has waited {self._now() - began:.0f} s"
                 text = f"{waited} for {self.names(absent)}: {'; '.join(self._reasons(absent))}{self.hint()}"
                 log.warning("%s", text, extra=event("waits-for-peers", members=absent))
-                if self._config.task == SCRIPT:  # scripts hide the log
+                if self._prints:
                     print_notice(text)
 
     def _reasons(self, absent: list[int]) -> Iterator[str]:
@@ -85,8 +85,8 @@ class Waiting:
                 "if another host is trying to join, give it the same secret or certificates"
             )
             log.warning("%s", text, extra=event("unauthenticated", connections=num_new))
-            # The processes of a script probe the ports of their own host, so a script shows this only while it waits for other hosts.
+            # Peers that search for their run probe the ports of their own host, so this is printed only in a wait for other hosts.
             is_waiting = control.coordination.members.own.state < State.TRAINING
-            if self._config.task == SCRIPT and is_waiting and not is_local(self._config.listen):
+            if self._prints and is_waiting and not is_local(self._config.listen):
                 print_notice(text)
             num_new, due_at = 0, self._now() + next(pauses)

@@ -1,6 +1,6 @@
 """Decides whether a gossip run fails, because its peers are partitioned or could not mix. A slow transfer is no failure.
 
-docs/reference/exit-codes.md lists the cases. The daemon (daemon/partition_watch.py) and the simulator collect the evidence.
+docs/reference/exit-codes.md lists the cases. The daemon (daemon/watches/partition_watch.py) and the simulator collect the evidence.
 """
 
 from __future__ import annotations

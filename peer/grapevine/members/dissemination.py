@@ -36,6 +36,8 @@ DETOURS_A_SECOND: Final = 4
 #: One in this many heartbeats carries the checksums of the table.
 COMPARE_EVERY: Final = 4
 
+WakeAt = Callable[[float], object]
+
 
 class RecordSender(Protocol):
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
@@ -51,15 +53,19 @@ class Dissemination:
 
     Args:
         links: The process at the other end of each link. The caller keeps it up to date.
-
-    Attributes:
         wake_at: Requests a call of `wake` at a time. Without it, as in simulations, no record is delayed.
         needs_all_heartbeats: Whether the training reads the heartbeats of all peers, so that a large cluster must flood them too.
     """
 
-    def __init__(self, members: Members, links: Mapping[int, int], sender: RecordSender) -> None:
-        self.wake_at: Callable[[float], object] | None = None
-        self.needs_all_heartbeats = True
+    def __init__(
+        self,
+        members: Members,
+        links: Mapping[int, int],
+        sender: RecordSender,
+        wake_at: WakeAt | None = None,
+        needs_all_heartbeats: bool = True,
+    ) -> None:
+        self.wake_at, self.needs_all_heartbeats = wake_at, needs_all_heartbeats
         self.watchers = Watchers()
         self._members, self._links, self._sender = members, links, sender
         self._due: dict[int, dict[int, None]] = {}  # link -> the slots for its next messages, in order
@@ -69,6 +75,10 @@ class Dissemination:
         self._leader = members.slot  # the peer with the highest round since the last heartbeat
         self._num_heartbeats = 0
         self._will_wake = False
+
+    def stop_delaying(self) -> None:
+        """Send all later records at once, because this peer is about to exit."""
+        self.wake_at = None
 
     @property
     def is_on_demand(self) -> bool:

@@ -1,4 +1,4 @@
-"""What the peer of a task publishes about validations, and the rule for the best model. daemon/validation.py is the driver."""
+"""What the peer of a task publishes about validations, and the rule for the best model. tasks/validation/validator.py is the driver."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ from grapevine_topology import Schedule
 
 
 class Validates(Protocol):
-    """What the metrics read of a `Validator` (daemon/validation.py)."""
+    """What the metrics read of a `Validator` (tasks/validation/validator.py)."""
 
     seconds: tuple[float, int]
 

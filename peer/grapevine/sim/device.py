@@ -24,7 +24,7 @@ from torch import Tensor
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.training.chunks.accumulator import Accumulator
 from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
-from grapevine.training.data import SampleStream
+from grapevine.training.data.sampling import SampleStream
 from grapevine.training.stragglers import Slowness, TraceEnded
 
 

@@ -36,7 +36,7 @@ from grapevine.sim.carrier import Fabric, SimCarrier
 from grapevine.sim.device import Device
 from grapevine.sim.witnesses import SimWitnesses
 from grapevine.system.exit_codes import Fatal
-from grapevine.training.optimizer import MasterOptimizer
+from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine_topology import Schedule
 
 
@@ -117,6 +117,7 @@ class SimPeer:
             round_timeout=settings.round_timeout,
             idle=algorithm.idle_peers,
             all_train=True,
+            on_view_change=self._heal_soon,
         )
         self.carrier = SimCarrier(self, simulation)
         self.interpreter = RoundInterpreter(algorithm, self.schedule, self.coordination, self, self.carrier, settings)
@@ -136,8 +137,6 @@ class SimPeer:
         self._timers: list[float] = []  # the times of the scheduled calls of `_on_timer`, the earliest one last
         self._exchanges_end_at = 0.0  # the latest end of an exchange
         self._next_view_at = self._next_healing_at = math.inf
-        if self.coordination.healer is not None:
-            self.coordination.on_view_change = self._heal_soon
         self._broadcast: BroadcastLinks | None = None
         if algorithm.broadcast is not None:
             self._broadcast = BroadcastLinks(
@@ -255,7 +254,7 @@ class SimPeer:
 
     def reset_optimizer(self) -> None:
         if isinstance(optimizer := self.device.accumulator.local_optimizer, MasterOptimizer):
-            optimizer.reset()
+            optimizer.rule.reset()
 
     def typical_round_seconds(self) -> float:
         return self.totals.typical_round_seconds
@@ -321,7 +320,7 @@ class SimPeer:
     # the graph
 
     def _heal_soon(self) -> None:
-        if not self.coordination.is_undisturbed:
+        if self.coordination.healer is not None and not self.coordination.is_undisturbed:
             self._heal_at(self._events.now + BATCH_SECONDS)
 
     def _heal_at(self, when: float) -> None:

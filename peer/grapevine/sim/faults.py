@@ -13,8 +13,8 @@ from torch.utils.data import Dataset
 from grapevine.options.scenario import Fault
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
-from grapevine.training.data import Indices
-from grapevine.training.flat import FlatModel
+from grapevine.training.data.sampling import Indices
+from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import Batch, Task
 
 
@@ -37,8 +37,8 @@ class FaultyGradientWorker(LocalGradientWorker):
             raise ConfigError("--scenario: input_scale needs a task with floating-point inputs; use gradient_scale")
         self._num_classes = self._count_classes(batch) if any(fault.wrong_labels for fault in faults) else 0
 
-    def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
-        chunk = super().compute(indices, seed, position)
+    def compute(self, indices: Indices, seed: int = 0, position: int = 0, **options: Any) -> Chunk:
+        chunk = super().compute(indices, seed, position, **options)
         for fault in self._active():
             chunk.gradient[: self._model.layout.num_params].mul_(fault.gradient_scale)
         return chunk._replace(finite=chunk.finite and bool(chunk.gradient.sum().isfinite()))

@@ -4,7 +4,6 @@ evaluates the mean model."""
 from __future__ import annotations
 
 import gc
-import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -35,9 +34,9 @@ from grapevine.assembly.parts import (
     parameter_server_of,
 )
 from grapevine.assembly.splitting import make_planner, warn_about_split
-from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
+from grapevine.assembly.training import MakeOptimizer, initialize, load_replica, make_training, optimizer_of
 from grapevine.channel.gradient_worker import CheckSplit
-from grapevine.gossip.core.algorithm import Optimizer, RoundBroken
+from grapevine.gossip.core.algorithm import RoundBroken
 from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.exchange.exchanges import PLACEHOLDERS
 from grapevine.gossip.mixing.gossip_round import payload_bytes
@@ -56,9 +55,9 @@ from grapevine.sim.splits import find_split
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.data import with_shards
+from grapevine.training.data.sampling import with_shards
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import BUILT_IN, has_step_code
 from grapevine_topology import Schedule
 from grapevine_topology.healing import HealingSchedule
@@ -67,7 +66,7 @@ CHUNK_SECONDS: Final = 0.01
 """How long a chunk takes on a device of normal speed, if neither the options nor the scenario say it."""
 
 #: For one peer: its model [d], a function that creates an optimizer for such a vector, and the source of its gradients.
-_Training = tuple[Tensor, Callable[[Tensor], Optimizer], TaskGradients | NoGradients]
+_Training = tuple[Tensor, MakeOptimizer, TaskGradients | NoGradients]
 
 
 @contextmanager
@@ -169,26 +168,32 @@ class Simulation:
         stands_for = None if self._sized else self._num_parameters
         for i, (params, optimizer, gradients) in enumerate(trainings):
             num_params = self.replicas[i].model.layout.num_params if self._sized else 0
-            algorithm, accumulator = make_training(
-                config, i, params, optimizer, num_params=num_params, num_elements=stands_for
-            )
-            length = algorithm.state.length
+            epoch = 0
             if self._sized and (config.max_epochs or not has_sites(config)):
                 num_sites = config.num_computing if has_sites(config) else 1
-                length.epoch_samples = num_sites * num_train_samples(config, self.replicas[0].train_data)
-            if config.max_seconds:
-                length.elapsed = partial(self._elapsed, i)
+                epoch = num_sites * num_train_samples(config, self.replicas[0].train_data)
+            elapsed = partial(self._elapsed, i)
+            algorithm, accumulator = make_training(
+                config,
+                i,
+                params,
+                optimizer,
+                num_params=num_params,
+                num_elements=stands_for,
+                epoch=epoch,
+                elapsed=elapsed,
+            )
             device = kind(gradients, accumulator, stragglers[i], chunk_seconds, self._planner.chunks)
             self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings))
 
-    def _elapsed(self, peer: int) -> float:
-        seconds = self.peers[peer].device.step_time(self.event_queue.now, self.config.local_steps)
-        return seconds / (self.config.max_seconds or math.inf)
+    def _elapsed(self, peer: int) -> float | None:
+        now, limit = self.event_queue.now, self.config.max_seconds
+        return self.peers[peer].device.step_time(now, self.config.local_steps) / limit if limit else None
 
     def _without_model(self) -> Iterator[_Training]:
         self._planner.is_equal = True
         for _ in range(self.config.peers):
-            yield torch.zeros(0), lambda params: _NoOptimizer(), NoGradients(self.config.chunk_samples)
+            yield torch.zeros(0), lambda params, clock: _NoOptimizer(), NoGradients(self.config.chunk_samples)
 
     def _with_model(self, exact: bool) -> Iterator[_Training]:
         config = self.config

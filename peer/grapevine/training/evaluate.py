@@ -24,12 +24,12 @@ from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import ORIGINAL_MODULE, tree_leaves, tree_map_only
-from grapevine.training.data import Indices, generator, permutation
+from grapevine.training.data.reading import batch_reader, first_samples
+from grapevine.training.data.sampling import Indices, generator, permutation
 from grapevine.training.devices import is_accelerator, is_out_of_memory, selected
 from grapevine.training.host_calls import accepting_host_inputs
-from grapevine.training.reading import batch_reader, first_samples
-from grapevine.training.replica import Replica
-from grapevine.training.rollback import SMALL, Rollback
+from grapevine.training.model.replica import Replica
+from grapevine.training.model.rollback import SMALL, Rollback
 from grapevine.training.task import Batch, Task, TaskError, hook, num_samples, overrides
 
 #: The largest default batch size. It is small, because an evaluation can be cancelled only between two batches.

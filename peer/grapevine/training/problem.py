@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.options.problem import Problem, Sketch
-from grapevine.training.data import ShardedStream, generator
+from grapevine.training.data.sampling import ShardedStream, generator
 from grapevine.training.devices import CPU
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import num_samples

@@ -15,7 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from grapevine.training.flat import Layout
+from grapevine.training.model.flat import Layout
 
 #: The mark of one sample. It vanishes in the rounding of any gradient that matters.
 MARK: Final = 2.0**-90

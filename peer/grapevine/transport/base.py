@@ -75,6 +75,10 @@ class _Fault(NamedTuple):
     until: float
 
 
+#: Tells a peer over a new connection that this one exits. `Transport.stop` calls it if their link does not answer.
+AnnounceExit = Callable[[int], Coroutine[Any, Any, Any]]
+
+
 class Transport(ABC):
     """The links of one peer to other peers. Call all methods on the event loop. They raise no exception for errors of the network.
 
@@ -86,13 +90,11 @@ class Transport(ABC):
         grace_seconds: How long a cancelled atomic exchange still waits for the vote of the neighbour (exchange.py). With a higher value, an
             exchange succeeds less often for only one of the two peers, but cancelling takes longer.
         authorities: The PEM certificates of the trusted authorities. Empty without TLS.
-        announce_exit: Tells a peer over a new connection that this one exits. `stop` calls it if their link does not answer.
     """
 
     def __init__(self, identity: Identity, *, timeout: float = 2.0, network: SlowNetwork | None = None) -> None:
         self.identity = identity
         self.authorities = b""
-        self.announce_exit: Callable[[int], Coroutine[Any, Any, None]] | None = None
         self._banned: set[int] = set()
         self._slow_network = network
         self.grace_seconds = timeout / 2
@@ -292,10 +294,11 @@ class Transport(ABC):
         senders = [link.control for link in self._links.values()]
         await asyncio.gather(*(sender.goodbye() for sender in senders if sender.has_unread_vectors))
 
-    async def stop(self) -> None:
+    async def stop(self, announce_exit: AnnounceExit | None = None) -> None:
         """Give the neighbours up to READ_SECONDS to read pending vectors. Then close all links, and stop accepting connections."""
         links = list(self._links.values())
-        await asyncio.gather(*map(self._finish_link, links), *map(self._bypass_if_congested, links))
+        bypasses = [self._bypass_if_congested(link, announce_exit) for link in links if announce_exit is not None]
+        await asyncio.gather(*map(self._finish_link, links), *bypasses)
         if self._open_refusals:
             await asyncio.wait(self._open_refusals, timeout=READ_SECONDS)
         for link in links:
@@ -313,11 +316,11 @@ class Transport(ABC):
                 await link.control.goodbye()
         await link.control.is_alive(FLUSH_SECONDS)
 
-    async def _bypass_if_congested(self, link: Link) -> None:
+    async def _bypass_if_congested(self, link: Link, announce_exit: AnnounceExit) -> None:
         """On a slow link, the announcement of the exit queues behind seconds of data. Without it, this peer would count as lost."""
-        if self.announce_exit is None or await link.control.is_alive(FLUSH_SECONDS) or link.down.done():
+        if await link.control.is_alive(FLUSH_SECONDS) or link.down.done():
             return
-        announcing = self._spawn(self.announce_exit(link.peer), "announce the exit")
+        announcing = self._spawn(announce_exit(link.peer), "announce the exit")
         try:
             await asyncio.wait((announcing, link.down), timeout=READ_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         finally:

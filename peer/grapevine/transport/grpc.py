@@ -31,7 +31,7 @@ from grapevine.members.digest import NO_DIGEST
 from grapevine.members.records import Member
 from grapevine.security.certificates import Credentials, peer_name
 from grapevine.security.keyring import is_local
-from grapevine.transport.base import READ_SECONDS, Listener, Transport
+from grapevine.transport.base import READ_SECONDS, AnnounceExit, Listener, Transport
 from grapevine.transport.client import PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
 from grapevine.transport.exchange import byte_view
@@ -208,10 +208,10 @@ class GrpcTransport(Transport):
     def num_unauthenticated(self) -> int:
         return self._handshakes.num_failed(time.monotonic())
 
-    async def stop(self) -> None:
+    async def stop(self, announce_exit: AnnounceExit | None = None) -> None:
         if self._routing is not None:
             self._routing.cancel()
-        await super().stop()
+        await super().stop(announce_exit)
         await self._registrations.close()
         await self._forwarder.drain(READ_SECONDS)
         self._local_socket.close()

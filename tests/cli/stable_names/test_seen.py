@@ -19,8 +19,8 @@ from typing import Any, Final
 import pytest
 
 from tests.conftest import Grapevine
-from tests.launch.test_up import metrics_of, start_command, wait_for
 from tests.ports import free_ports
+from tests.tasks.launch.test_up import metrics_of, start_command, wait_for
 
 HOME: Final = Path(__file__).parent
 NUMBERS: Final = re.compile(r"^\d+$")

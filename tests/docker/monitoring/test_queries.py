@@ -31,8 +31,8 @@ from tests.docker.monitoring.prometheus import (
     wait_until,
 )
 from tests.launch.forked_command import ForkedCommand
-from tests.launch.test_up import assert_no_orphans, pids_of_peers, start_command, wait_for
 from tests.ports import free_block
+from tests.tasks.launch.test_up import assert_no_orphans, pids_of_peers, start_command, wait_for
 
 pytestmark = [
     pytest.mark.processes,

@@ -13,12 +13,12 @@ from rich.console import Console
 
 from grapevine.cli.simulate import run_simulation
 from grapevine.cli.standalone import _check_final_loss
-from grapevine.launch.tasks.results import Results
 from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.divergence import divergence
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.training.replica import Replica
+from grapevine.tasks.launch.results import Results
+from grapevine.training.model.replica import Replica
 from tests.daemon.rig import TASK, config
 from tests.daemon.tasks import Linear
 

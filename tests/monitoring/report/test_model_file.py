@@ -16,8 +16,8 @@ from grapevine.checkpoints.packing import PIECE_BYTES
 from grapevine.monitoring.report.model_file import ModelFile, pack_model
 from grapevine.options.config import validated
 from grapevine.system.output import OutputFile
-from grapevine.training.replica import Replica
-from tests.launch.tasks import Signs, Stateful
+from grapevine.training.model.replica import Replica
+from tests.tasks.launch.tasks import Signs, Stateful
 
 
 def replica_of(module: nn.Module, *, has_saved_state: bool = False) -> Replica:

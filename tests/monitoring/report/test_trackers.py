@@ -11,11 +11,11 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from grapevine.launch.tasks import up
-from grapevine.launch.tasks.results import Results
 from grapevine.monitoring.report.trackers import Adapter, Tracker, open_tracker, with_distinct_names
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError
+from grapevine.tasks.launch import up
+from grapevine.tasks.launch.results import Results
 
 
 class Broken:

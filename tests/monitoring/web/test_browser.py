@@ -20,8 +20,8 @@ from grapevine.members.anomaly import Anomaly
 from grapevine.members.links import LinkStatus
 from grapevine.members.script_status import ScriptStatus
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
-from tests.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 from tests.monitoring.web.rig import RunningServer, make_monitor, member, receive_records, running_server
+from tests.tasks.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 TIMEOUT_MS = 30_000

@@ -22,7 +22,7 @@ from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.compression import FP32, wire_format
 from grapevine.wire.wire_dtype import WireDtype
-from tests.daemon.allocations import Allocations
+from tests.scripts.gossip.daemon.allocations import Allocations
 from tests.scripts.gossip.runs import run_local
 from tests.scripts.machines import Start
 

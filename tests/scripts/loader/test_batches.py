@@ -19,7 +19,7 @@ from torch.utils.data import (
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from grapevine.balancing.shards import WHOLE, ShardRange
-from grapevine.launch.tasks import forkserver
+from grapevine.launch.forking import forkserver
 from grapevine.scripts.runtime.loader.batches import take_part
 from grapevine.scripts.runtime.loader.streams import StreamBatch
 from tests.scripts.loader.loops import (

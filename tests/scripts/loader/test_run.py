@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from grapevine.options.request import ClusterRequest
-from tests.launch.test_finding import find
 from tests.ports import free_address
+from tests.scripts.launch.test_finding import find
 from tests.scripts.loader.commands import PATIENT, RUN
 from tests.scripts.machines import PATIENCE_SECONDS, Machine, Start
 from tests.transport.proxy import Proxy

@@ -16,7 +16,7 @@ from torch.nn.functional import mse_loss
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
-from grapevine.launch.tasks import forkserver
+from grapevine.launch.forking import forkserver
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 
 STEPS = 6

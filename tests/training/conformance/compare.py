@@ -25,13 +25,13 @@ from torch.utils.data import default_collate
 from grapevine.assembly.parts import make_shares, make_stream
 from grapevine.checkpoints.registered import Registry
 from grapevine.cli.export import export_checkpoints
-from grapevine.daemon.peer import Peer
-from grapevine.daemon.peer_parts import warm_up
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import Config, validated
 from grapevine.sim.simulator import Simulation
+from grapevine.tasks.parts import warm_up
+from grapevine.tasks.peer import TaskPeer
 from grapevine.training.loading import load_task
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import Batch, Task, build_model
 from tests.daemon.rig import PATIENT, Rig
 from tests.training.conformance import tasks
@@ -113,7 +113,7 @@ def _plain_loop(settings: Config, rank: int) -> tuple[Task, nn.Module]:
     return task, module
 
 
-def file_of(peer: Peer) -> State:
+def file_of(peer: TaskPeer) -> State:
     """Return what a finished peer saves."""
     peer.load_final_state()
     return _file(peer.config, peer.replica, peer.final_model()[0])
@@ -126,7 +126,7 @@ def _file(settings: Config, replica: Replica, vector: Tensor) -> State:
     return load(data)
 
 
-async def train(settings: Config) -> list[Peer]:
+async def train(settings: Config) -> list[TaskPeer]:
     rig = Rig(settings).build()
     for peer in rig.peers:
         warm_up(settings, peer.parts)

@@ -18,8 +18,8 @@ from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.flat import FlatModel
-from grapevine.training.replica import Replica
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.replica import Replica
 from grapevine.training.task import Batch, TaskError, build_model
 from tests.training.conformance import tasks
 from tests.training.conformance.compare import compare, plain_loop, settings_of

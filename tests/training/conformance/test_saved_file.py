@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -147,8 +148,8 @@ async def test_evaluations_between_the_steps_leave_no_trace(task: type[Task]) ->
         losses.add(evaluator.loss(peer.runner.master.params))
         evaluator.evaluate(2 * peer.runner.master.params)
 
-    peer.after_round = evaluate
-    await rig.run()
+    with mock.patch.object(peer.snapshots, "copy_if_behind", evaluate):  # the last call after each round
+        await rig.run()
     assert len(losses) == STEPS
     assert_same(file_of(peer), expected := plain_file(settings))
     assert_same(simulated_file(settings_of(task, 1, chunk_seconds=0.1, eval_every=0.1)), expected)

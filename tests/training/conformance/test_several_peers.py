@@ -17,9 +17,9 @@ import torch
 from grapevine.assembly.training import load_replica, optimizer_of
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import read, unpack, unpack_tree
-from grapevine.daemon.final_state import CURRENT, FINAL
-from grapevine.daemon.peer import BoundPorts
+from grapevine.daemon.base_peer import BoundPorts
 from grapevine.options.config import Config
+from grapevine.tasks.final_state import CURRENT, FINAL
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.task import Task
 from tests.daemon.rig import Rig
@@ -33,7 +33,7 @@ from tests.training.conformance.compare import (
     train,
 )
 from tests.training.conformance.global_model import GlobalModel
-from tests.training.test_fair_lock import SECONDS, wait_until
+from tests.training.model.test_fair_lock import SECONDS, wait_until
 from tests.virtual.trainer import in_virtual_time
 
 pytestmark = pytest.mark.slow

@@ -13,13 +13,14 @@ from typing import Any, Final, Literal, NamedTuple, cast
 from unittest import mock
 
 from grapevine.channel import shared_memory
-from grapevine.daemon.peer import BoundPorts, Peer
+from grapevine.daemon.base_peer import BoundPorts
+from grapevine.daemon.peer import Peer
 from grapevine.options.config import Config, validated
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import read_options
 from grapevine.scripts.channel.messages import Interrupt
 from grapevine.scripts.gossip.daemon import script_connection
-from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer
+from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer, PhaseSession
 from grapevine.system.exit_codes import Fatal
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.cluster import KEEPALIVE_SECONDS, Transport, Wiring
@@ -114,6 +115,7 @@ class _Machine:
             model=script.model,
             vector=script.vector,
             is_stopped=lambda: self.is_stopped,
+            session=PhaseSession(),
         )
         self.training = asyncio.create_task(script.run(plan.steps, partial(cluster.before_step, self)))
         self.training.add_done_callback(lambda _: script.socket.hang_up())

@@ -24,7 +24,7 @@ from grapevine.gossip.round_closing.policies import LEFT_BEHIND, ClosedRounds, C
 from grapevine.members.anomaly import Anomaly, Screened
 from grapevine.members.deadlines import Suspects
 from grapevine.members.digest import Digest
-from grapevine.members.dissemination import Dissemination, RecordSender
+from grapevine.members.dissemination import Dissemination, RecordSender, WakeAt
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import (
     MAX_BROKEN_LINKS,
@@ -74,6 +74,7 @@ class Coordination:
         idle: The peers that compute no gradients. No peer waits for them.
         process: The id of this peer's process.
         all_train: Whether peers without a record count as training, which simulations assume.
+        wake_at, needs_all_heartbeats: See `Dissemination`.
         healer: Keeps the graph in line with the live members. None if the graph is fixed.
         catching_up: Gets the rounds of the other peers, and decides whether this one is behind.
         on_view_change: Called after a change of the records or links. The driver must then call `heal` soon.
@@ -95,6 +96,8 @@ class Coordination:
     idle: Collection[int] = ()
     process: InitVar[int] = 0
     all_train: InitVar[bool] = False
+    wake_at: InitVar[WakeAt | None] = None
+    needs_all_heartbeats: InitVar[bool] = True
 
     allowance: Allowance = field(init=False)
     progress: Progress = field(init=False)
@@ -137,7 +140,7 @@ class Coordination:
     _connected: set[int] | None = None  # the members that are not lost
     _connected_in: int = -1  # the round whose links gave `_connected`
 
-    def __post_init__(self, process: int, all_train: bool) -> None:
+    def __post_init__(self, process: int, all_train: bool, wake_at: WakeAt | None, needs_all_heartbeats: bool) -> None:
         schedule = self.schedule
         self.members = Members(self.peer, schedule.num_peers, process=process, all_train=all_train)
         if isinstance(schedule, HealingSchedule):
@@ -148,7 +151,7 @@ class Coordination:
             self.members.neighbors = lambda slot: schedule.links(0, slot)
         self.closed = ClosedRounds(window=16 + schedule.num_peers)
         self.closed_by, self._last_awaited = self.peer, (self.peer,)
-        self.dissemination = Dissemination(self.members, self.links, self.sender)
+        self.dissemination = Dissemination(self.members, self.links, self.sender, wake_at, needs_all_heartbeats)
         self.allowance = Allowance(self.round_timeout / 2)
         self.progress = Progress(self.round_timeout, self._report_progress)
         self._has_rounds = self.closing.closed_sent_at != "never"

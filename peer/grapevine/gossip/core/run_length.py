@@ -14,6 +14,13 @@ from typing import Final
 #: The sum of the ticks of 2,048 peers is still exact in float32.
 TICKS: Final = 1 << 13
 
+#: Returns the fraction of the run's time limit that has passed on a peer's clock, or None without such a limit.
+Elapsed = Callable[[], float | None]
+
+
+def no_time_limit() -> None:
+    """The `Elapsed` of a run without `--max-seconds`."""
+
 
 def sample_limit(max_samples: int | None, max_epochs: float | None, epoch_samples: int) -> float:
     """Return the sample clock at which a run ends, or infinity. Epochs count only if `epoch_samples` is not 0."""
@@ -28,7 +35,6 @@ class RunLength:
     Attributes:
         epoch_samples: The size of the training set; with private data, that of all sites together. 0 means unknown.
         has_schedule: Whether the task's learning rate can depend on the length. This is equal on all peers.
-        elapsed: Returns the fraction of the run's time limit that has passed on this peer's clock, or None without such a limit.
         ticks: The time of the current round, from 1 to TICKS. 0 means that there is no time limit.
     """
 
@@ -36,7 +42,7 @@ class RunLength:
     max_epochs: float | None = None
     epoch_samples: int = 0
     has_schedule: bool = False
-    elapsed: Callable[[], float | None] = lambda: None
+    elapsed: Elapsed = no_time_limit
     ticks: int = 0
 
     @property

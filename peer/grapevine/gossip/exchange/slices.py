@@ -107,32 +107,36 @@ class SlicedEdge:
             lead: How many seconds before the wait a fast edge begins its exchange.
         """
         costs, link, (start, stop, total) = self._costs, self.link, self.span
-        period = max(
-            step_seconds, longest_wait(step_seconds)
-        )  # shorter exchanges would mostly measure the delays of the hosts
-        trip = link.round_trip / period
-        rounds = max(min(math.ceil(ROUND_TRIPS * trip), self._max_staleness), math.ceil(ROUND_TRIPS / 2 * trip), 1)
-        fitting = ((rounds - SHORT_FRACTION) * period - link.round_trip) * link.bandwidth.per_second
-        tried = max(GROWTH * link.bandwidth.largest, FIRST_BYTES)
-        smallest = max(min(costs.whole_bytes / MAX_SLICES, FIRST_BYTES), MIN_BYTES)
-        link_size = costs.elements_in(max(min(fitting, tried), smallest))
-        self.is_growing = tried < min(fitting, costs.whole_bytes)
-        if GROWTH * link_size < self._link_size and fitting < tried and not self._needs_whole:
-            stop = start
+        rounds, fitting_bytes = self._capacity(step_seconds)
+        proven_bytes = max(GROWTH * link.bandwidth.largest, FIRST_BYTES)  # the most that the measurements justify
+        min_bytes = max(min(costs.whole_bytes / MAX_SLICES, FIRST_BYTES), MIN_BYTES)
+        link_size = costs.elements_in(max(min(fitting_bytes, proven_bytes), min_bytes))
+        self.is_growing = proven_bytes < min(fitting_bytes, costs.whole_bytes)
+        # If the link has become far too slow for the agreed slice, this exchange only carries the new proposal.
+        has_slowed = GROWTH * link_size < self._link_size and fitting_bytes < proven_bytes
         is_short = link.seconds(costs.whole_bytes) <= lead + short_seconds(step_seconds)
-        is_narrow = fitting < costs.whole_bytes / 2 and (self.is_quantized or not self.is_growing)
+        is_narrow = fitting_bytes < costs.whole_bytes / 2 and (self.is_quantized or not self.is_growing)
         return SliceHeader(
             start=start,
-            stop=stop,
+            stop=start if has_slowed and not self._needs_whole else stop,
             is_quantized=self.is_quantized,
             num_bytes=0,
             max_bytes=costs.whole_bytes,
             link_size=link_size,
             cpu_size=math.ceil(min(rounds * cpu_size, max(costs.quantized_work, 1.0) * total)),
             allows_quantized=allows_quantized and is_narrow and not self._declines_quantized,
-            is_short=is_short and tried >= costs.whole_bytes,
+            is_short=is_short and proven_bytes >= costs.whole_bytes,
             allows_whole=allows_whole and rounds == 1,
         )
+
+    def _capacity(self, step_seconds: float) -> tuple[int, float]:
+        """Return how many rounds a slow exchange should last, and how many bytes the link carries in them."""
+        # Shorter exchanges would mostly measure the delays of the hosts.
+        period, link = max(step_seconds, longest_wait(step_seconds)), self.link
+        trip = link.round_trip / period  # in rounds
+        # The staleness limits the rounds, but not to less than half of ROUND_TRIPS.
+        rounds = max(min(math.ceil(ROUND_TRIPS * trip), self._max_staleness), math.ceil(ROUND_TRIPS / 2 * trip), 1)
+        return rounds, ((rounds - SHORT_FRACTION) * period - link.round_trip) * link.bandwidth.per_second
 
     def is_valid(self, header: SliceHeader) -> bool:
         """Return whether a neighbour's header fits this peer's model."""

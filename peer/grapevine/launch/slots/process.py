@@ -15,20 +15,16 @@ from typing import Final, TypeVar
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT
-from grapevine.assembly.splitting import warn_about_split
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.peer import Peer
-from grapevine.daemon.peer_parts import warm_up
 from grapevine.launch.slots.start import Slot
 from grapevine.members.deadlines import PRESETS
 from grapevine.monitoring.web.port import listen, serving
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
-from grapevine.system.allocator import release_free_memory
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import configure_logs
-from grapevine.training.chunks.gradient_process import lower_priority
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.transport.grpc_channel import listen_error
 from grapevine.transport.message_stream import SlowNetwork
@@ -78,16 +74,16 @@ def check_open_files(links: int, children: int = 0) -> None:
 
 @asynccontextmanager
 async def open_peer(
-    slot: Slot, make_peer: Callable[..., P], *, warns: bool = True, loaded_in: float = 0.0
+    slot: Slot, make_peer: Callable[..., P], prepare: Callable[[P], None] = lambda peer: None, *, loaded_in: float = 0.0
 ) -> AsyncIterator[P]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.
 
     All errors are raised as Fatal.
 
     Args:
-        make_peer: A factory that takes the arguments of `Peer`.
-        warns: Whether this peer warns about the task. Peers that share a terminal leave that to one of them.
-        loaded_in: The seconds that a script needed until its first step.
+        make_peer: Takes the options, the peer's id, a function that makes the transport, and `begins`.
+        prepare: Called with the new peer, before the process starts threads.
+        loaded_in: The seconds that the model and the data have needed to load before this call.
     """
     config, peer = slot.config, slot.number
 
@@ -101,20 +97,10 @@ async def open_peer(
             local_peer = make_peer(config, peer, make_transport, begins=slot.begins)
             opened.push_async_callback(local_peer.close)
             check_open_files(len(local_peer.parts.schedule.links(0, peer)))
-            warm_up(config, local_peer.parts)
-            if warns and local_peer.parts.gradient_worker is not None:
-                warn_about_split(config, local_peer.parts.gradient_worker)
+            prepare(local_peer)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
         local_peer.allow_for_loading(loaded_in + time.monotonic() - began)
-        if local_peer.parts.task is not None:
-            release_free_memory()  # building and warming up the model has left about two copies of it
-        if (
-            local_peer.parts.trainer_kind == "process"
-            and config.algorithm != "shared-batch"
-            and local_peer.parts.task is not None
-        ):
-            lower_priority()  # with shared-batch or a script, the trainers wait for this process
         kill = getattr(signal, "SIGKILL", signal.SIGTERM)  # on Windows, SIGTERM has the same effect
         for crash in local_peer.parts.scenario.crash:
             if crash.peer == peer:

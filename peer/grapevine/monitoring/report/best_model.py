@@ -114,7 +114,7 @@ class BestFile:
         """Return whether `path` has this model, whichever peer has written it."""
         return _is_same(self._read(self.path), best)
 
-    # copies between hosts (daemon/best_model.py)
+    # copies between hosts (tasks/validation/best_model.py)
 
     def read_piece(self, best: Best, offset: int, size: int) -> bytes | None:
         """Return at most `size` bytes of the file of `best`, or None if this peer does not have it."""

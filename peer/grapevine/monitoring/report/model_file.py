@@ -29,8 +29,8 @@ from grapevine.system.user_errors import describe_error
 from grapevine.system.version import __version__
 from grapevine.training.devices import CPU
 from grapevine.training.evaluate import Evaluator
-from grapevine.training.optimizer import MasterOptimizer
-from grapevine.training.replica import Replica
+from grapevine.training.model.replica import Replica
+from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.task import TaskError, overrides, share_attribute, uses
 
 log = logging.getLogger("grapevine.run")

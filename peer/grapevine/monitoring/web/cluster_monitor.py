@@ -72,16 +72,16 @@ class ClusterMonitor:
     Args:
         digest: Returns this peer's current statistics.
         links: Returns the status of its links.
+        validation: Returns the latest validation of a task.
+        parts: Returns each peer's fraction of the batch, if batches are sharded. Peers without a shard are idle.
+        reason: Returns a description of the bottleneck, or "" if the run scales well.
+        problems: Returns why this peer is unhealthy: descriptions by reason.
+        end: Returns how this peer's training ended, or None while it runs.
 
     Attributes:
         every: Seconds between two records of a peer.
         about: The options of the run.
-        validation: Returns the latest validation of a task.
-        parts: Returns each peer's fraction of the batch, if batches are sharded. Peers without a shard are idle.
-        reason: Returns a description of the bottleneck, or "" if the run scales well.
         scrape_by: A stopping peer waits for the last scrape of Prometheus at most until this time.
-        problems: Returns why this peer is unhealthy: descriptions by reason.
-        end: Returns how this peer's training ended, or None while it runs.
     """
 
     def __init__(
@@ -91,6 +91,12 @@ class ClusterMonitor:
         schedule: Schedule,
         digest: Callable[[], Digest],
         links: Callable[[], Sequence[Neighbor]] = list,
+        *,
+        validation: Callable[[], Validation | None] = lambda: None,
+        parts: Callable[[], Mapping[int, float]] = dict,
+        reason: Callable[[], str] = str,
+        problems: Callable[[], Mapping[str, str]] = dict,
+        end: Callable[[], PeerEnd | None] = lambda: None,
     ) -> None:
         self.peer = peer
         self._first_peers = config.peers
@@ -105,12 +111,8 @@ class ClusterMonitor:
         }
         self._shares_batches = config.method.shares_batches
         self.recent_rounds = RecentRounds()
-        self.links = links
-        self.validation: Callable[[], Validation | None] = lambda: None
-        self.parts: Callable[[], Mapping[int, float]] = dict
-        self.reason: Callable[[], str] = str
-        self.end: Callable[[], PeerEnd | None] = lambda: None
-        self.problems: Callable[[], Mapping[str, str]] = dict
+        self.links, self.validation, self.parts = links, validation, parts
+        self.reason, self.problems, self.end = reason, problems, end
         self.scrape_by = math.inf
         self._digest = digest
         self._schedule = schedule

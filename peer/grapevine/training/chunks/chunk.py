@@ -20,11 +20,11 @@ from torch.utils.data import Dataset
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.system.logs import event
 from grapevine.training.chunks.split_check import SplitCheck, quick_check
-from grapevine.training.data import Indices, SampleStream
+from grapevine.training.data.reading import batch_reader, first_samples, some_samples
+from grapevine.training.data.sampling import Indices, SampleStream
 from grapevine.training.devices import current_stream, is_out_of_memory, selected
-from grapevine.training.flat import FlatModel
-from grapevine.training.reading import batch_reader, first_samples, some_samples
-from grapevine.training.rollback import Rollback
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import Batch, Task, TaskError, hook, num_samples
 from grapevine.training.usage import Marks
@@ -77,8 +77,6 @@ class LocalGradientWorker:
         pool: The memory of the results, on the model's device or on the host.
 
     Attributes:
-        make_room: Frees memory on the device, and returns whether it has.
-        is_second_gradient: Returns whether a pass that runs out of memory should raise NoRoomForSecondGradient.
         part_samples: A pass computes at most this many samples at a time.
     """
 
@@ -90,13 +88,12 @@ class LocalGradientWorker:
         order: SampleStream | None = None,
         *,
         pool: VectorPool | None = None,
+        after_pass: Callable[[], None] = lambda: None,
     ) -> None:
         self._task, self._dataset = task, dataset
         self._max_samples = math.inf  # of a part that is not known to run out of memory
         self._read = batch_reader(dataset, task.loader, order)
-        self.after_pass: Callable[[], None] = lambda: None
-        self.make_room: Callable[[], bool] = lambda: False
-        self.is_second_gradient: Callable[[], bool] = lambda: False
+        self._after_pass = after_pass
         self.part_samples = math.inf
         self._order, self.pool, self._is_closed = order, pool, False
         self._gradient: Tensor | None = None  # taken from the pool, and not yet kept by a receiver
@@ -220,12 +217,22 @@ class LocalGradientWorker:
             yield rollback
         rollback.has_changed |= integers.has_changed
 
-    def compute(self, indices: Indices, seed: int = 0, position: int = 0) -> Chunk:
+    def compute(
+        self,
+        indices: Indices,
+        seed: int = 0,
+        position: int = 0,
+        *,
+        make_room: Callable[[], bool] = lambda: False,
+        is_second_gradient: Callable[[], bool] = lambda: False,
+    ) -> Chunk:
         """Compute the gradient of the samples with these indices [b]. Exceptions from the task propagate.
 
         Args:
             seed: The seed for the task's random numbers.
             position: The number of samples that the peer consumed before these.
+            make_room: Frees memory on the device, and returns whether it has.
+            is_second_gradient: Returns whether a pass that runs out of memory should raise NoRoomForSecondGradient.
         """
         may_make_room = True
         while True:
@@ -245,14 +252,14 @@ class LocalGradientWorker:
                 if not is_out_of_memory(error) or (size == 1 and not may_make_room):
                     raise
             # This follows the handler, whose traceback keeps the activations alive.
-            if self.is_second_gradient():
+            if is_second_gradient():
                 self.free_gradient()
                 raise NoRoomForSecondGradient
             half = math.ceil(size / 2)
             warning = self.check_split(quick_check(half)).warning if size > 1 else ""
             if may_make_room and (warning or size == 1):
                 may_make_room = False
-                if self.make_room():
+                if make_room():
                     if self._max_samples < math.inf:
                         log.info("whole batches are tried again, because the optimizer has left the device")
                     self._max_samples = math.inf
@@ -291,7 +298,7 @@ class LocalGradientWorker:
                 f"the forward or backward pass wrote to the trainable parameter {self._watched[int(changed)]!r}, which it did not at the "
                 "start; write to it in every forward pass, or in before_optimizer_step()."
             )
-        self.after_pass()
+        self._after_pass()
         loss_sum = sum(mean * len(indices) for mean, indices in zip(means, parts, strict=True))
         is_finite = math.isfinite(loss_sum) and math.isfinite(total)
         if (result := self._result_memory()) is not gradient:

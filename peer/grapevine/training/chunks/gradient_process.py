@@ -32,8 +32,8 @@ from grapevine.system.allocator import keep_free_memory
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
 from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
-from grapevine.training.data import Indices
-from grapevine.training.flat import FlatModel
+from grapevine.training.data.sampling import Indices
+from grapevine.training.model.flat import FlatModel
 
 log = logging.getLogger("grapevine.peer")
 

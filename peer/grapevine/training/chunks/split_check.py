@@ -22,11 +22,11 @@ from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.gossip.core.algorithm import blocks_beside
 from grapevine.system.torch_internals import BatchNorm, loaded_compiler
 from grapevine.training.chunks.split_watch import SplitWatch
-from grapevine.training.data import generator
+from grapevine.training.data.reading import copied
+from grapevine.training.data.sampling import generator
 from grapevine.training.devices import CPU, selected
-from grapevine.training.flat import FlatModel
-from grapevine.training.reading import copied
-from grapevine.training.rollback import Rollback
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import seeded
 from grapevine.training.task import Batch, Task, num_samples
 

@@ -41,10 +41,10 @@ from grapevine.training.chunks.accumulator import Accumulator, Samples, Verdict
 from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker, NoRoomForSecondGradient
 from grapevine.training.chunks.gradient_process import GradientProcess
 from grapevine.training.chunks.passes import PassPlanner
-from grapevine.training.data import Indices, SampleStream
+from grapevine.training.data.sampling import Indices, SampleStream
 from grapevine.training.devices import use_cores
-from grapevine.training.optimizer import MasterOptimizer
 from grapevine.training.seeding import release_generators
+from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.stragglers import Slowness
 
 log = logging.getLogger("grapevine.peer")
@@ -155,6 +155,7 @@ class Trainer:
         chunk_seconds: The emulated time of a chunk; 0: its real time.
         planner: By default, each chunk is one pass.
         num_threads: How many cores the thread's operators use.
+        make_room: Moves the optimizer to the host after a pass has run out of memory, and returns whether it has.
     """
 
     def __init__(
@@ -168,12 +169,11 @@ class Trainer:
         clock: Clock | None = None,
         planner: PassPlanner | None = None,
         num_threads: int = 1,
+        make_room: Callable[[], bool] = lambda: False,
     ) -> None:
         self._planner = planner or PassPlanner()
         self._pass_chunks = self._planner.chunks
-        self._gradient_worker = gradient_worker
-        if isinstance(gradient_worker, LocalGradientWorker):
-            gradient_worker.is_second_gradient = lambda: accumulator.could_save_vector
+        self._gradient_worker, self._move_optimizer = gradient_worker, make_room
         self._stream = stream
         self._accumulator = accumulator
         self._slowness = slowness
@@ -197,11 +197,6 @@ class Trainer:
         self._chunk_samples = stream.chunk_samples  # the size of a chunk that takes `chunk_seconds`
         self._stopping = self._stopped_in_pass = False
         self._thread = threading.Thread(target=self._run, args=(num_threads,), name="trainer", daemon=True)
-
-    def make_room(self, optimizer: MasterOptimizer) -> bool:
-        """Move the optimizer to the host, because a pass has run out of memory. Only the thread may call this."""
-        with self._step_lock, self._model_lock:
-            return optimizer.make_room()
 
     def use_one_gradient(self) -> None:
         """Save the memory of a second gradient, by computing each batch in one pass. After `start`, only the thread may call this."""
@@ -321,6 +316,11 @@ class Trainer:
     def local_optimizer(self) -> Optimizer | None:
         return self._accumulator.local_optimizer
 
+    def reset_optimizer(self) -> None:
+        """Discard the momentum and the moments of the optimizer that makes the local steps, if there is one."""
+        if isinstance(optimizer := self.local_optimizer, MasterOptimizer):
+            optimizer.rule.reset()
+
     @property
     def in_flight(self) -> bool:
         return self._accumulator.in_flight
@@ -429,7 +429,7 @@ class Trainer:
         """Compute the gradient of a chunk, wait until its emulated time is over, and add the gradient to the sum. Return None if the
         trainer was stopped meanwhile."""
         try:
-            chunk = self._gradient_worker.compute(work.indices, work.seed, work.position)
+            chunk = self._compute(work.indices, work.seed, work.position)
             return self._finish(work, chunk, self._seconds_of(work, self._clock.now()))
         except NoRoomForSecondGradient:
             self.use_one_gradient()
@@ -443,6 +443,18 @@ class Trainer:
                 self._halt()
                 self._accumulator.abandon_in_flight()
                 return self._event(work, None, staleness=0, loss_sum=0.0, error=error)
+
+    def _compute(self, indices: Indices, seed: int, position: int) -> Chunk:
+        worker, accumulator = self._gradient_worker, self._accumulator
+        if not isinstance(worker, LocalGradientWorker):
+            return worker.compute(indices, seed, position)
+        return worker.compute(
+            indices, seed, position, make_room=self._make_room, is_second_gradient=lambda: accumulator.could_save_vector
+        )
+
+    def _make_room(self) -> bool:
+        with self._step_lock, self._model_lock:
+            return self._move_optimizer()
 
     def _finish(self, work: _Work, chunk: Chunk, seconds: float) -> ChunkEvent | None:
         with self._condition:

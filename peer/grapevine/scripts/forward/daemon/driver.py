@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from grapevine.channel.shared_memory import make_file, remove_file, take_bytes
-from grapevine.daemon.link_watch import longest_round_trip
+from grapevine.daemon.watches.link_watch import longest_round_trip
 from grapevine.scripts.daemon.script_socket import ScriptSocket
 from grapevine.scripts.forward.daemon.checkpoints import CallCheckpoints
 from grapevine.scripts.forward.daemon.host_sum import HostReduce

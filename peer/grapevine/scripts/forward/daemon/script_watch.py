@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Callable
 
-from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.control_links import ControlLinks, Progress
 from grapevine.members.script_status import MAX_TEXT, TIME_PARTS, ScriptStatus
 from grapevine.scripts.channel.messages import ProgressReport
 from grapevine.scripts.daemon.time_left import TimeLeft
@@ -16,9 +17,8 @@ from grapevine.scripts.forward.protocol.messages import START
 class ScriptWatch:
     """The status of the script of one peer. All methods run on the event loop."""
 
-    def __init__(self, control: ControlLinks, driver: CallDriver) -> None:
-        self._driver = driver
-        self._control = control
+    def __init__(self, control: ControlLinks, driver: CallDriver, progress: Callable[[], Progress]) -> None:
+        self._driver, self._control, self._progress = driver, control, progress
         self._host = socket.gethostname().partition(".")[0]
         self._advanced = ProgressReport()
         self._time_left = TimeLeft()
@@ -33,7 +33,7 @@ class ScriptWatch:
 
     def status(self) -> ScriptStatus:
         control, advanced, state = self._control, self._advanced, self._state()
-        progress, totals = control.progress(), self._driver.totals
+        progress, totals = self._progress(), self._driver.totals
         limit, reason = progress.limit()
         is_complete = self._driver.member.status.has_ended and bool(advanced.counter)
         return ScriptStatus(
@@ -54,7 +54,7 @@ class ScriptWatch:
 
     def _state(self) -> str:
         control, driver = self._control, self._driver
-        member, progress = driver.member, control.progress()
+        member, progress = driver.member, self._progress()
         status = member.status
         if driver.totals.problem:
             return "differs" if driver.totals.differs else "left_out"

@@ -9,17 +9,19 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 
 from grapevine.assembly.elasticity import schedule_of_peer
-from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule
+from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule, make_state
 from grapevine.assembly.planning import plan_of
 from grapevine.daemon.base_peer import AddressBook
+from grapevine.daemon.joining import StartRules
 from grapevine.daemon.mean_model import checksum
+from grapevine.daemon.parts import Parts, identity
 from grapevine.daemon.peer import Peer
-from grapevine.daemon.peer_parts import Parts, identity
+from grapevine.daemon.snapshots import Snapshots
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
@@ -28,6 +30,7 @@ from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.options.config import Config
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
+from grapevine.scripts.daemon.script_peer import OnCaller, ScriptPeer
 from grapevine.scripts.daemon.time_left import TimeLeft
 from grapevine.scripts.gossip.daemon.frozen_copy import FrozenCopy
 from grapevine.scripts.gossip.daemon.gradient_link import GradientLink
@@ -41,7 +44,7 @@ from grapevine.scripts.gossip.daemon.script_link import ScriptLink
 from grapevine.scripts.gossip.daemon.script_trainer import ScriptTrainer
 from grapevine.scripts.gossip.daemon.shared_moments import SharedMoments
 from grapevine.scripts.gossip.daemon.site_watch import SiteWatch
-from grapevine.training.chunks.trainer import ChunkEvent
+from grapevine.scripts.gossip.daemon.snapshots import ScriptSnapshots
 from grapevine.transport.base import Transport
 from grapevine.transport.model_difference import TensorFacts
 
@@ -51,7 +54,24 @@ COUNT_SECONDS: Final = 0.25
 SAVED_SECONDS: Final = 0.02
 
 
-class GossipPeer(Peer):
+class PhaseSession(NamedTuple):
+    """What the peer of a phase gets from the session of its host.
+
+    Attributes:
+        answer: Answers the question of another peer.
+        before_leaving: Awaited when the script has ended.
+        expected, is_patient, check: See `StartRules`.
+    """
+
+    on_caller: OnCaller = lambda peer, address, run: None
+    answer: Callable[[GossipPeer, bytes], Awaitable[Tensor | None]] = lambda peer, question: asyncio.sleep(0)
+    before_leaving: Callable[[], Awaitable[object]] = partial(asyncio.sleep, 0)
+    expected: int = 0
+    is_patient: bool = False
+    check: Callable[[GossipPeer], object] = lambda peer: None
+
+
+class GossipPeer(ScriptPeer, Peer):
     """Runs gossip rounds with a script as the trainer.
 
     Args:
@@ -59,10 +79,11 @@ class GossipPeer(Peer):
         is_stopped: Returns whether the user has stopped the script.
 
     Attributes:
-        before_leaving: Awaited when the script has ended.
         is_complete: Whether the script ended normally.
         left: The reply that the script gets when it finishes.
     """
+
+    resumes_by_folder = True  # the name of the run depends on the peer that begins it
 
     def __init__(
         self,
@@ -75,49 +96,64 @@ class GossipPeer(Peer):
         model: PhaseModel,
         vector: Tensor,
         is_stopped: Callable[[], bool],
+        session: PhaseSession,
     ) -> None:
         self.is_elastic = (config.min_peers or config.peers) < config.peers
-        super().__init__(config, peer, make_transport, partial(self._make_parts, model, vector), begins=begins)
-        self.is_complete = False
-        self.before_leaving: Callable[[], Awaitable[object]] = partial(asyncio.sleep, 0)
-        self._script, self._is_stopped = script, is_stopped
-        self._link_to_script = link = (
-            GradientLink(script, self, self._trainer, is_stopped)
-            if isinstance(self._trainer, GradientTrainer)
-            else (NeighborLink if isinstance(self._trainer, NeighborTrainer) else ScriptLink)(
-                script, self, self._trainer, is_stopped
-            )
-        )
-        if self._trainer.moments is not None:
-            self._trainer.moments.admits = self.runner.interpreter.screening.is_usual_gradient
+        self.is_complete, self.left = False, LeftCluster()
+        self._script, self._model, self._is_stopped = script, model, is_stopped
+        self._session, self._on_caller = session, session.on_caller
         self._advanced, self._script_time_left = ProgressReport(), TimeLeft()
         self._has_started = asyncio.Event()
         self._num_to_save: int | None = None  # how many rounds still get a checkpoint, after `save_soon`
-        self._joining.first_model = checksum(vector)
-        self.snapshots.optimizer_state = link.optimizer_state
-        self.script_status, script.on_advanced = self._script_status, self._advance
-        self._watch_script(script.current_work)
-        self._sites = SiteWatch(config, self.control, link, self._trainer)
-        link.end.final_absences = self._sites.end_loop
+        rules = StartRules(
+            begins,
+            session.is_patient,
+            searches=True,
+            expected=session.expected,
+            first_model=checksum(vector),
+            check=partial(session.check, self),
+            copy_frozen=lambda source: self.frozen.copy(source),
+        )
+        super().__init__(config, self._make_parts(model, vector, config, peer), make_transport, rules)
+
+    def _make_snapshots(self) -> Snapshots:
+        own = self.config, self.parts, self.control, self.runner, self._checkpoints, self.seconds
+        return ScriptSnapshots(*own, lambda is_own: self._link_to_script.optimizer_state(is_own))
+
+    def _build(self) -> None:
+        script, trainer, is_stopped = self._script, self._trainer, self._is_stopped
+        self._link_to_script: ScriptLink = (
+            GradientLink(script, self, trainer, is_stopped)
+            if isinstance(trainer, GradientTrainer)
+            else (NeighborLink if isinstance(trainer, NeighborTrainer) else ScriptLink)(
+                script, self, trainer, is_stopped
+            )
+        )
+        if trainer.moments is not None:
+            trainer.moments.admits = self.runner.interpreter.screening.is_usual_gradient
+        self._watch_script()
+        self._sites = SiteWatch(self.config, self.control, self._link_to_script, trainer)
+        self._link_to_script.end.final_absences = self._sites.end_loop
         self.on_start += [self._sites.start, self._has_started.set]
-        self.frozen = FrozenCopy(script, self.control, model, config.round_timeout)
-        self.phase_end, self.left = PhaseEnd(self.control), LeftCluster()
-        self._joining.copy_frozen, script.on_ended = self.frozen.copy, self.phase_end.see
-        self.control.on_membership = self._see_records
+        self.frozen: FrozenCopy = FrozenCopy(script, self.control, self._model, self.config.round_timeout)
+        self.phase_end = PhaseEnd(self.control)
+        script.on_advanced, script.on_ended = self._advance, self.phase_end.see
 
     @property
     def final_steps(self) -> int:
         """The cluster's step count at the end of the last training loop."""
         return self._link_to_script.end.averaged.began
 
-    def _see_records(self) -> None:
-        self.runner.update_view()
+    async def answer(self, question: bytes) -> Tensor | None:
+        return await self._session.answer(self, question)
+
+    def on_membership(self) -> None:
+        super().on_membership()
         self._link_to_script.see_records()
         self._link_to_script.interim.changed.set()
 
-    def _make_parts(
-        self, model: PhaseModel, vector: Tensor, config: Config, peer: int, notify: Callable[[ChunkEvent], None]
-    ) -> Parts:
+    def _make_parts(self, model: PhaseModel, vector: Tensor, config: Config, peer: int) -> Parts:
+        notify = self._on_trainer_event
         plan = plan_of(config, decided={"mix_gradients": model.mix_gradients, "mix_moments": model.mix_moments})
         self._trainer: ScriptTrainer
         if not model.gradient_path:
@@ -130,16 +166,11 @@ class GossipPeer(Peer):
         trainer.reuses_at_open = config.algorithm in ("dpsgd", "matcha")
         schedule = schedule_of_peer(config, make_schedule(config), peer)
         moments = trainer.moments = SharedMoments(model) if model.moments_path else None
+        fields: dict[str, Any] = {"num_params": model.num_params, "tensor_sizes": tuple(model.sizes)}
+        if moments is not None:
+            fields.update(second_moments=moments.second_moments, moment_part=moments.part)
         algorithm = make_algorithm(
-            config,
-            peer,
-            vector.clone(),
-            trainer.local_optimizer,
-            num_params=model.num_params,
-            second_moments=None if moments is None else moments.second_moments,
-            plan=plan,
-            tensor_sizes=model.sizes,
-            moment_part=None if moments is None else moments.part,
+            config, make_state(config, peer, vector.clone(), trainer.local_optimizer, plan, **fields)
         )
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
@@ -156,21 +187,23 @@ class GossipPeer(Peer):
         places = sorted((place, name) for name, place in json.loads(model.names).items() if place)
         tensors = [TensorFacts(name, tuple(shape), dtype) for (_, shape, dtype), name in places]
         return Parts(
-            replica=None,
             schedule=schedule,
             scenario=make_real_scenario(config),
             algorithm=algorithm,
             closing=closing,
             trainer=trainer,
             trainer_kind="process",
-            fingerprint=model.fingerprint,
             identity=replace(identity(config, peer, schedule, model.fingerprint, **mixing), tensors=tensors),
         )
 
-    async def run(self, address_book: AddressBook, *, linger: bool = False) -> PeerSummary:
+    async def run(self, address_book: AddressBook) -> PeerSummary:
         following = asyncio.create_task(self._follow_script())
         try:
-            return await super().run(address_book)
+            async with self._running():
+                await self._join(address_book, self._checkpoints.found)
+                if not self.stop_reason:
+                    await self._train()
+            return self.summary()
         finally:
             following.cancel()
             self._link_to_script.end.means.close()
@@ -184,14 +217,16 @@ class GossipPeer(Peer):
             await asyncio.sleep(SAVED_SECONDS)
         await self._checkpoints.finish()
 
-    async def _between_rounds(self, *, is_last: bool) -> None:
+    async def _after_round(self) -> None:
+        is_last = self._check_limits()
         # After a stop, a later checkpoint would lack the state of the script, which has ended.
         is_forced = is_last if self._num_to_save is None else self._num_to_save > 0
         self._link_to_script.is_state_needed = is_requested = bool(self._num_to_save)
         if self._num_to_save is None or not self._script.is_closed:
-            await self.snapshots.between_rounds(self._checkpoints, is_last=is_forced)
+            await self.snapshots.between_rounds(is_last=is_forced)
         if is_requested and self._num_to_save:
             self._num_to_save -= 1
+        await self._link_to_script.catch_up()
 
     async def _follow_script(self) -> None:
         """Serve the script, and stop this peer when it has ended."""
@@ -202,7 +237,7 @@ class GossipPeer(Peer):
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()
-            await self.before_leaving()
+            await self._session.before_leaving()
         finally:
             for task in tasks:
                 task.cancel()
@@ -222,7 +257,7 @@ class GossipPeer(Peer):
             return
         if link.has_ended:
             if self._trainer.is_open:  # no update is half applied then
-                await self.snapshots.between_rounds(self._checkpoints, is_last=True)
+                await self.snapshots.between_rounds(is_last=True)
             await link.end.wait_until_needless()
             self.left = await self.phase_end.finish()
             await self._checkpoints.finish()  # after its reply, `grapevine.join` gives the daemon only seconds
@@ -251,7 +286,10 @@ class GossipPeer(Peer):
         else:
             self._script_time_left.add(advanced.fraction, time.monotonic())
 
-    def _script_status(self) -> ScriptStatus:
+    def _script_work(self) -> int | None:
+        return self._script.current_work()
+
+    def script_status(self) -> ScriptStatus:
         link, advanced = self._link_to_script, self._advanced
         state, gain = "training", link.last.gain
         if link.has_ended or self.stop_reason:

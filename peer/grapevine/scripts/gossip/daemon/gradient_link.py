@@ -44,9 +44,10 @@ class GradientLink(ScriptLink):
         trainer.is_quarantined = lambda: (
             peer.config.peers > 2 and ring.anomaly is not None and ring.anomaly.is_quarantined
         )
-        copy = StateCopy(ring, peer.snapshots, max(peer.config.round_timeout, STUCK_SECONDS))
-        peer.snapshots.has_common_optimizer = True
-        peer.after_round = lambda: copy.after_round(peer.control.round, time.monotonic())
+        self._copy = StateCopy(ring, peer.snapshots, max(peer.config.round_timeout, STUCK_SECONDS))
+
+    async def catch_up(self) -> None:
+        await self._copy.after_round(self._peer.control.round, time.monotonic())
 
     @property
     def is_skipping(self) -> bool:

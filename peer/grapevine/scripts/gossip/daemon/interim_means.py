@@ -91,7 +91,6 @@ class InterimMeans:
         self._now = asyncio.get_running_loop().time
         self._unused: _Mean | None = None
         self._asked_at, self._is_waiting = 0, False
-        means.interim = self._summand
 
     async def get(self, steps: int, seconds: float) -> Tensor | None:
         """Return a mean [d] for a script that has taken `steps` steps, or None if that takes longer than `seconds`."""
@@ -113,7 +112,7 @@ class InterimMeans:
         tolerance = max(self._slack * (mean.steps == steps), STALE_FRACTION * (steps - self._asked_at))
         return mean.vector if steps - mean.own_steps <= tolerance else None
 
-    async def _summand(self, steps: int) -> Summand:
+    async def summand(self, steps: int) -> Summand:
         replica, began = self._replica, self._now()
 
         def patience() -> float:

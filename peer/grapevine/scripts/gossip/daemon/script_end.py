@@ -10,8 +10,9 @@ from torch import Tensor
 
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.final_model import FinalModel
-from grapevine.daemon.partition_watch import PartitionWatch
+from grapevine.daemon.mean_model import Interim
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.watches.partition_watch import PartitionWatch
 from grapevine.gossip.ending import RETURN_SECONDS, Ending
 from grapevine.members.absence import Absence
 from grapevine.members.loop_progress import LoopProgress
@@ -61,6 +62,7 @@ class ScriptEnd(FinalModel):
         publish: Callable[..., None],
         *,
         has_one_model: bool,
+        interim: Interim,
     ) -> None:
         self._publish, self._most_steps = publish, 0
         self._gives_up_at: dict[int, float] = {}
@@ -74,7 +76,16 @@ class ScriptEnd(FinalModel):
         self.of_script: Tensor | None = None
         self.final_absences: Callable[[], tuple[Absence, ...]] = tuple
         size = len(runner.master.params)
-        super().__init__(control, runner, partitions, ending, size, config.round_timeout, has_one_model=has_one_model)
+        super().__init__(
+            control,
+            runner,
+            partitions,
+            ending,
+            size,
+            config.round_timeout,
+            has_one_model=has_one_model,
+            interim=interim,
+        )
 
     async def run(self) -> None:
         """Compute or fetch the mean model whenever a training loop ends. Never returns."""

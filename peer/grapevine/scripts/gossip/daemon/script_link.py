@@ -20,8 +20,8 @@ from torch import Tensor
 from grapevine.balancing.shards import ShardAssignment, ShardRange
 from grapevine.checkpoints.state_files import move_to_file
 from grapevine.daemon.control_links import Change
-from grapevine.daemon.link_watch import longest_round_trip
 from grapevine.daemon.peer import Peer
+from grapevine.daemon.watches.link_watch import longest_round_trip
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.members.digest import publish_every
 from grapevine.members.loop_progress import LoopProgress
@@ -83,11 +83,17 @@ class ScriptLink:
         self._is_between_loops = self._is_notified = self._is_waiting = self._is_held = False
         has_one_model = isinstance(algorithm, RingAlgorithm)
         self.end = ScriptEnd(
-            config, peer.control, peer.runner, peer.partitions, self._publish, has_one_model=has_one_model
+            config,
+            peer.control,
+            peer.runner,
+            peer.partitions,
+            self._publish,
+            has_one_model=has_one_model,
+            interim=lambda steps: self.interim.summand(steps),
         )
         replica, loops = Replica(trainer, peer.runner), partial(all_loops, peer.control)
         slack = (LEAD + 1) * config.local_steps
-        self.interim = InterimMeans(peer.peer, self.end.means, replica, loops, self._publish, slack)
+        self.interim: InterimMeans = InterimMeans(peer.peer, self.end.means, replica, loops, self._publish, slack)
         trainer.is_idle = self._is_idle
         trainer.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_round)
         script.on_saved = self._on_saved
@@ -114,6 +120,10 @@ class ScriptLink:
     @property
     def _is_over(self) -> bool:
         return self.progress.mean > self._num_left
+
+    async def catch_up(self) -> None:
+        """Copy the state of another peer if this one has fallen too far behind. Call this between two rounds."""
+        await self._peer.snapshots.copy_if_behind()
 
     async def serve(self) -> bool:
         """Reply to the script until it ends. Return whether it has ended normally."""

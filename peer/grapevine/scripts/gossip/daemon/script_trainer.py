@@ -77,6 +77,8 @@ class ScriptTrainer:
             round closes.
     """
 
+    computes_whole_batch = False
+
     def __init__(self, vector: Tensor, names: str, quota_chunks: int, notify: Callable[[ChunkEvent], None]) -> None:
         self.quota_chunks = quota_chunks
         self.local_optimizer = ScriptOptimizer(names)
@@ -255,6 +257,12 @@ class ScriptTrainer:
 
     def start(self) -> None:
         """Do nothing, because the script is already running."""
+
+    def wait_for_pass(self, timeout: float) -> None:
+        """Return at once, because the script does not need the lock of the model."""
+
+    def reset_optimizer(self) -> None:
+        self.local_optimizer.reset()
 
     def stop(self, timeout: float) -> bool:
         self._samples["abandoned"] += self._pending.samples

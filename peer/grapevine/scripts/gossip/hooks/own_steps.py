@@ -26,7 +26,7 @@ from grapevine.scripts.gossip.hooks.saved_state import own_state
 from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.runtime import stop_signals
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
-from grapevine.training.optimizer_reset import reset_state
+from grapevine.training.step.optimizer_reset import reset_state
 
 #: Reports within a round take at most this fraction of the time.
 REPORTING: Final = 0.04

@@ -34,7 +34,7 @@ from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import Joined, LeftCluster
 from grapevine.scripts.checkpoints.gossip_commands import Command, record_command
 from grapevine.scripts.checkpoints.script_checkpoints import seed_for
-from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer
+from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer, PhaseSession
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_requests import REQUESTS, Absent, SendPhase, as_reply
 from grapevine.scripts.launch.sessions.earlier_phases import ModelFile, fetch_phase, skip_phase
@@ -208,7 +208,14 @@ class GossipSession(Session):
             config = config.model_copy(update={"checkpoint": folder_of(config.checkpoint, loop.phase)})
         if not number:
             self._show_memory(config, slot.number, model)
-        make = partial(GossipPeer, script=script, model=model, vector=vector, is_stopped=self._is_stopped)
+        session = PhaseSession(
+            partial(self._on_caller, slot), self._answer, partial(self._wait_for_other_loops, number), loop.expected
+        )
+        if loop.phase == 1:
+            session = session._replace(is_patient=self._is_patient, check=self._absences.check)
+        make = partial(
+            GossipPeer, script=script, model=model, vector=vector, is_stopped=self._is_stopped, session=session
+        )
         async with open_peer(slot._replace(config=config, begins=True), make, loaded_in=loop.loaded_in) as peer:
             if loop.phase > 1:  # until now, the connection has referred to the last peer and its vectors
                 gc.collect()
@@ -225,11 +232,6 @@ class GossipSession(Session):
                 script.send(self._join(number, slot, peer)._replace(has_other_buffers=len(buffers) > 1))
 
             peer.on_start += [*(partial(peer.control.evictions.accept, each) for each in loop.evictions), joined]
-            peer.before_leaving = partial(self._wait_for_other_loops, number)
-            peer.answer, peer.joining.expected = partial(self._answer, peer), loop.expected
-            if loop.phase == 1:
-                peer.joining.check = partial(self._absences.check, peer)
-                peer.joining.is_patient = self._is_patient
             explaining = asyncio.get_running_loop().call_later(PATIENT_SECONDS, explain)
             try:
                 await self._run(number, slot, peer)

@@ -9,7 +9,7 @@ import secrets
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -114,7 +114,6 @@ class Session(ABC):
             self._first_listens.set()
             return slot.address_book(bound.address)
 
-        peer.on_training_caller = partial(self._on_caller, slot, peer)
         async with self._remembering(number, peer):
             await peer.run(listening)
         if number not in self.joined:

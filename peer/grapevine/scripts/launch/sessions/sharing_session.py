@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import cached_property, partial
 
@@ -40,6 +40,7 @@ from grapevine.scripts.loader.daemon.loop_link import LoopLink
 from grapevine.scripts.sharing_peer import SharingPeer
 from grapevine.security.keyring import is_loopback
 from grapevine.shared_batch.steps import Steps
+from grapevine.system.exit_codes import Fatal
 
 
 class SharingSession(Session):
@@ -101,12 +102,17 @@ class SharingSession(Session):
             call_driver.serve(calls)
             if not number and (checkpoints := call_driver.checkpoints or loop.checkpoints):
                 self._stops.savers[number] = Saver(checkpoints.saver.save_soon, peer.checkpoint_seconds)
-            peer.on_evicted = lambda fatal: loop.send(self._failure(fatal))  # or the script would continue alone
             _report_others(peer, loop, message.num_others)
+
+        def evicted(fatal: Fatal) -> None:
+            if number in self.joined:  # or the script would continue alone
+                loop.send(self._failure(fatal))
 
         calls = await listener.loop(number + DEFAULT_ENGINE_OFFSET)
         num_local = 0 if self._request.seed is None else self._request.num_loops
-        async with open_sharing_peer(slot, loop, num_local) as peer:
+        on_caller = partial(self._on_caller, slot)
+        make = partial(SharingPeer, script=loop, num_local=num_local, on_caller=on_caller, on_evicted=evicted)
+        async with open_sharing_peer(slot, make) as peer:
             peer.on_start.append(joined)
             loop.driver = self._sharing.make_step_driver(number, peer, loop)
             call_driver = self._sharing.make_call_driver(number, peer, loop)
@@ -116,7 +122,7 @@ class SharingSession(Session):
 
 
 @asynccontextmanager
-async def open_sharing_peer(slot: Slot, script: LoopLink, num_local: int = 0) -> AsyncIterator[SharingPeer]:
+async def open_sharing_peer(slot: Slot, make_peer: Callable[..., SharingPeer]) -> AsyncIterator[SharingPeer]:
     """Open the peer of a script that uses the default engine or loader sharding, and serve its web page and metrics inside a `with` block.
 
     Raise Fatal or ConfigError.
@@ -124,15 +130,7 @@ async def open_sharing_peer(slot: Slot, script: LoopLink, num_local: int = 0) ->
     prepare_process(slot.config)
     spans = open_tracing(slot.config, slot.number)
     try:
-        peer = SharingPeer(
-            slot.config,
-            slot.number,
-            partial(grpc_transport, slot),
-            script,
-            begins=slot.begins,
-            num_local=num_local,
-            spans=spans,
-        )
+        peer = make_peer(slot.config, slot.number, partial(grpc_transport, slot), begins=slot.begins, spans=spans)
         check_open_files(len(peer.schedule.links(0, slot.number)))
         async with serving_web(slot.config, peer, slot.keyring):
             yield peer

@@ -1,0 +1,185 @@
+"""Builds the components of a task's peer from its options: the model, the data, the optimizer, the algorithm and the trainer."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils.data import Dataset
+
+from grapevine.assembly.elasticity import growth_obstacle, schedule_of_peer
+from grapevine.assembly.parts import (
+    epoch_samples,
+    make_policy,
+    make_real_scenario,
+    make_schedule,
+    make_shares,
+    make_stragglers,
+    make_stream,
+    nominal_chunk_seconds,
+)
+from grapevine.assembly.private_seeds import private_seeds
+from grapevine.assembly.splitting import make_planner
+from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
+from grapevine.daemon.parts import Parts, identity
+from grapevine.gossip.core.run_length import Elapsed, no_time_limit
+from grapevine.options.config import Config
+from grapevine.options.memory import MemoryNeed
+from grapevine.system.allocator import keep_free_memory, release_free_memory
+from grapevine.system.exit_codes import ConfigError
+from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
+from grapevine.system.torch_internals import BatchNorm
+from grapevine.tasks.placement import (
+    first_chunk,
+    is_heavy,
+    lacks_second_gradient,
+    make_gradient_worker,
+    num_cores,
+    place_of_model,
+    task_memory,
+    warn_about_memory,
+)
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
+from grapevine.training.data.sampling import ShardedStream, with_shards
+from grapevine.training.devices import CPU, device_of_peer
+from grapevine.training.loading import load_task_class
+from grapevine.training.model.flat import Layout
+from grapevine.training.model.replica import Replica
+from grapevine.training.problem import describe_problem
+from grapevine.training.step.optimizer import MasterOptimizer
+from grapevine.training.vector_pool import VectorPool
+from grapevine.transport.base import Identity
+from grapevine.transport.model_difference import TensorFacts
+from grapevine_topology import Schedule
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskParts(Parts):
+    """The components of a task's peer.
+
+    Attributes:
+        data: The training set as the peer reads it, for `warm_up`.
+        min_samples: How many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
+        gradient_worker: Computes the gradients. Once the trainer has started, only the trainer may use it.
+        memory: The estimated memory of the peer.
+    """
+
+    trainer: Trainer
+    replica: Replica
+    data: Dataset[Any]
+    min_samples: int
+    gradient_worker: GradientWorker
+    memory: MemoryNeed
+
+
+def assemble(
+    config: Config, peer: int, notify: Callable[[ChunkEvent], None], elapsed: Elapsed = no_time_limit
+) -> TaskParts:
+    """Build the parts of a peer.
+
+    Raises ConfigError, TopologyError, TaskError, PartitionError or StragglerError. Each message is one sentence.
+
+    Args:
+        notify: A function that the trainer calls after each chunk.
+        elapsed: See `RunLength`.
+    """
+    load_task_class(config.task)
+    device = device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
+    if private := private_seeds(config, peer):  # the step hook may run where no chunk seeds the generators
+        seed_cpu_generators(secrets.randbits(63) | SECRET_BIT)
+    schedule = schedule_of_peer(config, make_schedule(config), peer)
+    if peer >= config.peers and (obstacle := growth_obstacle(config, schedule)):
+        raise ConfigError(f"--peer: there is no peer {peer} among {config.peers}, and {obstacle}")
+    replica = load_replica(config, private, device, partial(warn_about_memory, config, peer, schedule, device))
+    task, module = replica.task, replica.module
+    scenario = make_real_scenario(config)
+    # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
+    shares = make_shares(config, task, replica.train_data, peer + 1)
+    data = with_shards(task, replica.train_data, shares[0])
+    order = partial(make_stream, config, shares, peer, private)
+    problem = describe_problem(data, module, is_private=config.partition == "own")
+    # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
+    worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order())
+    try:
+        initialize(config, replica, shares)
+        layout = replica.model.layout
+        min_samples = 1 + any(isinstance(layer, BatchNorm) for layer in module.modules())
+        release_free_memory()  # that of the module's own parameters
+        pool, place = VectorPool(layout.dim, CPU), CPU
+        if isinstance(worker, LocalGradientWorker) and worker.pool is not None:
+            try_pass = partial(worker.warm_up, _own_data(data, peer), min_samples)
+            pool, place = worker.pool, place_of_model(config, peer, replica, try_pass)
+            worker.free_gradient()
+        vector = replica.model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
+        make_optimizer, epoch = partial(optimizer_of, config, replica), epoch_samples(config, replica.train_data)
+        algorithm, accumulator = make_training(
+            config, peer, vector, make_optimizer, num_params=layout.num_params, pool=pool, epoch=epoch, elapsed=elapsed
+        )
+        if replica.findings.initialized:
+            worker.load(algorithm.state.params)
+        optimizer = accumulator.local_optimizer or algorithm.state.optimizer
+        master = optimizer if isinstance(optimizer, MasterOptimizer) else None  # a plug-in may have replaced it
+        slowness = make_stragglers(config, scenario, peer + 1)[peer]
+        chunk_seconds = nominal_chunk_seconds(config, scenario)
+        trainer = Trainer(
+            *(worker, order(), accumulator, slowness, chunk_seconds, notify),
+            planner=make_planner(config, is_emulated=bool(chunk_seconds or slowness.trace or slowness.draws)),
+            num_threads=num_cores(config, peer) if trainer_kind == "thread" and is_heavy(replica) else 1,
+            make_room=(lambda: False) if master is None else master.rule.make_room,
+        )
+        if lacks_second_gradient(algorithm.state.params):
+            trainer.use_one_gradient()
+        return TaskParts(
+            replica=replica,
+            schedule=schedule,
+            scenario=scenario,
+            algorithm=algorithm,
+            closing=make_policy(config, peer),
+            trainer=trainer,
+            gradient_worker=worker,
+            trainer_kind=trainer_kind,
+            identity=replace(_identity(config, peer, schedule, layout), problem=problem),
+            data=data,
+            model_bytes=sum(each.numel() * each.element_size() for each in module.parameters()),
+            step_lock=None if master is None else master.lock,
+            memory=task_memory(config, peer, replica, schedule, algorithm.state.plan, device),
+            min_samples=min_samples,
+        )
+    except BaseException:
+        worker.close()
+        raise
+
+
+def _identity(config: Config, peer: int, schedule: Schedule, layout: Layout) -> Identity:
+    size = {"the size of the model with the parameters that the forward pass writes to": str(layout.dim)}
+    tensors = [*map(TensorFacts, layout.names, layout.shapes, layout.dtypes)][: len(layout.names) - len(layout.written)]
+    own = identity(config, peer, schedule, layout.fingerprint(), **(size if layout.written else {}))
+    return replace(own, tensors=tensors)
+
+
+def _own_data(data: Dataset[Any], peer: int) -> Dataset[Any]:
+    """Return the part of the training set that a peer can open. Of a stream, it may have only its own shard."""
+    shards = data.shards if isinstance(data, ShardedStream) else ()
+    return shards[peer % len(shards)] if shards else data
+
+
+def warm_up(config: Config, parts: TaskParts) -> None:
+    """Compute the gradient of one chunk, and discard it. Call this before the process starts threads.
+
+    The first calls of torch functions are slow. Without this, they would delay the first round. A gradient process warms up itself.
+    """
+    worker, peer = parts.gradient_worker, parts.identity.peer
+    if isinstance(worker, LocalGradientWorker):
+        if is_heavy(parts.replica):
+            keep_free_memory()
+        with suppress(Exception):  # the first chunk of the training reports the error of a task
+            if parts.replica.task.loader.get("num_workers") and peer != config.method.idle_peer:
+                worker.start_loader(peer if config.method.shares_batches else 0)  # the position seeds the workers
+            worker.warm_up(_own_data(parts.data, peer), len(first_chunk(config, peer, parts.data)))
+    parts.trainer.check_split()

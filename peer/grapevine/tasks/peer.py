@@ -1,0 +1,399 @@
+"""The peer of a task. It adds validations, a final model that all peers agree on, and a checkpoint of the last round at a stop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+
+from torch import Tensor
+
+from grapevine.assembly.parts import has_sites, num_train_samples
+from grapevine.assembly.splitting import warn_about_split
+from grapevine.daemon.base_peer import AddressBook
+from grapevine.daemon.control_links import Progress
+from grapevine.daemon.joining import StartRules
+from grapevine.daemon.peer import LAST_ROUND_SECONDS, TRAINER_SECONDS, Peer
+from grapevine.daemon.snapshots import Snapshots
+from grapevine.gossip.actions import Action, Stopped
+from grapevine.gossip.core.algorithm import RoundBroken
+from grapevine.gossip.core.effects import AllReduceGradient, ComputeShard
+from grapevine.gossip.partitions import Split
+from grapevine.members.outcome import Outcome
+from grapevine.members.records import State
+from grapevine.members.validation import Validation
+from grapevine.monitoring.report.figures import PeerSummary
+from grapevine.monitoring.web.cluster_monitor import PeerEnd
+from grapevine.options.config import Config
+from grapevine.options.request import CHECKPOINT_AT_STOP_SECONDS
+from grapevine.system import stopping
+from grapevine.system.allocator import release_free_memory
+from grapevine.system.event_loop import Interrupted, first_of, unless_stopped
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.host_memory import host_bytes
+from grapevine.system.logs import event
+from grapevine.system.user_errors import describe_error
+from grapevine.tasks.parts import TaskParts, assemble, warm_up
+from grapevine.tasks.site_sizes import sum_of_sites
+from grapevine.tasks.snapshots import TaskSnapshots
+from grapevine.tasks.task_end import COMPLETE, TaskEnd
+from grapevine.tasks.task_steps import TaskSteps
+from grapevine.tasks.validation.best_model import QUESTION as OF_BEST
+from grapevine.tasks.validation.validator import Validator
+from grapevine.training.chunks.gradient_process import GradientWorkerDied, GradientWorkerFailed, lower_priority
+from grapevine.training.chunks.trainer import ChunkEvent
+from grapevine.training.task import TaskError
+from grapevine.transport.base import ExchangeKey, Transport
+from grapevine.transport.codec import AFTER_ALL_ROUNDS
+
+log = logging.getLogger("grapevine.peer")
+
+#: After a request to stop, a round that has changed the state gets CHECKPOINT_AT_STOP_SECONDS, because no checkpoint is possible without
+#: its end. After this time, it no longer waits for its batch, because the trainer may hang.
+LAST_BATCH_SECONDS = 15.0
+#: How long a peer waits for the thread of a trainer that hangs, or if a stop has no time left.
+HUNG_TRAINER_SECONDS = 1.0
+#: After its time limit, a peer with a stale model waits this long for the others to end the training, because their clocks differ.
+OLD_MODEL_SECONDS = 5.0
+#: A peer validates by default if it then needs at most this fraction of its host's memory, without activations, data and libraries.
+VALIDATION_MEMORY = 0.7
+
+
+class TaskPeer(Peer):
+    """A peer whose trainer is Grapevine's own training loop. The constructor loads the task, and raises the errors of `assemble`.
+
+    Args:
+        begins: See `StartRules`.
+        shares_log: Whether all peers write to one log, so that only one of them warns about the task or a faulty peer.
+        on_replica: Gets each validation of this peer's own replica, with `--metrics-eval-every`.
+
+    Attributes:
+        end: Agrees on the final model with the other peers.
+        has_own_limit: Whether the limit that ended the training was only this peer's, so that the others continue.
+        missing_sites: After a complete training, the error message if it lacks the private data of a site.
+        newer_peer: After the training, the peer with the newest model if this one has missed steps, for instance because it was idle.
+        split: After a complete training, why the peers have no common model. The caller must save the model, and then fail.
+    """
+
+    parts: TaskParts
+
+    def __init__(
+        self,
+        config: Config,
+        peer: int,
+        make_transport: Callable[[TaskPeer], Transport],
+        *,
+        begins: bool = True,
+        shares_log: bool = False,
+        on_replica: Callable[[Validation], object] = lambda seen: None,
+    ) -> None:
+        self.needs_all_heartbeats = config.method.shares_batches
+        self.has_own_limit, self.missing_sites = False, ""
+        self.newer_peer: int | None = None
+        self.split: Split | None = None
+        self._shares_log, self._on_replica = shares_log, on_replica
+        self._had_extra_round = self._was_overtaken = False
+        self._num_passes = 0  # only the trainer's thread writes it
+        self._stopped_at = math.inf
+        self._position: int | None = None  # in the data, after the last round
+        # The parts come first, because they may fork.
+        parts = assemble(config, peer, self._on_trainer_event, lambda: self.snapshots.clock.elapsed())
+        self.replica = parts.replica
+        rules = StartRules(begins, is_patient="start_timeout" not in config.model_fields_set)
+        super().__init__(config, parts, make_transport, rules)
+
+    def _make_snapshots(self) -> Snapshots:
+        return TaskSnapshots(self.config, self.parts, self.control, self.runner, self._checkpoints, self.seconds)
+
+    def _build(self) -> Validator:
+        config, parts, control, runner = self.config, self.parts, self.control, self.runner
+        state, master = parts.algorithm.state, runner.master
+        self._steps = (
+            TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
+        )
+        self.end = TaskEnd(
+            *(config, parts, control, runner, self.partitions),
+            stop=self._end_with_run,
+            drain=self._checkpoints.drain,
+            is_behind=lambda: self._steps is not None and self._steps.is_behind,
+            before_final=lambda source, model: self.validator.before_final(source, model),
+        )
+        epoch = 0
+        if config.monitor:  # with private data, this peer assumes that all sites have its size
+            epoch = state.length.epoch_samples or config.peers * num_train_samples(config, self.replica.train_data)
+        self.validator: Validator = Validator(
+            *(config, self.replica, control, self.end),
+            progress=lambda: (master.rounds, state.samples_clock, self.snapshots.clock.seconds()),
+            snapshot=runner.snapshot,
+            fail=self._fail,
+            rests=self.monitor.rests,
+            on_replica=self._on_replica,
+            epoch_samples=epoch,
+            has_memory=parts.memory.host_bytes + master.params.nbytes <= VALIDATION_MEMORY * (host_bytes() or math.inf),
+        )
+        self.health.watch("evaluation", self.validator.current_work)
+        self.health.watch("trainer", parts.trainer.current_work)
+        self.health.watch("optimizer", runner.current_work)
+        return self.validator
+
+    # life cycle
+
+    def prepare(self) -> None:
+        """Warm up the model, and warn about the task. Call this before the process starts threads. Raises TaskError."""
+        config, parts = self.config, self.parts
+        warm_up(config, parts)
+        if not (self._shares_log and self.peer):
+            warn_about_split(config, parts.gradient_worker)
+        release_free_memory()  # building and warming up the model has left about two copies of it
+        if parts.trainer_kind == "process" and config.algorithm != "shared-batch":
+            lower_priority()  # with shared-batch, the trainers wait for this process
+
+    async def run(self, address_book: AddressBook, *, linger: Callable[[], object] | None = None) -> PeerSummary:
+        """Join the run, train until a limit or a call of `request_stop`, and leave the run. Raises Fatal.
+
+        Args:
+            linger: Called after the last round. The peer then stays until `request_stop`, so that others can fetch the final model.
+        """
+        async with self._running():
+            self._background += map(asyncio.create_task, (self.end.watch(), self.end.keep_publishing()))
+            await first_of(self._join_run(address_book), self.end.until_missed())
+            if not self.stop_reason:
+                await self._train()
+            await self._finish()
+            await self.validator.finish()
+            if linger is not None and not self._stop_requested.is_set():
+                # Neighbours that still want to exchange vectors get a refusal at once. Otherwise they would wait until their deadlines.
+                self.transport.advance(ExchangeKey(AFTER_ALL_ROUNDS, 0))
+                self.control.announce(State.FINISHED, is_complete=self._is_complete)
+                linger()
+                await self._stop_requested.wait()
+        return self.summary()
+
+    async def _join_run(self, address_book: AddressBook) -> None:
+        """Join the run. With private data, also learn the size of an epoch."""
+        config = self.config
+        size = num_train_samples(config, self.replica.train_data) if config.max_epochs and has_sites(config) else 0
+        await self._join(address_book, self._checkpoints.found, self.end.limits, size)
+        if size and not (self._length.epoch_samples or self.stop_reason):
+            with suppress(Interrupted):
+                total = sum_of_sites(config, self.control, self.joining)
+                self._length.epoch_samples = await unless_stopped(self._stop_requested, total)
+
+    async def _finish(self) -> None:
+        """Get the final model, if the run is complete."""
+        if self.has_own_limit:
+            self.end.leave_at_own_limit()
+        elif self.has_reached_limit and not self._stop_requested.is_set():
+            with suppress(Interrupted):
+                if self._steps is not None and not self._was_overtaken:
+                    await unless_stopped(self._stop_requested, self._steps.finish())
+                await unless_stopped(self._stop_requested, self.end.finish())
+        if self._is_complete:
+            self.split, self.missing_sites = self.partitions.split(), self.end.missing_sites()
+
+    async def _leave(self) -> None:
+        await self._stop_trainer()
+        self.end.means.close()
+        self.end.means.received = None
+        await super()._leave()
+
+    # the rounds
+
+    async def _before_training(self) -> None:
+        await self.validator.prepare(continues=bool(self.joining.resumed) or self.joining.is_late)
+
+    async def _run_rounds(self) -> None:
+        self.validator.start()
+        try:
+            if self._steps is not None:
+                await self._steps.begin(self.num_ready(), is_late=self.joining.is_late)
+            await super()._run_rounds()
+        except Stopped:
+            if self._fatal is None and self._steps is not None and self._steps.has_ended:
+                self._reach_limit(COMPLETE)
+        except TaskError as error:
+            raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
+
+    async def _execute(self, action: Action) -> object:
+        if self._steps is not None and isinstance(action, ComputeShard):
+            return self._steps.take_part(action)
+        if self._steps is not None and isinstance(action, AllReduceGradient):
+            return await self._steps.all_reduce(action)
+        return await super()._execute(action)
+
+    async def _after_round(self) -> None:
+        self.validator.round_ended()
+        if self._steps is not None:
+            await self._steps.round_ended()
+        is_last, self._position = self._check_limits(), self.parts.trainer.position
+        await self.snapshots.between_rounds(is_last=is_last)
+        await self.snapshots.copy_if_behind()
+
+    async def _after_training(self) -> None:
+        if self._steps is not None:
+            self.newer_peer = self._steps.newer_peer()
+        with self.end.busy():
+            if self.stop_reason and self._fatal is None:
+                await self._save_at_stop()
+            await self._stop_trainer()
+
+    def _on_trainer_event(self, event: ChunkEvent) -> None:
+        self._num_passes += event.verdict is not None
+        super()._on_trainer_event(event)
+
+    def _on_chunk(self, event: ChunkEvent) -> None:
+        if isinstance(error := event.error, GradientWorkerDied):
+            self._fail(Fatal(ExitCode.LOST, f"peer {self.peer}: its trainer process {error}"))
+        elif error is not None:
+            text = error if isinstance(error, GradientWorkerFailed | TaskError) else describe_error(error)
+            self._fail(Fatal(ExitCode.TASK, f"peer {self.peer}: the task failed: {text}"))
+        super()._on_chunk(event)
+
+    # limits
+
+    def _reach_limit(self, reason: str, option: str = "") -> None:
+        self.has_own_limit = bool(option and not self._is_complete and self.end.is_own_limit(option))
+        self.has_reached_limit, self._is_complete = True, not self.has_own_limit
+        self._end(reason)
+
+    def _reach_time_limit(self) -> None:
+        """All peers get the model of the peer that ends the run. So a peer with a stale model waits briefly, and then stops only itself."""
+        if (steps := self._steps) is not None and steps.is_behind and steps.newer_peer() is not None:
+            self._time_limit = self._loop.call_later(OLD_MODEL_SECONDS, self._end_with_old_model, steps)
+        else:
+            super()._reach_time_limit()
+
+    def _end_with_old_model(self, steps: TaskSteps) -> None:
+        if not steps.is_ending:  # otherwise this peer is getting the final model
+            self._end(f"{self.config.max_seconds:g} s are over")
+
+    def _end_without(self, broken: RoundBroken) -> None:
+        if self.end.has_begun:
+            self._end_with_run(COMPLETE)
+        else:
+            super()._end_without(broken)
+
+    def _end_with_run(self, reason: str) -> None:
+        if not self.stop_reason:
+            self._was_overtaken = True
+            self._reach_limit(reason)
+
+    # a request to stop
+
+    def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
+        if not is_complete:
+            self._stopped_at = at = min(self._stopped_at, self._loop.time())
+            self._checkpoints.stop_by = at + stopping.CHECKPOINT_SECONDS + self._checkpoint_seconds
+            self.monitor.scrape_by = at + stopping.SCRAPE_SECONDS
+        self.validator.cancel()  # the last round may need the module
+        super().request_stop(reason, is_complete=is_complete, has_failed=has_failed)
+
+    @property
+    def stop_seconds(self) -> float:
+        """How long the peer may need from `request_stop` until it has written its checkpoint and its model."""
+        return stopping.EXIT_SECONDS + self._checkpoint_seconds + self._write_seconds
+
+    @property
+    def _checkpoint_seconds(self) -> float:
+        """The time that a slow disk needs for a checkpoint that is being written, and for the last one."""
+        return 2 * self.snapshots.typical_bytes / stopping.SLOW_DISK_BYTES * self._checkpoints.are_written
+
+    @property
+    def _write_seconds(self) -> float:
+        return self.parts.model_bytes / stopping.SLOW_DISK_BYTES
+
+    def _cancel_last_round(self) -> None:
+        """Cancel the round now if the state before it can be saved exactly, and otherwise at the deadline."""
+        is_exact = self.runner.is_state_whole and self.parts.trainer.local_optimizer is None
+        if is_exact or self._position is None or self._checkpoints.last_round == self.runner.master.rounds:
+            self._interrupt()
+        else:
+            self._last_round = self._loop.call_later(LAST_BATCH_SECONDS - LAST_ROUND_SECONDS, self._cut_last_batch)
+
+    def _cut_last_batch(self) -> None:
+        if not self.runner.is_state_whole:
+            self.runner.cut_batch()
+        # The deadlines of a stop grow with the model, and a slow round may use a part of that time.
+        more = min(self.runner.totals.typical_round_seconds, self._write_seconds / 2)
+        seconds = CHECKPOINT_AT_STOP_SECONDS - LAST_BATCH_SECONDS + more
+        self._last_round = self._loop.call_later(seconds, self._interrupt)
+
+    def _take_extra_round(self) -> bool:
+        is_resumable = self._checkpoints.are_written and not (self._is_complete or self.has_reached_limit)
+        had, self._had_extra_round = self._had_extra_round, True
+        return is_resumable and self._needs_common_round and not (had or self.runner.interpreter.waits.is_stopping)
+
+    async def _save_at_stop(self) -> None:
+        """Write a checkpoint of the last finished round, unless it has one."""
+        checkpoints, round = self._checkpoints, self.runner.master.rounds
+        if not checkpoints.are_written or self._position is None or checkpoints.last_round == round:
+            return
+        if not self.runner.is_state_whole:
+            checkpoints.failed(round, ": the stop cancelled a round that had changed the model", continues=False)
+            return
+        if self.parts.trainer.local_optimizer is not None:  # the trainer changes its state
+            await self._stop_trainer()
+        await self.snapshots.between_rounds(is_last=True, position=self._position)
+
+    async def _stop_trainer(self) -> None:
+        """Stop the trainer and the evaluations of the model. Do nothing if they were stopped before."""
+        if self._trainer_stopped:
+            return
+        self._trainer_stopped = True
+        usual = min(2 * self.parts.trainer.seconds[0] / max(self._num_passes, 1), self.config.round_timeout)
+        longest = max(usual, TRAINER_SECONDS) if self._num_passes else TRAINER_SECONDS
+        left = min(self._stopped_at + CHECKPOINT_AT_STOP_SECONDS - self._loop.time(), longest)
+        seconds = HUNG_TRAINER_SECONDS if "trainer_hung" in self.health.problems else max(left, HUNG_TRAINER_SECONDS)
+        stopped = stopping.detached(self.parts.trainer.stop, seconds)
+        await self.validator.stop()
+        await asyncio.wait([stopped], timeout=2 * seconds)  # a process that hangs in a driver survives SIGKILL
+        if not (stopped.done() and stopped.result()):
+            stuck = event("trainer-stuck", seconds=seconds)
+            log.error("peer %d: the trainer did not stop within %.0f s", self.peer, seconds, extra=stuck)
+
+    # other peers
+
+    def on_membership(self) -> None:
+        super().on_membership()
+        self.end.changed.set()
+        self.validator.changed.set()
+
+    def uses_link(self, peer: int) -> bool:
+        return self.end.means.uses(peer)
+
+    async def answer(self, question: bytes) -> Tensor | None:
+        asked = self.validator.best_model if question.startswith(OF_BEST) else self.end.final_state
+        return await asked.answer(question)
+
+    # the model and the statistics
+
+    def final_model(self) -> tuple[Tensor, Mapping[str, Tensor]]:
+        """Return (the parameters [d], the integer buffers by name) of the run's final model, or else of this peer's replica."""
+        return self.end.model() or (self.runner.master.params.cpu(), self.replica.integers)
+
+    def load_final_state(self) -> None:
+        """After the training, give the replica the state of `final_model`. This blocks. Raises TaskError."""
+        integers = final[1] if (final := self.end.model()) else self.replica.integers
+        self.replica.end_training()
+        self.replica.load_state_dict(self.end.final_state.state if self.outcome else {}, integers)
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """Describes the final model, if this peer has it."""
+        return self.end.outcome
+
+    def _end_of_training(self) -> PeerEnd | None:
+        error = self.split.message if self.split else self.missing_sites
+        return PeerEnd("failed", error) if error else super()._end_of_training()
+
+    def _is_repeating(self) -> bool:
+        return self._shares_log and any(j < self.peer for j in self.control.coordination.connected())
+
+    def _sharding(self) -> Progress:
+        progress = Progress() if self._steps is None else self._steps.progress()
+        return progress if self.config.peers > 1 else progress._replace(gain=0.0)
+
+    def _validation(self) -> Validation | None:
+        return self.validator.shown

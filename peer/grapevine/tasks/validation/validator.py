@@ -1,0 +1,371 @@
+"""The periodic validation of a task, which feeds the terminal, the web page, the report, the trackers and the metrics.
+
+One peer, usually that with the lowest id, evaluates the model of the run on the test set, and publishes the result in its record. So all
+peers show the same values. That model is the mean of all replicas, or the peer's own replica if the algorithm has only one model. The
+other peers keep training. If that peer is lost, the next one takes over.
+
+With `--monitor`, the same peer saves each model that is the best so far, and the others copy the last one at the end (best_model.py).
+For early stopping, it declares the last evaluated model the final one, which ends the training of all peers (tasks/task_end.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.assembly.parts import parameter_server_of
+from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.members.digest import MAX_COUNT
+from grapevine.members.outcome import Outcome
+from grapevine.members.records import State
+from grapevine.members.validation import MEAN, REPLICA, Best, Validation
+from grapevine.options.config import Config
+from grapevine.system.event_loop import IsCancelled
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.logs import event
+from grapevine.system.user_errors import describe_error
+from grapevine.tasks.task_end import TaskEnd
+from grapevine.tasks.validation.best_model import BestModel
+from grapevine.tasks.validation.evaluation import MIN_PAUSE, EvaluationThread, Pace, pause_after
+from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.model.replica import Replica
+from grapevine.training.task import TaskError, overrides
+
+log = logging.getLogger("grapevine.evaluation")
+
+#: If the first mean takes longer than this, the default validations use a replica, and leave the links to the training.
+GATHER_SECONDS: Final = 5.0
+
+
+class Validator:
+    """One peer's part in the validations of a task.
+
+    Args:
+        progress: Returns the rounds of this peer, the samples of the cluster, and the seconds of the run.
+        snapshot: Returns the number of finished rounds and a copy [d] of this peer's replica.
+        fail: Ends the training with an error.
+        rests: Returns whether a peer is idle, so that its replica is old.
+        on_replica: Gets all new values of `of_replica`.
+        epoch_samples: The samples of an epoch, or 0 if that is unknown.
+        has_memory: Whether the host has room for the copies of the model in a validation. Otherwise only an option causes one.
+
+    Attributes:
+        newest: The latest validation of the run's model, by any peer.
+        of_replica: The latest one of this peer's replica, with `--metrics-eval-every`.
+        best_model: Has the best validation and its file.
+        seconds: The total duration of this peer's evaluations, and their number.
+        listeners: Each gets all new values of `newest`.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        control: ControlLinks,
+        end: TaskEnd,
+        *,
+        progress: Callable[[], tuple[int, int, float]],
+        snapshot: Callable[[], Awaitable[tuple[int, Tensor]]],
+        fail: Callable[[Fatal], None],
+        rests: Callable[[int], bool],
+        on_replica: Callable[[Validation], object],
+        epoch_samples: int,
+        has_memory: bool,
+    ) -> None:
+        self.newest: Validation | None = None
+        self.of_replica: Validation | None = None
+        self.best_model = BestModel(config, replica, control)
+        self.seconds = (0.0, 0)
+        self.listeners: list[Callable[[Validation], object]] = []
+        self.rests, self._on_replica = rests, on_replica
+        self.changed = Change()
+        self.thread = EvaluationThread()
+        self._config, self._replica, self._control, self._end = config, replica, control, end
+        self._progress, self._snapshot, self._fail, self._epoch_samples = progress, snapshot, fail, epoch_samples
+        self._evaluator = Evaluator(replica, config.eval_samples, config.batch_size)
+        self._loop, self._pace = asyncio.get_running_loop(), Pace(4 * replica.model.layout.dim)
+        self._has_gathered = self._has_slow_links = self._is_validator_absent = False
+        self._is_automatic = config.eval_steps is None and has_memory
+        self._due_at = self._next_position = math.inf
+        self._tasks: list[asyncio.Task[None]] = []
+        self._stopping: asyncio.Task[None] | None = None
+        if config.early_stopping_patience and not (config.eval_steps or epoch_samples):
+            message = "--early-stopping-patience counts epochs, but the training set has no length; add --eval-steps"
+            raise Fatal(ExitCode.CONFIG, message)
+
+    @property
+    def shown(self) -> Validation | None:
+        """The validation for the metrics and the web page of this peer."""
+        return self.of_replica if self._config.metrics_eval_every else self.newest
+
+    @property
+    def best(self) -> Best | None:
+        return self.best_model.best
+
+    def current_work(self) -> int | None:
+        """Return a number that changes with each batch, or None between evaluations."""
+        return None if (work := self.thread.current_work()) is None else work + self._evaluator.num_batches
+
+    # life cycle
+
+    async def prepare(self, *, continues: bool) -> None:
+        """Find the best model so far if the run `continues`. Call this before the peer announces its training."""
+        if self._config.checkpoint is not None or self._config.monitor:
+            await self.best_model.begin(continues=continues)
+            self._read_records()
+
+    def start(self) -> None:
+        if self._config.eval_steps is None and not (self._is_automatic or self._config.monitor):
+            message = "peer %d makes no periodic validations, because its host has little memory; to make them, set --eval-steps"
+            log.warning(message, self._control.peer, extra=event("validation-skipped"))
+        self._schedule()
+        self._tasks.append(asyncio.create_task(self._until_error(self._keep_validating), name="validation"))
+        if self._config.metrics_eval_every:
+            self._tasks.append(asyncio.create_task(self._until_error(self._keep_evaluating_replica), name="evaluation"))
+
+    def round_ended(self) -> None:
+        if self._position(*self._progress()[:2]) >= self._next_position:
+            self.changed.set()
+
+    def cancel(self) -> None:
+        """Stop evaluating. A long `Task.evaluate` is abandoned after a short time, because the last round may need the module."""
+        tasks, self._tasks = self._tasks, []
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            self._stopping = asyncio.create_task(self.thread.stop(), name="end of the evaluation")
+
+    async def stop(self) -> None:
+        """Stop evaluating, and wait briefly for the current evaluation. Idempotent."""
+        self.cancel()
+        if self._stopping is not None:
+            await self._stopping
+
+    async def finish(self) -> None:
+        """After the training, read the last results of the others, and check the file of the best model."""
+        self._read_records()
+        await self.best_model.check_file()
+
+    async def before_final(self, neighbor: int | None, model: Tensor | None) -> None:
+        """Get the best model before this peer accepts the final one [d], which comes from `neighbor` or from this peer."""
+        if model is not None and only_validator(self._config) == self._control.peer:
+            # The other sites can't compare the final model themselves, so they must learn the result before they exit.
+            with suppress(TimeoutError, TaskError, Fatal):  # the validation after the run reports errors
+                async with asyncio.timeout(self._config.round_timeout):
+                    vector = model[: self._replica.model.layout.dim]
+                    await self.thread.run(partial(self.validate_final, vector, *self._progress()[:2]))
+            self._control.announce(self._control.coordination.members.own.state, best=self.best)
+        self._read_records()
+        await self.best_model.copy(neighbor)
+
+    def validate_final(self, model: Tensor, round: int, samples: int, cancelled: IsCancelled) -> Validation:
+        """Evaluate the final model [d], which may be the best one. This blocks. Raises TaskError, Fatal and Cancelled."""
+        competes = bool(self._config.monitor) and only_validator(self._config) in (None, self._control.peer)
+        is_mean = not self._end.has_one_model and self._end.outcome is not None and self._end.outcome.num_peers > 1
+        return self._evaluate(
+            model, self._begin(MEAN if is_mean else REPLICA, round, samples), cancelled, competes=competes
+        )
+
+    # the periodic validation
+
+    async def _until_error(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+        except Fatal as fatal:
+            self._fail(fatal)
+        except (TaskError, RuntimeError, MemoryError) as error:
+            if self._config.monitor:
+                self._fail(Fatal(ExitCode.TASK, f"peer {self._control.peer}: {error}"))
+            else:
+                message = "peer %d continues without validation: %s"
+                log.error(message, self._control.peer, error, extra=event("validation-failed"))
+
+    async def _keep_validating(self) -> None:
+        while True:
+            self._read_records()
+            has_interval_ended = self._position(*self._progress()[:2]) >= self._next_position
+            is_due = has_interval_ended or self._loop.time() >= self._due_at
+            if not (is_due and self._is_validator()):
+                self._check_only_validator()
+                await self.changed.next(MIN_PAUSE / 4 if is_due else self._due_at - self._loop.time())
+                continue
+            began = self._loop.time()
+            with self._announced():
+                has_finished = await self._validate(None if has_interval_ended else self._pace.limit)
+            if has_finished:
+                self._pace.finished(self._loop.time() - began, self._progress()[2])
+                self._schedule()
+            else:
+                self._pace.interrupted(self._loop.time() - began)
+                self._due_at = self._loop.time() + self._pace.pause
+                self._check_duration()
+
+    @contextmanager
+    def _announced(self) -> Iterator[None]:
+        """With shared batches, keep the others from taking over the validation of a peer that computes no shards meanwhile."""
+        control, members = self._control, self._control.coordination.members
+        if self._config.method.shares_batches:
+            control.announce(members.own.state, is_validating=True)
+        try:
+            yield
+        finally:
+            if members.own.is_validating and members.own.state is State.TRAINING:
+                control.announce(State.TRAINING, is_validating=False)
+
+    def _check_duration(self) -> None:
+        """Give up on an `evaluate()` that would keep the module until the other peers time out."""
+        longest = self._config.round_timeout / 2
+        if (self._pace.limit or 0.0) > longest and self._config.peers > 1 and overrides(self._replica.task, "evaluate"):
+            self._pace.pause = self._due_at = math.inf
+            message = "a validation takes too long to run by default; to run it regularly, set --eval-steps"
+            log.warning(message, extra=event("validation-skipped"))
+
+    async def _validate(self, limit: float | None) -> bool:
+        """Make one validation, whose evaluation may take `limit` seconds. Return whether it has finished."""
+        (round, samples, _), competes = self._progress(), bool(self._config.monitor)
+        begun = self._begin(REPLICA, round, samples)
+        model, outcome = await self._model()
+        if outcome is not None and outcome.num_peers > 1 and not self._end.has_one_model:
+            begun = begun._replace(model=MEAN)
+        vector, overdue = model[: self._replica.model.layout.dim], None if limit is None else threading.Event()
+        if overdue is not None:
+            self._loop.call_later(limit or 0.0, overdue.set)
+        try:
+            seen = await self.thread.run(partial(self._evaluate, vector, begun, competes=competes, overdue=overdue))
+        except Cancelled:
+            return False
+        self._show(seen)
+        state = self._control.coordination.members.own.state
+        self._control.announce(state, validation=seen.shortened(), best=self.best)
+        if outcome is not None and competes and self.best_model.monitor.should_stop(self.best, seen, self._position):
+            await self._end.stop_with(model, outcome._replace(is_stopped_early=True, seconds=seen.seconds))
+        return True
+
+    async def _model(self) -> tuple[Tensor, Outcome | None]:
+        """Return the run's model and its description. If the links are too slow for that by default, return this peer's replica."""
+        if not self._has_slow_links:
+            is_optional = not (self._config.monitor or self._config.eval_steps or self._end.has_one_model)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(GATHER_SECONDS if is_optional and not self._has_gathered else None):
+                    found = await self._end.current_model()
+                self._has_gathered = True
+                return found
+            self._has_slow_links = True
+        return (await self._snapshot())[1], None
+
+    async def _keep_evaluating_replica(self) -> None:
+        pause = every = self._config.metrics_eval_every
+        while True:
+            await asyncio.sleep(pause)
+            round, model = await self._snapshot()
+            began, held = self._loop.time(), self._evaluator.held_seconds
+            begun = self._begin(REPLICA, round, self._progress()[1])
+            self.of_replica = await self.thread.run(partial(self._evaluate, model, begun))
+            del model
+            self._on_replica(self.of_replica)
+            pause = pause_after(self._loop.time() - began, self._evaluator.held_seconds - held, every)
+
+    def _begin(self, kind: str, round: int, samples: int) -> Validation:
+        """Return a validation without its results."""
+        number = 1 if self.newest is None else min(self.newest.number + 1, MAX_COUNT)
+        return Validation(number, self._control.peer, kind, round, samples, self._progress()[2], math.nan, None)
+
+    def _evaluate(
+        self,
+        model: Tensor,
+        begun: Validation,
+        cancelled: IsCancelled,
+        *,
+        competes: bool = False,
+        overdue: threading.Event | None = None,
+    ) -> Validation:
+        """Evaluate a model [d] on this thread. If it `competes`, save it if it is the best one. `overdue` ends only the evaluation."""
+
+        def should_end() -> bool:
+            return cancelled() or (overdue is not None and overdue.is_set())
+
+        began = time.monotonic()
+        # The training must not change the state outside the vector, such as an EMA teacher, before the file is written.
+        with self._evaluator.exclusive(should_end) if competes else nullcontext():
+            try:
+                result = self._evaluator.evaluate(model, should_end, may_interrupt=overdue is not None)
+            except (Cancelled, TaskError):
+                raise
+            except (Exception, SystemExit) as error:
+                raise TaskError(f"the task failed in a validation: {describe_error(error)}") from error
+            seen = begun._replace(loss=result.loss, accuracy=result.accuracy, metrics=(*result.metrics.items(),))
+            self.seconds = self.seconds[0] + time.monotonic() - began, self.seconds[1] + 1
+            if competes:
+                self.best_model.keep_if_best(model, seen)
+        return seen
+
+    # the records of the other peers
+
+    def _read_records(self) -> None:
+        """Take over the newest validation and the best model from the records. Each peer repeats the latter in its own."""
+        members = self._control.coordination.members
+        records = [held.member for held in members.held.values()]
+        if self._config.monitor:
+            self.best_model.adopt(*(each.best for each in records))
+        published = (each.validation for each in records if each.validation is not None)
+        newest = max(published, key=lambda each: (each.number, -each.peer), default=None)
+        if newest is not None and (self.newest is None or newest.number > self.newest.number):
+            self._show(newest)
+            self._schedule()
+        own = members.own
+        is_replaced = own.validation is not None and newest is not None and own.validation.number < newest.number
+        if (own.best != self.best or is_replaced) and own.state <= State.TRAINING:
+            self._control.announce(own.state, best=self.best, validation=None if is_replaced else own.validation)
+
+    def _show(self, seen: Validation) -> None:
+        self.newest = seen
+        for listener in self.listeners:
+            listener(seen)
+
+    # when, and on which peer
+
+    def _position(self, round: int, samples: int) -> float:
+        """Return the progress in units of `--eval-steps`, or with only `--monitor` in epochs. Otherwise return 0."""
+        if self._config.eval_steps:
+            return round / self._config.eval_steps
+        counts_epochs = self._config.monitor and self._config.eval_steps is None
+        return samples / self._epoch_samples if counts_epochs and self._epoch_samples else 0.0
+
+    def _schedule(self) -> None:
+        last = self._progress()[:2] if self.newest is None else (self.newest.round, self.newest.samples)
+        self._next_position = math.floor(self._position(*last)) + 1
+        self._due_at = self._loop.time() + self._pace.pause if self._is_automatic else math.inf
+
+    def _check_only_validator(self) -> None:
+        only, coordination = only_validator(self._config), self._control.coordination
+        is_absent = only not in (None, self._control.peer, *coordination.connected())
+        if is_absent and not self._is_validator_absent:
+            message = "peer %d: there are no validations and no early stopping until peer %d returns, because --monitor needs its test set"
+            log.warning(message, self._control.peer, only, extra=event("validator-absent", member=only))
+        self._is_validator_absent = is_absent
+
+    def _is_validator(self) -> bool:
+        if (only := only_validator(self._config)) is not None:
+            return self._end.is_evaluator(lambda each: each.slot == only)
+        coordination = self._control.coordination
+        others = (coordination.members.held[j].member for j in coordination.connected() - {self._control.peer})
+        working = (
+            each for each in others if each.state is State.TRAINING and "evaluation_hung" not in each.digest.problems
+        )
+        if any(each.is_validating for each in working):
+            return False
+        return self._end.is_evaluator(lambda each: not self.rests(each.slot))
+
+
+def only_validator(config: Config) -> int | None:
+    """Return the one peer whose values count for `--monitor` if each site has its own test set, otherwise None."""
+    return (parameter_server_of(config) or 0) if config.monitor and config.partition == "own" else None

@@ -1,0 +1,10 @@
+"""How a peer gets its samples: sampling.py chooses their indices, and reading.py reads them, also from streams and DataLoader workers."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Return a name of sampling.py, which had the path of this package until version 0.6."""
+        return getattr(import_module(f"{__name__}.sampling"), name)

@@ -1,0 +1,243 @@
+"""Prefetches the samples of a task with persistent DataLoader workers.
+
+The workers send single samples, because the size of a pass is known only when the peer starts it. With a map-style dataset, they also
+collate a batch of the expected size.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import random
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import chain, count, islice
+from multiprocessing import parent_process
+from multiprocessing.reduction import ForkingPickler
+from operator import methodcaller
+from types import FrameType
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
+
+from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
+from grapevine.training.data.sampling import SampleStream
+from grapevine.training.data.streams import Epochs
+
+#: The workers of a stream take turns after this many samples. Positions in checkpoints refer to the resulting order.
+BLOCK: Final = 8
+
+
+class Loaded(NamedTuple):
+    """Samples, and their batch if a worker has collated exactly these."""
+
+    samples: list[Any]
+    batch: Any = None
+
+
+class Prefetched:
+    """Loads the samples of a map-style dataset ahead, in the order in which a peer will probably need them.
+
+    Args:
+        collate: The task's collate function, which must leave the samples unchanged.
+    """
+
+    def __init__(
+        self,
+        dataset: Dataset[Any],
+        options: Mapping[str, Any],
+        order: SampleStream,
+        collate: Callable[[list[Any]], Any] | None,
+    ) -> None:
+        self._collate = partial(_with_batch, collate)
+        self._dataset = dataset
+        self._options = options
+        self._order = order
+        self._sampler = _Sampler(order)
+        self._loader: DataLoader[Any] | None = None
+        self._blocks: Iterator[Loaded] = iter(())
+        self._left: list[Any] = []  # of the last block
+
+    def take(self, indices: list[int], position: int) -> Loaded:
+        """Return these samples, the first of which has this position in the order."""
+        requested = self._sampler.requested
+        if self._loader is None:
+            self._order.seek(position)
+            seed = self._order.seed
+            self._order.chunk_samples = len(indices)
+            if self._order.next().tolist() != indices:  # a warm-up, which would seed the workers of all peers alike
+                return Loaded([self._dataset[i] for i in indices])
+            self._loader = _loader(
+                self._dataset, self._options, seed, batch_sampler=self._sampler, collate_fn=self._collate
+            )
+        if list(islice(requested, len(indices))) != indices:
+            self._sampler.restart(indices, position)
+            self._blocks, self._left = iter(self._loader), []
+        samples, batch = self._left, None
+        while len(samples) < len(indices):
+            block = next(self._blocks)
+            batch = block.batch if not samples and len(block.samples) == len(indices) else None
+            samples += block.samples
+        self._left = samples[len(indices) :]
+        for _ in indices:
+            requested.popleft()
+        return Loaded(samples[: len(indices)], batch)
+
+
+def _with_batch(collate: Callable[[list[Any]], Any] | None, samples: list[Any]) -> Loaded:
+    return Loaded(samples, collate(samples) if collate is not None else None)
+
+
+class _Sampler:
+    """A batch sampler that yields given indices, and then those that follow them in a peer's order.
+
+    Attributes:
+        requested: The indices that the DataLoader has taken. Its user removes those whose samples it has consumed.
+    """
+
+    def __init__(self, order: SampleStream) -> None:
+        self._order = order
+        self._first: list[int] = []
+        self.requested: deque[int] = deque()
+
+    def restart(self, indices: list[int], position: int) -> None:
+        order = self._order
+        order.seek(position + (order.stride or len(indices)))
+        order.chunk_samples = len(indices)
+        self._first = indices
+        self.requested.clear()
+
+    def __iter__(self) -> Iterator[list[int]]:
+        indices = self._first
+        while True:
+            self.requested.extend(indices)
+            yield indices
+            indices = self._order.next().tolist()
+
+
+def stream_epochs(epochs: Epochs, options: Mapping[str, Any], seed: int, batch_samples: int) -> Iterator[Iterator[Any]]:
+    """Yield one epoch of each shard in turn, without end. Peers with the same seed get the same order.
+
+    A stream that does not shard itself among workers gets one worker, because each further one would repeat all samples."""
+    stream, num_workers = epochs.start(0), options["num_workers"]
+    if num_workers > 1 and not _shards_itself(stream, options):
+        num_workers = 1
+    ahead = (options.get("prefetch_factor") or 2) * math.ceil(batch_samples / BLOCK)
+    if not epochs.are_alike:
+        stream, options = _InTurn(epochs, options.get("worker_init_fn")), {**options, "worker_init_fn": None}
+    loader = _loader(stream, options, seed, batch_size=BLOCK, num_workers=num_workers, prefetch_factor=ahead)
+    for following in count(1):
+        yield chain.from_iterable(loader)
+        # Hugging Face increments an epoch in shared memory. If it were not set here first, two workers could both increment it.
+        epochs.start(following)
+
+
+class _InTurn(IterableDataset[Any]):
+    """Starts each epoch in a persistent worker, with the next shard. The task's code sees that shard as the worker's dataset."""
+
+    def __init__(self, epochs: Epochs, initialize: Callable[[int], None] | None) -> None:
+        self._epochs, self._initialize, self._epoch = epochs, initialize, -1
+
+    def __iter__(self) -> Iterator[Any]:
+        self._epoch += 1
+        shards, worker = self._epochs.shards, get_worker_info()
+        shard = self._epochs.start(self._epoch) if self._epoch else shards[0]  # the worker inherits epoch 0
+        assert worker is not None
+        object.__setattr__(worker, "dataset", shard)
+        if self._initialize is not None and self._epoch < len(shards):
+            self._initialize(worker.id)
+        yield from shard
+
+
+def _shards_itself(stream: IterableDataset[Any], options: Mapping[str, Any]) -> bool:
+    """Return whether a stream has access to the worker's id, and starts with different samples in workers with equal seeds."""
+    probe = _Probe(options.get("worker_init_fn"))
+    options = {**options, "worker_init_fn": probe.start}
+    loader = _loader(stream, options, 0, batch_size=BLOCK, collate_fn=probe.digest, prefetch_factor=1)
+    return len(set(islice(loader, loader.num_workers))) > 1
+
+
+class _Probe:
+    """The part of `_shards_itself` that runs in a worker."""
+
+    def __init__(self, initialize: Callable[[int], None] | None) -> None:
+        self._initialize = initialize
+        self._has_id = initialize is not None
+
+    def start(self, worker: int) -> None:
+        if self._initialize is None:
+            sys.setprofile(self._watch)
+        else:
+            self._initialize(worker)
+        random.seed(0)
+        np.random.seed(0)
+        torch.default_generator.manual_seed(0)
+
+    def _watch(self, frame: FrameType, event: str, argument: object) -> None:
+        if frame.f_code is get_worker_info.__code__:
+            self._has_id = True
+            sys.setprofile(None)
+
+    def digest(self, samples: list[Any]) -> str:
+        return hashlib.sha256(ForkingPickler.dumps(samples)).hexdigest() if self._has_id else ""
+
+
+def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixed: Any) -> DataLoader[Any]:
+    """Return a DataLoader that yields lists of samples. `fixed` overrides the task's options."""
+    for thread in threading.enumerate():
+        if thread.name == "QueueFeederThread":  # of a previous DataLoader
+            thread.join(1.0)
+    # With other threads in this process, a fork may hang.
+    context = "fork" if threading.active_count() == 1 else "forkserver"
+    if sys.platform != "linux":  # other systems can't fork, or not safely
+        context = "spawn"
+    arguments = {
+        "multiprocessing_context": context,
+        "generator": torch.Generator().manual_seed(seed),
+        **options,
+        "collate_fn": list,
+        "worker_init_fn": partial(_start_worker, seed, options.get("worker_init_fn")),
+        "persistent_workers": True,
+        "drop_last": False,
+        "in_order": True,
+        "pin_memory": False,  # collating copies the samples
+        **fixed,
+    }
+    return DataLoader(dataset, **arguments)
+
+
+def _start_worker(seed: int, initialize: Callable[[int], None] | None, worker: int) -> None:
+    threading.Thread(target=_exit_with_parent, name="parent-watch", daemon=True).start()
+    # Send tensors by value. In shared memory, each tensor of each prefetched sample would hold a file descriptor.
+    ForkingPickler.register(Tensor, _by_value)
+    for storage in (torch.TypedStorage, torch.UntypedStorage):
+        ForkingPickler.register(storage, methodcaller("__reduce__"))
+    if seed & SECRET_BIT:  # the DataLoader has used only 32 bits of it
+        seed_cpu_generators(seed ^ (worker + 1))
+    if initialize is not None:
+        initialize(worker)
+
+
+def _exit_with_parent() -> None:
+    """End this worker when the process with its DataLoader has ended.
+
+    torch's own check does not suffice: the worker then blocks on writing its prefetched samples, and a fork server hides the parent."""
+    parent, first = parent_process(), os.getppid()
+    assert parent is not None
+    while parent.is_alive() and os.getppid() == first:  # `is_alive` watches a pipe, which other children may hold open
+        parent.join(1.0)
+    os._exit(0)
+
+
+def _by_value(tensor: Tensor) -> Any:
+    with suppress(TypeError, RuntimeError):  # numpy lacks the dtype or the layout
+        return torch.from_numpy, (tensor.numpy(),)
+    return tensor.detach().clone().__reduce_ex__(4)  # type: ignore[no-untyped-call]  # a view would send its whole storage

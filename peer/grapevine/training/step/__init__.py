@@ -1,0 +1,1 @@
+"""The optimizer step of a task. Start reading at optimizer.py."""

@@ -1,0 +1,162 @@
+"""Tests peers that share their batches: each computes a part, and all make the same steps."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor
+
+from grapevine.options.config import Config
+from tests.daemon.rig import Rig, config
+from tests.daemon.test_joining import Machines, run_in_virtual_time
+from tests.virtual.loop import VirtualLoop
+from tests.virtual.one_machine import train_alone
+from tests.virtual.trainer import run_peers
+
+#: How long a batch takes on one machine, in virtual seconds.
+BATCH_SECONDS = 4 * 0.1
+
+
+def shared(**values: object) -> Config:
+    return config(**{"algorithm": "shared-batch", "chunk_seconds": 0.1, "max_rounds": 100, **values})
+
+
+def run(settings: Config) -> Rig:
+    """Run all peers in virtual time."""
+    rigs = []
+
+    async def main(loop: VirtualLoop) -> None:
+        rig = Rig(settings)
+        rigs.append(rig)
+        await rig.run()
+
+    run_peers(main)
+    return rigs[0]
+
+
+def models(rig: Rig) -> list[Tensor]:
+    return [peer.final_model()[0] for peer in rig.peers]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_peers", "optimizer"), [(2, "adamw"), (4, "momentum"), (8, "sgd")])
+def test_peers_reach_the_model_of_one_machine_in_a_fraction_of_the_time(num_peers: int, optimizer: str) -> None:
+    settings = shared(peers=num_peers, optimizer=optimizer, lr=0.01)
+    rig = run(settings)
+    alone = train_alone(settings, 100)
+    for model in models(rig):
+        torch.testing.assert_close(model, alone, rtol=1e-4, atol=1e-5)
+    assert sum(peer.runner.totals.samples for peer in rig.peers) == 100 * settings.batch_size
+    assert rig.peers[0].seconds() < 1.15 * 100 * BATCH_SECONDS / num_peers
+
+
+def test_whole_batches_give_each_peer_a_batch_of_its_own() -> None:
+    settings = shared(peers=3, whole_batches=True, max_rounds=20)
+    rig = run(settings)
+    torch.testing.assert_close(models(rig)[0], train_alone(settings, 20), rtol=1e-4, atol=1e-5)
+    assert [peer.runner.totals.samples for peer in rig.peers] == [20 * settings.batch_size] * 3
+
+
+@pytest.mark.slow
+def test_a_slow_peer_computes_a_smaller_part() -> None:
+    settings = shared(peers=3, batch_size=64, chunks=4, straggler=("0=8x",))
+    rig = run(settings)
+    samples = [peer.runner.totals.samples for peer in rig.peers]
+    assert sum(samples) > 0.97 * 100 * 64
+    assert 0.03 < samples[0] / sum(samples) < 0.12
+    assert torch.equal(*models(rig)[:2])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("straggler", ["0=pause:5s@1s", "2=pause:5s@1s", "all=chunk-exp:1"])
+def test_the_other_peers_compute_the_rows_of_a_straggler(
+    straggler: str, is_large: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_large:
+        monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
+        monkeypatch.setattr("grapevine.tasks.task_steps.LOCAL_BYTES", 0)
+    settings = shared(peers=3, batch_size=24, max_rounds=60, straggler=(straggler,))
+    rig = run(settings)
+    alone = train_alone(settings, 60)
+    for model in models(rig):
+        torch.testing.assert_close(model, alone, rtol=1e-4, atol=1e-5)
+    assert sum(peer.runner.totals.samples for peer in rig.peers) == 60 * 24
+    if "pause" in straggler:
+        assert rig.peers[1].seconds() < 60 * BATCH_SECONDS / 3 + 5 / 3 + 1
+
+
+def test_with_their_own_data_the_peers_leave_a_straggler_out() -> None:
+    rig = run(shared(peers=3, batch_size=24, max_rounds=60, partition="own", straggler=("2=pause:5s@1s",)))
+    assert sum(peer.runner.totals.samples for peer in rig.peers) < 60 * 24
+
+
+def test_a_peer_joins_late_and_continues_after_the_first_peer_has_left() -> None:
+    """The first peer decides which gradients a step contains. Another one must replace it."""
+
+    async def scene() -> None:
+        machines = Machines(algorithm="shared-batch", peers=3, min_peers=2, topology="complete", closing="none")
+        first, second = machines.start(0), machines.start(1)
+        await machines.until_rounds()
+        third = machines.start(2)
+        await machines.until_rounds()
+        assert "with the model of peer" in third.resumed
+        assert third.runner.totals.samples > 0
+        first.request_stop("the test stops it")
+        await machines.running[0]
+        await machines.until_rounds(10)
+        await machines.stop()
+        assert abs(second.runner.master.rounds - third.runner.master.rounds) <= 1
+        if second.runner.master.rounds == third.runner.master.rounds:
+            assert torch.equal(second.final_model()[0], third.final_model()[0])
+
+    run_in_virtual_time(scene())
+
+
+def test_a_peer_that_has_lost_all_others_counts_its_steps_alone() -> None:
+    async def scene() -> None:
+        machines = Machines(algorithm="shared-batch", peers=2, topology="complete", closing="none")
+        first, second = machines.start(0), machines.start(1)
+        await machines.until_rounds()
+        assert first.status().rounds_alone == 0
+        machines.transports[1].kill()
+        second.request_stop("the test killed it")
+        await machines.running[1]
+        await machines.until_rounds(6)
+        assert first.status().rounds_alone >= 5
+        machines.start(1)
+        await machines.until_rounds()
+        assert first.status().rounds_alone == 0
+        await machines.stop()
+
+    run_in_virtual_time(scene())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", ["relay", "shared-batch"])
+def test_a_run_continues_from_checkpoints(tmp_path: Path, before: str) -> None:
+    saved = {"peers": 2, "checkpoint": tmp_path, "checkpoint_every": 1.0}
+    first = run(shared(**saved, algorithm=before, max_rounds=30))
+    clock = first.peers[0].parts.algorithm.state.samples_clock
+    second = run(shared(**saved, max_rounds=60))
+    assert "checkpoint" in second.peers[0].resumed
+    assert torch.equal(*models(second))
+    assert not torch.equal(models(first)[0], models(second)[0])
+    if before == "shared-batch":
+        assert clock == 30 * 8
+        torch.testing.assert_close(models(second)[0], train_alone(shared(**saved), 60), rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "values",
+    [{"task": "tests.daemon.tasks:Averaged"}, {"partition": "own"}, {"partition": "own", "weighting": "samples"}],
+)
+def test_all_peers_have_the_same_model_with_float_buffers_and_with_different_data(values: dict[str, object]) -> None:
+    rig = run(shared(peers=3, max_rounds=30, **values))
+    first, *others = models(rig)
+    assert first.isfinite().all()
+    assert all(torch.equal(first, other) for other in others)
+    assert rig.peers[0].parts.algorithm.state.samples_clock == 30 * 8
