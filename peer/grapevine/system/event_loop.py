@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -97,6 +97,13 @@ class Interrupted(Exception):
     """The work was stopped before it was finished."""
 
 
+async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel the tasks, and wait until they have ended. Ignore their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 async def first_of(*works: Awaitable[T]) -> T:
     """Run awaitables concurrently until the first one finishes, and cancel the others. Return its result, or raise its error."""
     tasks = [asyncio.ensure_future(work) for work in works]
@@ -104,9 +111,7 @@ async def first_of(*works: Awaitable[T]) -> T:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         return next(task for task in tasks if task.done()).result()
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(tasks)
 
 
 async def unless_stopped(stop: asyncio.Event, work: Awaitable[T]) -> T:

@@ -38,6 +38,7 @@ from grapevine.options.plug_ins import OPTION_TABLES, check_named_locally
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyring_for, keyrings_for
+from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.transport.client import (
     CONNECT_SECONDS,
@@ -367,9 +368,7 @@ class SlotSearch:
                     return result
                 reasons.append(result)
         finally:
-            for task in asking:
-                task.cancel()
-            await asyncio.gather(*asking, return_exceptions=True)
+            await cancel_and_wait(asking)
         best = max(reasons, key=lambda each: each.patience, default=_NotFound(""))
         return best._replace(forwarder=next((each.forwarder for each in reasons if each.forwarder), None))
 

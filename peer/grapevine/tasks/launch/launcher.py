@@ -26,6 +26,7 @@ from grapevine.launch.slots.start import local_slot
 from grapevine.members.validation import Validation
 from grapevine.options.config import Config
 from grapevine.security.keyring import Keyring, new_keyring
+from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.tasks.launch.channel import Channel
@@ -275,9 +276,7 @@ class Launcher:
         watching = [child.watching for child in self.children if child.watching is not None]
         if watching and (await asyncio.wait(watching, timeout=KILL_SECONDS))[1]:
             self.kill()
-        for task in watching:
-            task.cancel()
-        await asyncio.gather(*watching, return_exceptions=True)
+        await cancel_and_wait(watching)
 
     def release_ended(self) -> None:
         """Let the processes of ended peers exit, because the run continues without them."""

@@ -16,6 +16,7 @@ import grpc.aio
 
 from grapevine.security.certificates import Credentials
 from grapevine.security.keyring import is_local
+from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.own_process import print_notice
 from grapevine.transport.forwarding.choice import GROUP_SIZE, choose_forwarders
 from grapevine.transport.forwarding.forwarder import MAX_TUNNELS
@@ -158,9 +159,7 @@ class Registrations:
 
     async def close(self) -> None:
         tasks = [each.task for each in (self._given | self._members).values() if each.task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(tasks)
 
     def _start(self, address: str, candidate: _Candidate) -> None:
         candidate.task = asyncio.create_task(self._attempt(address, candidate), name=f"register at {address}")
@@ -192,9 +191,7 @@ class Registrations:
                         tunnels.add(task := asyncio.create_task(self._accept(channel, token)))
                         task.add_done_callback(tunnels.discard)
         finally:
-            for task in tunnels:
-                task.cancel()
-            await asyncio.gather(*tunnels, return_exceptions=True)
+            await cancel_and_wait(tunnels)
 
     async def _accept(self, channel: grpc.aio.Channel, token: str) -> None:
         with suppress(OSError), open_stream(channel, "Accept", token) as stream:

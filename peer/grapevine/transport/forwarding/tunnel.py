@@ -10,6 +10,7 @@ from typing import Final, Protocol
 import grpc.aio
 
 from grapevine.security.certificates import Credentials
+from grapevine.system.event_loop import cancel_and_wait
 from grapevine.transport.grpc_channel import open_channel
 from grapevine.transport.grpc_stream import GrpcStream
 from grapevine.transport.heartbeat import heartbeats
@@ -120,6 +121,4 @@ async def local_end(address: str, credentials: Credentials, timeout: float) -> A
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:
         server.close()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(tasks)

@@ -23,6 +23,7 @@ from grapevine.scripts.launch.ssh.network.survey import Network
 from grapevine.scripts.launch.ssh.pythons import agent_search
 from grapevine.scripts.launch.ssh.terminal import Terminal
 from grapevine.scripts.system.passed_signals import FOR_SCRIPT
+from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: Exponential backoff between connection attempts: the initial and the maximum delay, in seconds.
@@ -128,9 +129,7 @@ class Supervisor:
                 task.result()
             await asyncio.Event().wait()
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(tasks)
             await self._network.close()
 
     # the first start

@@ -18,7 +18,7 @@ from grapevine.scripts.launch.ssh.job import Job
 from grapevine.scripts.launch.ssh.messages import Tunnel
 from grapevine.security.keyring import find_keyring
 from grapevine.security.secret import VARIABLE
-from grapevine.system.event_loop import first_of
+from grapevine.system.event_loop import cancel_and_wait, first_of
 from grapevine.system.exit_codes import ConfigError
 
 #: Port forwardings from the user's ssh config may fail, because the agent's connection holds their ports. ssh logs our failure at INFO.
@@ -58,9 +58,7 @@ class Tunnels:
         """Call this after the connections to the agents have ended."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=LOCAL_SECONDS)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
         await self._stack.aclose()
 
     async def _start_forwarder(self) -> None:
