@@ -33,7 +33,7 @@ from grapevine.scripts.runtime.global_hooks import (
 from grapevine.scripts.runtime.patching import Method, before_clipping, patched
 from grapevine.scripts.runtime.recovery.inventory import Trained
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
-from grapevine.scripts.runtime.state.optimizer_state import read_optimizer, restore_optimizer
+from grapevine.scripts.runtime.state.optimizer_state import parameters_of, read_optimizer, restore_optimizer
 from grapevine.scripts.runtime.state.step_settings import StepSettings
 from grapevine.scripts.runtime.state.training_state import TrainingState, read_state, restore_state
 from grapevine.scripts.runtime.step_gradients.agreement import Agreement
@@ -88,7 +88,7 @@ class _Trained:
         Optimizers leave parameters without a gradient unchanged. GradScaler needs the gradients, but has already checked them by now.
         """
         if self.is_skipped:
-            self.hidden = [(each, each.grad) for each in _parameters(optimizer) if each.grad is not None]
+            self.hidden = [(each, each.grad) for each in parameters_of(optimizer) if each.grad is not None]
             for parameter, _ in self.hidden:
                 parameter.grad = None
         elif self.sum_settings is not None:
@@ -189,7 +189,7 @@ class Gradients:
 
     def accelerators(self) -> list[torch.device]:
         """Return the accelerators on which the script trains."""
-        return accelerators_of(parameter for optimizer in self._trained for parameter in _parameters(optimizer))
+        return accelerators_of(parameter for optimizer in self._trained for parameter in parameters_of(optimizer))
 
     @property
     def is_in_step(self) -> bool:
@@ -235,7 +235,7 @@ class Gradients:
     def trained(self) -> Trained:
         """What `state` covers, so that the inventory leaves it out."""
         optimizers = self.optimizers
-        parameters = [each for optimizer in optimizers for each in _parameters(optimizer)]
+        parameters = [each for optimizer in optimizers for each in parameters_of(optimizer)]
         buffers = (each.tensor for each in self._buffers.of(parameters, parameters))
         return Trained(optimizers, buffers=[each for each in buffers if each is not None])
 
@@ -285,7 +285,7 @@ class Gradients:
         restore_state(state, self.optimizers, list(self._scalers), self._buffers)
         if not skips:
             return
-        parameters = [parameter for optimizer in self.optimizers for parameter in _parameters(optimizer)]
+        parameters = [parameter for optimizer in self.optimizers for parameter in parameters_of(optimizer)]
         for parameter, own, wanted in zip(parameters, self._are_trained(), state["is_trained"], strict=True):
             if own != wanted:
                 parameter.requires_grad_(wanted)
@@ -309,7 +309,7 @@ class Gradients:
         for optimizer in self.optimizers:
             vector = self._trained[optimizer].vector
             trained = {*map(id, _trainable(optimizer) if vector is None else vector.parameters)}
-            found += [id(parameter) in trained for parameter in _parameters(optimizer)]
+            found += [id(parameter) in trained for parameter in parameters_of(optimizer)]
         return found
 
     # hooks
@@ -344,7 +344,7 @@ class Gradients:
 
     def _before_clipping(self, tensors: Sequence[Tensor]) -> None:
         used = {id(tensor) for tensor in tensors}
-        clipped = [o for o in self.optimizers if any(id(p) in used or id(p.grad) in used for p in _parameters(o))]
+        clipped = [o for o in self.optimizers if any(id(p) in used or id(p.grad) in used for p in parameters_of(o))]
         for optimizer in clipped:  # no reference to the others, for `forget_dropped`
             self._add_up_if_new(optimizer, self._trained[optimizer])
 
@@ -457,7 +457,7 @@ class Gradients:
 
     def _weigh_locally(self, optimizer: Optimizer, trained: _Trained, samples: float) -> None:
         """Scale the gradients and the loss of a shard to estimates for the global batch, without an all-reduce."""
-        parameters = [] if self.losses.is_idle else _parameters(optimizer)
+        parameters = [] if self.losses.is_idle else parameters_of(optimizer)
         computed = samples and samples + self._num_copies()
         printed, (factor, _, relative) = self.losses.take(computed, self._num_whole(), trained.number, parameters)
         self.whole_loss = printed
@@ -540,8 +540,8 @@ class Gradients:
         """Return the vector of this optimizer. Make a new one if its parameters have changed, for instance because some were frozen."""
         if trained.vector is None or not trained.vector.fits(parameters):
             self._watch(trained, parameters)
-            everything = [p for other in self.optimizers for p in _parameters(other)]
-            buffers = self._buffers.of(_parameters(optimizer), everything)
+            everything = [p for other in self.optimizers for p in parameters_of(other)]
+            buffers = self._buffers.of(parameters_of(optimizer), everything)
             trained.modules = [buffer.module() for buffer in buffers]
             buffers = buffers if self.sums_buffers else []
             means = MeanBuffers(buffers, self._buffers.changing, trained.vector.buffers if trained.vector else None)
@@ -577,10 +577,6 @@ def reason_to_refuse(optimizer: Optimizer) -> str | None:
     if isinstance(optimizer, LBFGS) and any(p.dtype in (torch.float64, torch.complex128) for p in parameters):
         return "LBFGS with float64 needs more precision than the float32 gradients that the peers exchange; use float32 or Adam"
     return None
-
-
-def _parameters(optimizer: Optimizer) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _trainable(optimizer: Optimizer) -> list[Tensor]:
