@@ -46,7 +46,7 @@ class FinalModel(ABC):
         interim: Interim | None = None,
     ) -> None:
         self._control, self._runner, self._partitions, self._ending = control, runner, partitions, ending
-        self._members, self._has_one_model, self._timeout = control.coordination.members, has_one_model, timeout
+        self._members, self.has_one_model, self._timeout = control.coordination.members, has_one_model, timeout
         self._events = asyncio.get_running_loop()
         self.means = MeanModel(control.peer, size, control.transport, self._read, timeout, self._excluded, interim)
         control.register(PREFIX, Handlers(self.means.receive, link_down=self.means.link_down))
@@ -102,7 +102,7 @@ class FinalModel(ABC):
             if source is not None:
                 await self._follow(self._members.held[source].member, round)
         elif is_due and self._leader(number, others) == self._control.peer and self._partitions.is_settled():
-            mean = await (self._copy(round) if self._has_one_model else self._average(others, round))
+            mean = await (self._copy(round) if self.has_one_model else self._average(others, round))
             await self._complete(None, mean)
             self._adopt(number, mean, await asyncio.to_thread(checksum, mean), None)
 
@@ -111,7 +111,7 @@ class FinalModel(ABC):
 
     async def _follow(self, source: Member, round: int) -> None:
         """Try to get the final model that a neighbour has."""
-        mean = await self._copy(round) if self._has_one_model else self.means.received
+        mean = await self._copy(round) if self.has_one_model else self.means.received
         self.means.received = None  # another all-reduce must not write to a vector that has been checked
         if mean is None or await asyncio.to_thread(checksum, mean) != source.loop.checksum:
             del mean

@@ -111,11 +111,6 @@ class TaskEnd(FinalModel):
         self._has_begun, self._is_missed, self._has_finished = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._complete_sites: set[int] = set()  # a later restart replaces their records
 
-    @property
-    def has_one_model(self) -> bool:
-        """Whether the run's model is one replica, and not the mean of all."""
-        return self._has_one_model
-
     # the result
 
     @property
@@ -235,7 +230,7 @@ class TaskEnd(FinalModel):
     async def current_model(self) -> tuple[Tensor, Outcome]:
         """Return the run's model during the training, followed by its integer buffers, and its description."""
         await self._drain()
-        if self._has_one_model:
+        if self.has_one_model:
             return await self._copy(0), self._outcome(is_early=True)
         others = self._peers().keys() - {self._control.peer}
         model, count = await self.means.gather(others, pack_integers(self._parts.replica.integers))
@@ -313,9 +308,9 @@ class TaskEnd(FinalModel):
 
     def _outcome(self, *, is_early: bool) -> Outcome:
         """Describe the model that this peer has just computed."""
-        count = len(self._peers()) if self._has_one_model else self.means.num_summands
+        count = len(self._peers()) if self.has_one_model else self.means.num_summands
         rounds, samples = self._runner.master.rounds, self._parts.algorithm.state.samples_clock
-        if not self._has_one_model:
+        if not self.has_one_model:
             rounds = max(rounds, *(each.loop.round for each in self._peers().values()))
             samples = max(samples, *(each.outcome.samples for each in self._peers().values()))
         loss = max(each.outcome.batch_loss for each in self._peers().values())

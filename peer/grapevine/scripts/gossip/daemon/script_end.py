@@ -103,7 +103,7 @@ class ScriptEnd(FinalModel):
         """
         loops = {**others, self._control.peer: self._own}
         ended = {j: each.steps for j, each in loops.items() if each.num_ended >= number and not each.is_skipping}
-        suspects = self._excluded() if self._has_one_model else set()  # the leader's model is then copied
+        suspects = self._excluded() if self.has_one_model else set()  # the leader's model is then copied
         if self.of_script is None or not ended:
             return min(loops.keys() - suspects or loops)
         least = max(ended.values()) - (LEAD + 1) * self._has_own_data  # the end of a site releases a waiting step
