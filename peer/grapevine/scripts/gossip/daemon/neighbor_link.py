@@ -20,7 +20,7 @@ class NeighborLink(ScriptLink):
     async def _request(self) -> Message | None:
         trainer, off_loop = self._trainer, self._peer.runner.off_loop
         while isinstance(request := await self._script.request(), MixGradient):
-            self._is_between_loops = self._is_notified = False
+            self.has_ended = self._is_notified = False
             await off_loop(partial(trainer.hand_over, request))
             self._peer.control.state_changed.set()
             while trainer.waiting:

@@ -63,6 +63,7 @@ class ScriptLink:
     Attributes:
         last: The script's latest report.
         share: The script's shard of each batch.
+        has_ended: Whether the script has left its training loop, and has not begun another one.
         is_state_needed: Whether a snapshot waits for the script's state even if its step takes long.
     """
 
@@ -80,7 +81,7 @@ class ScriptLink:
         self._saved.set()  # no request is open
         self.is_state_needed = False
         self._num_left = 0  # how many training loops the script has left
-        self._is_between_loops = self._is_notified = self._is_waiting = self._is_held = False
+        self.has_ended = self._is_notified = self._is_waiting = self._is_held = False
         has_one_model = isinstance(algorithm, RingAlgorithm)
         self.end = ScriptEnd(
             config,
@@ -108,10 +109,6 @@ class ScriptLink:
         return self.last.steps < self._trainer.steps or self._is_over
 
     @property
-    def has_ended(self) -> bool:
-        return self._is_between_loops
-
-    @property
     def round_seconds(self) -> float:
         """This site's expected compute time per round; 0 if all peers have the same data."""
         num_steps = self._peer.config.local_steps
@@ -132,9 +129,9 @@ class ScriptLink:
                 await self._show_mean(*report)
                 continue
             self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
-            self._is_between_loops = False
+            self.has_ended = False
             self._script.send(await (self._reply(report) if isinstance(report, StepsReport) else self._plan(report)))
-            self._trainer.is_computing, self._is_waiting = not self._is_between_loops, False
+            self._trainer.is_computing, self._is_waiting = not self.has_ended, False
         self._is_waiting = True
         return isinstance(report, Finish)
 
@@ -288,7 +285,7 @@ class ScriptLink:
         """Wait for the mean model, and give it to the script."""
         if self._is_stopped():
             return MixedModel()
-        self._num_left, self._is_between_loops = self._num_left + 1, True
+        self._num_left, self.has_ended = self._num_left + 1, True
         self._publish()
         while self.progress.mean < self._num_left:
             await self._changed.next()
@@ -340,10 +337,10 @@ class ScriptLink:
         An idle peer only follows the rounds of the others. It may end a round on its own only to deliver its script's final steps.
         """
         peer = self._peer
-        if self._is_between_loops and self._trainer.has_steps:
+        if self.has_ended and self._trainer.has_steps:
             return True
         is_passive = self._is_held or (self.is_skipping and peer.config.closing != "barrier")
-        if not (self._is_between_loops or self._is_over or is_passive):
+        if not (self.has_ended or self._is_over or is_passive):
             return False
         if peer.parts.algorithm.has_rounds:
             return peer.control.coordination.ahead >= 0
