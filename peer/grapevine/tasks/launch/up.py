@@ -6,7 +6,6 @@ The launcher has no task object. It asks a peer to evaluate and save (remote_rep
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import threading
 import time
@@ -56,8 +55,6 @@ from grapevine.training.evaluate import Cancelled
 from grapevine.training.loading import load_task_class
 from grapevine.transport.client import PeerClient
 from grapevine.wire.gossip_pb2 import STATE_TRAINING
-
-log = logging.getLogger("grapevine.run")
 
 T = TypeVar("T")
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
