@@ -44,6 +44,7 @@ def test_large_matrices_get_smaller_by_the_ratio() -> None:
     assert [rank_of(shape, 64) for shape in [(9000,), (10, 10), (16, 4096), (64, 48, 3, 3)]] == [None, None, 0, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rank", [0, 1, 4])
 def test_a_gradient_of_low_rank_arrives_whole(rank: int) -> None:
     gradient = torch.randn(SHAPE[0], rank) @ torch.randn(rank, SHAPE[1])

@@ -73,6 +73,7 @@ def test_the_table_ranks_the_contenders_by_their_final_loss() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_the_legend_has_each_contender_once(tmp_path: Path) -> None:
     draw(
         {scenario: {name: run(5.0) for name in CONTENDERS} for scenario in TITLES}, 100, path := tmp_path / "losses.svg"

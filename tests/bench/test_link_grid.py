@@ -12,8 +12,8 @@ pytestmark = pytest.mark.slow
     ("cell", "link"),
     [
         (Cell(4, "ring", 1.5, 0.5, "jitter", steps=30), 0.0),
-        (Cell(4, "base", 5, 500, steps=40), 0.6),
-        (Cell(4, "matcha", 0.3, 100, "changing", steps=30), 0.6),
+        pytest.param(Cell(4, "base", 5, 500, steps=40), 0.6, marks=pytest.mark.nightly),
+        pytest.param(Cell(4, "matcha", 0.3, 100, "changing", steps=30), 0.6, marks=pytest.mark.nightly),
     ],
     ids=str,
 )

@@ -11,6 +11,7 @@ import pytest
 PROGRAM = Path(__file__).parents[2] / "bench" / "round_cost.py"
 
 
+@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads the CPU clock of another process")
 def test_it_prints_the_cost_of_a_round() -> None:

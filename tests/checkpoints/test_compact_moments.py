@@ -12,6 +12,7 @@ from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.scripts.runtime.state.optimizer_state import read_optimizer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_script", [False, True])
 def test_adam_takes_one_byte_per_parameter_and_keeps_its_step_sizes(is_script: bool) -> None:
     weight = torch.nn.Parameter(torch.zeros(100, 200))

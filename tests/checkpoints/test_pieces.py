@@ -112,6 +112,7 @@ def test_a_disk_that_fills_up_during_a_write_costs_the_oldest_checkpoint(
     assert files_of(folder.path.parent, 0) == [newer, path]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 7, 4096])
 def test_a_snapshot_is_read_from_pieces_of_any_size_into_separate_tensors(size: int) -> None:
     data, reader = memoryview(as_bytes(large())), SnapshotReader()

@@ -95,6 +95,7 @@ def test_export_skips_the_final_weights_of_an_earlier_script(tmp_path: Path, dig
     assert newest_state(checkpoints_in([tmp_path]), Reporter(Console())) == exported
 
 
+@pytest.mark.slow
 def test_the_modules_in_a_config_map_have_the_same_path_in_each_pod(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

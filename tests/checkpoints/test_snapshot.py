@@ -81,6 +81,7 @@ def test_a_file_of_a_newer_version_is_refused() -> None:
         unpack(packed)
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(st.data())
 def test_damaged_bytes_raise_only_bad_snapshot(data: st.DataObject) -> None:

@@ -14,6 +14,7 @@ def test_all_dtypes_and_shapes_are_restored() -> None:
     assert digest_tree(unpack_tree(pack_tree(tree).numpy().tobytes())) == digest_tree(tree)
 
 
+@pytest.mark.slow
 def test_a_header_can_exceed_the_limit_of_safetensors() -> None:
     data, padding = pack_tree("text").numpy().tobytes()[8:], 10**8
     assert unpack_tree((len(data) + padding).to_bytes(8, "little") + data + b" " * padding) == "text"

@@ -54,6 +54,7 @@ def test_the_list_of_another_authority_is_an_error(grapevine: Grapevine) -> None
         find_keyring(Path("ca/peer-0"), None, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [

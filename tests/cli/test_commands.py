@@ -72,6 +72,7 @@ def test_plan_of_a_topology_that_changes_in_each_round(grapevine: Grapevine) -> 
     assert 0.5 < facts["contraction"] < 2 / 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "line"),
     [
@@ -247,6 +248,7 @@ def test_invalid_input_causes_one_sentence_and_an_exit_code(
     assert done.err.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_run_states_whether_its_batch_size_is_global_without_a_warning(grapevine: Grapevine) -> None:
     words = ["simulate", "--peers", "2", "--max-rounds", "2"]
     default, chosen = grapevine(*words), grapevine(*words, "--algorithm", "dpsgd")
@@ -256,6 +258,7 @@ def test_a_run_states_whether_its_batch_size_is_global_without_a_warning(grapevi
     assert "batches of 16 per peer" in chosen.out
 
 
+@pytest.mark.slow
 def test_errors_have_the_format_of_the_option_log_format(
     grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -312,6 +315,7 @@ def test_the_help_lists_all_commands_and_unknown_variables_are_errors(
     assert (wrong.code, "did you mean GRAPEVINE_TOPOLOGY" in wrong.err) == (2, True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["up", "simulate", "compare", "peer", "plan", "run", "join"])
 def test_the_help_fits_a_terminal_and_shows_every_option(
     grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch, command: str
@@ -353,6 +357,7 @@ def test_training_with_plain_sgd_does_not_import_the_compiler_of_torch() -> None
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.slow
 def test_commands_that_only_request_data_from_a_peer_do_not_import_torch() -> None:
     slow = "{'torch', 'scipy', 'networkx'}"
     program = f"import sys; from grapevine.cli import app, join, status, top; print(not {slow} & sys.modules.keys())"
@@ -369,6 +374,7 @@ def test_the_package_is_the_command_grapevine(name: str) -> None:
     assert done.stdout == f"grapevine {__version__}\n"
 
 
+@pytest.mark.slow
 def test_the_summary_shows_the_metrics_of_the_task(grapevine: Grapevine) -> None:
     done = grapevine("simulate", "--task", "tests.daemon.tasks:OwnMetric", "--peers", "2", "--max-rounds", "2")
     assert done.code == 0, done.err

@@ -24,6 +24,7 @@ from tests.transport.rig import KEYRING
 TASK = "tests.daemon.tasks:Normalized"
 
 
+@pytest.mark.slow
 def test_the_export_is_the_mean_of_all_peers_and_fits_the_model(tmp_path: Path) -> None:
     _, models = train(**settings(tmp_path, task=TASK))
     newest = files_of(tmp_path, 1)[-1]
@@ -56,6 +57,7 @@ class Adapted(Normalized):
         return {"adapter": torch.cat([each.flatten() for each in model.parameters() if each.requires_grad])}
 
 
+@pytest.mark.slow
 def test_checkpoints_and_the_export_of_an_adapter_have_no_frozen_weights(tmp_path: Path) -> None:
     task, console = f"{__name__}:Adapted", Console(record=True)
     _, models = train(**settings(tmp_path, task=task))
@@ -80,6 +82,7 @@ class KeepsTheBest(Normalized):
         return {"best": torch.tensor(self.best)}
 
 
+@pytest.mark.slow
 def test_an_evaluation_that_fails_in_the_export_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     task = f"{__name__}:KeepsTheBest"
     train(**settings(tmp_path, task=task))
@@ -89,6 +92,7 @@ def test_an_evaluation_that_fails_in_the_export_is_reported(tmp_path: Path, monk
         assert ("this kernel needs a GPU" in console.export_text()) != has_gpu
 
 
+@pytest.mark.slow
 def test_a_peer_with_only_old_checkpoints_is_not_in_the_mean(tmp_path: Path) -> None:
     _, models = train(**settings(tmp_path, task=TASK))
     for file in files_of(tmp_path, 1):
@@ -100,6 +104,7 @@ def test_a_peer_with_only_old_checkpoints_is_not_in_the_mean(tmp_path: Path) -> 
     torch.testing.assert_close(exported, torch.stack(models[::2]).mean(dim=0)[: exported.numel()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("faulty", "flag"), [(0, "quarantined"), (1, "quarantined"), (0, "behind")])
 def test_a_quarantined_or_old_model_is_not_in_the_mean(tmp_path: Path, faulty: int, flag: str) -> None:
     _, models = train(**settings(tmp_path, task=TASK))
@@ -120,6 +125,7 @@ def test_if_all_checkpoints_are_damaged_the_error_has_their_number(tmp_path: Pat
         export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True))
 
 
+@pytest.mark.slow
 async def test_the_export_of_running_peers_is_their_mean(tmp_path: Path) -> None:
     rig = Rig(config(task=TASK, peers=3, max_rounds=3), "grpc").build()
     running = [asyncio.create_task(peer.run(rig.address_book, linger=lambda: None)) for peer in rig.peers]

@@ -56,6 +56,7 @@ def run(grapevine: Grapevine, command: str) -> str:
     return done.out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", sorted(METHODS.keys() - {"async-sgd", "qg-dsgdm"}))
 def test_the_simulator_computes_a_plain_loop(grapevine: Grapevine, tmp_path: Path, algorithm: str) -> None:
     outer = NO_OUTER_STEP if "outer_lr" in METHODS[algorithm].model_fields else ""

@@ -113,6 +113,7 @@ def simulated(grapevine: Grapevine, *words: str) -> Any:
     return json.loads(Path("report.json").read_text())
 
 
+@pytest.mark.slow
 def test_options_come_from_all_sources_one_by_one(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("run.toml").write_text('task = "lab/job.py"\ntask_options = { hidden = 5, alpha = 0.1, fails = "never" }')
     monkeypatch.setenv("GRAPEVINE_TASK_OPTIONS", "hidden=6;alpha=0.2")
@@ -123,6 +124,7 @@ def test_options_come_from_all_sources_one_by_one(grapevine: Grapevine, monkeypa
     assert shapes == {"0.weight": (7, 2), "1.weight": (2, 7), "1.bias": (2,)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["up", "peer", "simulate", "compare"])
 def test_the_help_lists_the_options(command: str, grapevine: Grapevine) -> None:
     shown = grapevine(command, "--task", "lab/job.py", "--help").out
@@ -131,6 +133,7 @@ def test_the_help_lists_the_options(command: str, grapevine: Grapevine) -> None:
     assert "--hidden" not in grapevine(command, "--help").out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -150,6 +153,7 @@ def test_bad_input_is_explained(words: str, message: str, grapevine: Grapevine) 
     assert message in done.err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("addition", "message"),
     [
@@ -169,6 +173,7 @@ def test_mistakes_in_the_file_are_explained(addition: str, message: str, grapevi
     assert re.search(message.replace("LAST", str(JOB.count("\n") + 1)), done.err)
 
 
+@pytest.mark.slow
 def test_a_file_in_a_package_has_relative_imports(grapevine: Grapevine, job: Path) -> None:
     job.with_name("__init__.py").touch()
     job.write_text(JOB + "from . import job_data")
@@ -176,6 +181,7 @@ def test_a_file_in_a_package_has_relative_imports(grapevine: Grapevine, job: Pat
     sys.modules.pop("lab.job_data")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "place", ["model", "train_data", "loss", "sample", "step", "schedule", "evaluate", "saved_state"]
 )
@@ -216,6 +222,7 @@ def test_an_error_of_real_peers_has_its_position(words: str, grapevine: Grapevin
     assert re.search(FAULT, done.out + done.err)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("--config", "absent.toml"), ("--task", "absent.py")])
 def test_the_help_needs_no_valid_file(words: tuple[str, ...], grapevine: Grapevine) -> None:
     done = grapevine("up", *words, "--help")

@@ -65,6 +65,7 @@ def forget_module() -> None:
     load_topology.cache_clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -80,6 +81,7 @@ def test_the_classes_of_the_guide_train(grapevine: Grapevine, words: tuple[str, 
     assert Path("imported").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [Algorithm, GossipAlgorithm, Schedule])
 def test_the_examples_in_docstrings_train(grapevine: Grapevine, module: Path, base: type) -> None:
     code = textwrap.dedent(str(inspect.getdoc(base)).partition("::\n")[2])
@@ -88,6 +90,7 @@ def test_the_examples_in_docstrings_train(grapevine: Grapevine, module: Path, ba
     assert done.code == 0, done.err
 
 
+@pytest.mark.slow
 def test_plan_shows_plug_in_topologies(grapevine: Grapevine) -> None:
     static, varying = (
         json.loads(grapevine("plan", "--json", "--peers", "3", "--topology", name).out)
@@ -150,6 +153,7 @@ def test_a_file_does_not_hide_an_algorithm_from_join(grapevine: Grapevine, monke
     assert search.call_args.args[0]["algorithm"] == "mine:Periodic"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "value", "old", "new"),
     [
@@ -247,6 +251,7 @@ class Mine(Algorithm):
 """
 
 
+@pytest.mark.slow
 async def test_a_plug_in_may_keep_and_modify_received_vectors(module: Path) -> None:
     module.write_text(HEADER + TWO_EXCHANGES)  # noqa: ASYNC240
     await run_both(peer_config(algorithm="mine:Mine", closing="barrier", max_rounds=3, preset=PATIENT))
@@ -332,6 +337,7 @@ def test_a_script_cannot_use_a_plug_in_that_needs_gradients(module: Path) -> Non
         make_schedule(validated({"task": SCRIPT, "algorithm": "mine:Periodic"}))
 
 
+@pytest.mark.slow
 def test_checking_the_options_of_a_script_does_not_import_torch() -> None:
     code = (
         "import sys; from grapevine.options.scripts import read_options;"

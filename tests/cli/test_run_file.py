@@ -86,6 +86,7 @@ def test_a_task_of_slurm_starts_no_hosts(
     assert launched[0][0][1].addresses == ["localhost:7001"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "text", "sentence"),
     [

@@ -149,6 +149,7 @@ def test_a_refusal_has_a_reason(typed: dict[str, Any], sentence: str) -> None:
         read_options(typed).request(["127.0.0.1:7000"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [

@@ -107,6 +107,7 @@ def test_the_page_is_valid_and_has_no_external_references(written: list[Path]) -
     assert "@import" not in written[0].read_text()
 
 
+@pytest.mark.slow
 def test_the_labels_of_plots_are_text_elements(written: list[Path]) -> None:
     assert "dpsgd barrier" in next(path for path in written if path.name == "time-to-target.svg").read_text()
 
@@ -159,6 +160,7 @@ def test_plots_without_data_are_omitted(tmp_path: Path) -> None:
     assert "1 failed" in parsed(written[0]).text
 
 
+@pytest.mark.slow
 def test_null_losses_in_a_curve_are_ignored(tmp_path: Path) -> None:
     curve = [
         {"seconds": s, "rounds": s, "loss": loss, "consensus_distance": None, "samples": s}

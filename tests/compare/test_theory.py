@@ -44,7 +44,14 @@ def test_the_expected_speed_up_is_none_without_a_formula() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scenario", ["none", "one-4x", "hetero-1-to-4"])
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        pytest.param("none", marks=pytest.mark.nightly),
+        "one-4x",
+        pytest.param("hetero-1-to-4", marks=pytest.mark.nightly),
+    ],
+)
 def test_only_non_blocking_training_nearly_reaches_the_highest_throughput(scenario: str) -> None:
     shares = {}
     for closing in ("first", "barrier"):

@@ -73,6 +73,7 @@ def test_headline_table_and_plot_show_one_time(times: tuple[float, ...], text: s
     assert text in printed(runs)
 
 
+@pytest.mark.slow
 def test_the_baseline_is_plain_sgd_at_the_speed_of_the_fastest_peer(tmp_path: Path) -> None:
     options = {"peers": 2, "max_rounds": 5, "chunk_seconds": 10, "eval_every": 400}
     base = validated({**options, "straggler": ("1=2x",), "partition": "sorted", "topology": "star"})
@@ -89,6 +90,7 @@ def test_a_baseline_that_diverges_ends_without_a_limit() -> None:
     assert "lower --lr" in train_alone(config, simulated=True)["error"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "expected"),
     [

@@ -113,6 +113,7 @@ def stop_in_round(round: int, delays: Sequence[float], **values: Any) -> None:
         run_peers(run)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [
@@ -134,6 +135,7 @@ def test_a_stop_in_a_long_round_loses_no_finished_round(more: Mapping[str, objec
     torch.testing.assert_close(resumed, whole)
 
 
+@pytest.mark.slow
 def test_peers_that_are_stopped_a_round_apart_save_a_common_round(tmp_path: Path) -> None:
     _, whole = train(**settings(None, chunk_seconds=0.4))
     stop_in_round(2, [0.1, 0.1, 0.5], **settings(tmp_path, chunk_seconds=0.4))
@@ -142,6 +144,7 @@ def test_peers_that_are_stopped_a_round_apart_save_a_common_round(tmp_path: Path
     assert all(map(torch.equal, resumed, whole))
 
 
+@pytest.mark.slow
 def test_a_resumed_run_with_smaller_batches_continues_from_its_own_last_round(tmp_path: Path) -> None:
     """The second run has smaller batches than the first one. The name of a checkpoint contains the number of samples so far. If this number
     decreased in the second run, the third run would continue from an older checkpoint."""
@@ -181,6 +184,7 @@ def test_the_limit_of_rounds_counts_the_whole_run(algorithm: str, tmp_path: Path
     assert fourth.peers[0].runner.totals.rounds == 0
 
 
+@pytest.mark.slow
 def test_a_run_that_is_stopped_continues_in_the_same_round(tmp_path: Path) -> None:
     values = settings(tmp_path, closing="first", checkpoint_every=1000, max_rounds=None)
 
@@ -199,6 +203,7 @@ def test_a_run_that_is_stopped_continues_in_the_same_round(tmp_path: Path) -> No
     assert first_rounds(rig) == [max(stopped)] * 3
 
 
+@pytest.mark.slow
 def test_a_peer_that_has_lost_its_disk_receives_the_newest_checkpoint_of_another(tmp_path: Path) -> None:
     values = settings(tmp_path, algorithm="ring-all-reduce", optimizer="momentum")
     train(**values)
@@ -208,12 +213,14 @@ def test_a_peer_that_has_lost_its_disk_receives_the_newest_checkpoint_of_another
     assert all(torch.equal(models[0], model) for model in models)
 
 
+@pytest.mark.slow
 def test_a_cluster_continues_with_more_peers(tmp_path: Path) -> None:
     train(**settings(tmp_path, peers=2))
     rig, _ = train(**settings(tmp_path, max_rounds=ROUNDS + 2))
     assert first_rounds(rig) == [ROUNDS] * 3
 
 
+@pytest.mark.slow
 def test_a_truncated_checkpoint_is_skipped(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     values = settings(tmp_path, peers=2)
     train(**values)
@@ -261,6 +268,7 @@ def test_a_full_disk_does_not_end_training(
     assert not files_of(tmp_path, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small disk")
 def test_a_small_disk_keeps_the_newest_checkpoints(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=28k", "tmpfs", tmp_path], check=True)
@@ -275,6 +283,7 @@ def test_a_small_disk_keeps_the_newest_checkpoints(tmp_path: Path, caplog: pytes
     assert max(map(max, filter(None, found))) == ROUNDS
 
 
+@pytest.mark.slow
 def test_resume_never_keeps_the_old_checkpoints_in_another_folder(tmp_path: Path) -> None:
     values = settings(tmp_path, peers=2)
     train(**values)
@@ -284,6 +293,7 @@ def test_resume_never_keeps_the_old_checkpoints_in_another_folder(tmp_path: Path
     assert sorted(file.name for file in (tmp_path / "peer-1-old-1").glob("*.safetensors")) == old
 
 
+@pytest.mark.slow
 def test_checkpoints_that_not_all_peers_have_are_kept_and_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -300,6 +310,7 @@ def test_checkpoints_that_not_all_peers_have_are_kept_and_reported(
     assert f"they were moved to {aside}" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_run_can_start_from_a_checkpoint_of_another_run(tmp_path: Path) -> None:
     train(**settings(tmp_path, peers=2))
     file = files_of(tmp_path, 0)[-1]
@@ -309,6 +320,7 @@ def test_a_run_can_start_from_a_checkpoint_of_another_run(tmp_path: Path) -> Non
     assert torch.equal(models[0], models[2])
 
 
+@pytest.mark.slow
 def test_a_peer_without_checkpoints_begins_with_the_state_of_the_others(tmp_path: Path) -> None:
     train(**settings(tmp_path, algorithm="ring-all-reduce"))
     values = {"algorithm": "ring-all-reduce", "max_rounds": ROUNDS + 2}
@@ -317,6 +329,7 @@ def test_a_peer_without_checkpoints_begins_with_the_state_of_the_others(tmp_path
     assert torch.equal(models[0], models[1])
 
 
+@pytest.mark.slow
 def test_a_run_with_another_name_begins_anew_and_keeps_the_checkpoints(tmp_path: Path) -> None:
     train(**settings(tmp_path, peers=2))
     old = [file.name for file in files_of(tmp_path, 1)]
@@ -325,6 +338,7 @@ def test_a_run_with_another_name_begins_anew_and_keeps_the_checkpoints(tmp_path:
     assert sorted(file.name for file in (tmp_path / "peer-1-old-1").glob("*.safetensors")) == old
 
 
+@pytest.mark.slow
 def test_a_checkpoint_of_another_model_or_of_a_newer_version_is_refused(tmp_path: Path) -> None:
     train(**settings(tmp_path, peers=2))
     with pytest.raises(ConfigError, match=r"has a different model, of task tests.daemon.tasks:Linear"):

@@ -62,6 +62,7 @@ def log_of(peer: TaskPeer) -> str:
     return "\n".join(event.text for event in peer.monitor.events)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_page_of_every_peer_of_a_ring_shows_all_peers_and_the_straggler() -> None:
     chosen = config(peers=5, topology="ring", max_rounds=None, chunks=1, chunk_seconds=0.016, straggler=("2=8x",))
@@ -106,6 +107,7 @@ async def test_every_page_shows_the_peers_that_the_open_round_waits_for(
         assert rig.peers[3].runner.awaited_peers() == {}
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_page_shows_the_peers_that_wait_for_an_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     """With ring all-reduce, each peer waits for the parts of the sum that its neighbours send. After some rounds, no part arrives any
@@ -125,6 +127,7 @@ async def test_a_page_shows_the_peers_that_wait_for_an_exchange(monkeypatch: pyt
     assert all(peer.runner.awaited_peers() == {} for peer in rig.peers), "a cancelled round waits for no peer"
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_page_shows_that_a_peer_is_cut_off_and_that_it_is_back() -> None:
     """In the ring 0 - 1 - 2 - 3, peer 2 loses both its connections. Later it gets them back, and then it leaves. The page of peer 0 must
@@ -176,6 +179,7 @@ async def test_a_cut_link_is_reported_once_and_not_in_every_round(
     assert set(one.runner.totals.edges_lost) <= {"link_down", "suspect"}
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_link_that_never_existed_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     """The graph of neighbours changes every two rounds. Two peers that become neighbours later can't connect, as if a firewall separated
@@ -195,6 +199,7 @@ async def test_a_link_that_never_existed_is_reported_once(caplog: pytest.LogCapt
         assert messages.count(f"peer {i} has no link to peer {j}") == 1
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_peers_without_a_link_to_a_lost_peer_also_see_that_it_is_lost() -> None:
     """If someone pulls the network cable of peer 2, its neighbours 1 and 3 first miss a vector. Only long after that, they detect the
@@ -216,6 +221,7 @@ async def test_peers_without_a_link_to_a_lost_peer_also_see_that_it_is_lost() ->
         await until(lambda: all(rig.peers[i].monitor.membership(2) == "suspect" for i in (0, 4, 5)))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_page_shows_the_current_random_graph() -> None:
     options = {"peers": 6, "topology": "random-regular", "degree": 3, "random_graph_every": 2}

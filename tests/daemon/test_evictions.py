@@ -53,6 +53,7 @@ async def check_others_continue(rig: Rig, evicted: int) -> None:
         assert evicted not in each.invitation().empty_slots
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce", "shared-batch"])
 async def test_an_evicted_peer_ends_and_the_others_continue(algorithm: str) -> None:
     async with training(algorithm=algorithm) as (rig, runs):
@@ -63,6 +64,7 @@ async def test_an_evicted_peer_ends_and_the_others_continue(algorithm: str) -> N
         await check_others_continue(rig, 0)
 
 
+@pytest.mark.slow
 async def test_a_peer_stays_out_if_it_ignores_the_order_or_restarts() -> None:
     async with training(closing="barrier") as (rig, runs):
         rig.peers[0].control.evictions._on_own = lambda fatal: None
@@ -74,6 +76,7 @@ async def test_a_peer_stays_out_if_it_ignores_the_order_or_restarts() -> None:
             await TaskPeer(rig.config, 0, grpc_transport).run(rig.address_book)
 
 
+@pytest.mark.slow
 async def test_invalid_orders_are_refused() -> None:
     async with training(algorithm="sync-sgd", peers=3) as (rig, _):
         for peer, reason in ((0, "parameter server"), (7, "never joined")):

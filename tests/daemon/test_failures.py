@@ -74,6 +74,7 @@ async def test_a_peer_that_never_appears_is_named() -> None:
     assert "did not appear within 0.3 s" in fatal.message
 
 
+@pytest.mark.slow
 async def test_peers_may_start_in_any_order() -> None:
     rig = Rig(config(max_rounds=3), "grpc")
     summaries = await rig.run(delays=[0.6, 0.0, 0.9, 0.3])
@@ -116,12 +117,14 @@ async def test_too_many_nan_chunks_in_a_row_end_the_peer_with_the_reason() -> No
         assert torch.isfinite(peer.runner.master.params).all()
 
 
+@pytest.mark.slow
 async def test_a_task_that_fails_ends_the_peer_with_its_message() -> None:
     fatal = await fails(Rig(config(task="tests.daemon.tasks:Broken", max_rounds=50)))
     assert fatal.code is ExitCode.TASK
     assert "ArithmeticError: the flux capacitor is empty" in fatal.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha"])
 @in_virtual_time
 async def test_the_run_continues_without_a_killed_peer(algorithm: str) -> None:
@@ -144,6 +147,7 @@ async def test_the_run_continues_without_a_killed_peer(algorithm: str) -> None:
         assert rig.peers[i].runner.totals.lost_by_neighbor.keys() == {2}
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_barrier_does_not_wait_for_a_killed_peer_without_a_link() -> None:
     """Peer 2 of a ring of 6 is killed. Peers 0, 4 and 5 have no connection to it, so they can't detect this themselves. They must not wait
@@ -190,6 +194,7 @@ async def test_a_barrier_does_not_wait_for_peers_behind_two_cut_links() -> None:
     assert [s.edges_lost != {} for s in summaries] == [True, True, False, True, True, False]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_barrier_does_not_wait_for_peers_behind_two_that_left() -> None:
     """Peers 0 and 3 of a ring of 6 leave. The others form two halves without a connection. Each half must continue at once, although a
@@ -210,6 +215,7 @@ async def test_a_barrier_does_not_wait_for_peers_behind_two_that_left() -> None:
         assert summaries[i].rounds_by_reason == {"barrier": 30}
 
 
+@pytest.mark.slow
 async def test_a_failure_is_reported_even_if_the_last_round_is_just_over() -> None:
     rig = Rig(config(max_rounds=4))
     rig.build()
@@ -225,6 +231,7 @@ async def test_a_failure_is_reported_even_if_the_last_round_is_just_over() -> No
     assert (fatal.code, fatal.message) == (ExitCode.NONFINITE, "it is broken")
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_round_of_a_snapshot_identifies_its_model() -> None:
     """A snapshot is a copy of a peer's model with the number of its round. The test takes snapshots all the time, also in the middle of
@@ -250,6 +257,7 @@ async def test_the_round_of_a_snapshot_identifies_its_model() -> None:
     assert len(seen) > 5
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_ring_continues_without_a_killed_peer() -> None:
     rig = Rig(config(algorithm="ring-all-reduce", max_rounds=40, chunks=1, chunk_seconds=0.004))
@@ -272,6 +280,7 @@ async def test_a_ring_continues_without_a_killed_peer() -> None:
         assert s.samples_started == s.samples + s.samples_redone + s.samples_nonfinite + s.samples_abandoned
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_ring_waits_for_a_slow_peer_as_long_as_a_round_may_last(monkeypatch: pytest.MonkeyPatch) -> None:
     """With `--in-flight drain`, the slow peer 0 first finishes its chunk, while the others already exchange vectors. This takes longer than
@@ -319,6 +328,7 @@ async def test_a_stop_in_the_middle_of_a_round_is_clean(algorithm: str, closing:
         assert s.samples_abandoned <= 8 + 2
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_every_round_has_a_time_out_even_with_barrier() -> None:
     """The trainer of peer 0 pauses for 30 s. With a barrier, the others wait for it, but in each round for at most `round_timeout`.

@@ -15,6 +15,8 @@ from tests.daemon.rig import Rig, config
 from tests.daemon.test_cluster_monitor import page_of, running, until
 from tests.daemon.test_metrics import scrape
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True, slots=True)
 class WithCakes(PeerSummary):

@@ -82,6 +82,7 @@ def run_in_virtual_time(scene: Coroutine[Any, Any, None]) -> None:
     run_peers(main)
 
 
+@pytest.mark.slow
 def test_a_run_begins_without_a_machine_that_is_off_and_it_joins_later() -> None:
     async def scene() -> None:
         machines = Machines()
@@ -133,6 +134,7 @@ def test_with_checkpoints_min_peers_wait_and_name_the_absent_peer(
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_late_peer_names_the_neighbor_that_sends_no_model(caplog: pytest.LogCaptureFixture) -> None:
     async def scene() -> None:
         machines = Machines(peers=2, min_peers=1, chunk_seconds=50.0)
@@ -173,6 +175,7 @@ def patient_machines(**values: object) -> Machines:
     return machines
 
 
+@pytest.mark.slow
 def test_a_peer_waits_for_late_peers_and_does_not_count_that_time(caplog: pytest.LogCaptureFixture) -> None:
     async def scene() -> None:
         machines = patient_machines(peers=3, max_seconds=3.0)
@@ -191,6 +194,7 @@ def test_a_peer_waits_for_late_peers_and_does_not_count_that_time(caplog: pytest
     assert f"for peer 1 ({MemoryNetwork.address(1)}), peer 2 ({MemoryNetwork.address(2)}): no answer yet" in notices[0]
 
 
+@pytest.mark.slow
 def test_a_majority_that_forms_late_begins_without_the_others() -> None:
     async def scene() -> None:
         machines = patient_machines(peers=5)
@@ -205,6 +209,7 @@ def test_a_majority_that_forms_late_begins_without_the_others() -> None:
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_patient_peer_reports_strangers_rarely_and_gives_up_in_the_end(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,6 +242,7 @@ def test_both_peers_name_the_layer_that_differs(monkeypatch: pytest.MonkeyPatch)
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_an_empty_slot_returns_its_mixing_weight(monkeypatch: pytest.MonkeyPatch) -> None:
     """Four of five peers train for some rounds, and then only average their models. The weight of the missing fifth peer must go to the
     others. Otherwise the mean of the models would shrink."""
@@ -266,6 +272,7 @@ def _keep(models: dict[int, list[torch.Tensor]], peer: TaskPeer, report: RoundRe
     models.setdefault(report.round, []).append(peer.runner.master.params.clone())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slot", [0, 4], ids=["lowest", "highest"])
 def test_a_restarted_peer_may_have_another_address(slot: int) -> None:
     """Of two neighbours, the one with the lower id connects to the other one. So the peer with the highest id must send its new address to
@@ -289,6 +296,7 @@ def test_a_restarted_peer_may_have_another_address(slot: int) -> None:
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slot", [0, 4])
 def test_a_second_process_for_a_slot_stops_and_the_run_continues(slot: int, caplog: pytest.LogCaptureFixture) -> None:
     async def scene() -> None:
@@ -311,6 +319,7 @@ def test_a_second_process_for_a_slot_stops_and_the_run_continues(slot: int, capl
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_disconnected_process_stops_if_another_one_has_taken_its_slot() -> None:
     """The connections of peer 2 break, and a new process becomes peer 2. Then the old process can connect again. It must detect the new one
     and stop."""
@@ -342,6 +351,7 @@ def test_a_disconnected_process_stops_if_another_one_has_taken_its_slot() -> Non
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_only_the_machine_with_wrong_options_stops(caplog: pytest.LogCaptureFixture) -> None:
     async def scene() -> None:
         machines = Machines(peers=4, topology="complete", min_peers=3)
@@ -362,6 +372,7 @@ def test_only_the_machine_with_wrong_options_stops(caplog: pytest.LogCaptureFixt
         run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_restarted_peer_never_trains_beside_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     """With `--min-peers 1`, a peer may begin to train alone. Peer 1 starts while peer 0 trains. Peer 0 responds, but they can't connect
     yet. So peer 1 must wait, and must not begin with a separate model."""
@@ -401,6 +412,7 @@ def test_a_peer_waits_for_its_only_neighbor_if_another_machine_has_the_address()
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_new_process_waits_until_the_earlier_one_has_left() -> None:
     """A second process starts as peer 0 while the first one still runs. The neighbours are connected to the first one, so they refuse the
     second one at first."""

@@ -36,6 +36,7 @@ def all_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grapevine.checkpoints.snapshot.EXAMINED_BYTES", 0)
 
 
+@pytest.mark.slow
 def test_a_run_resumes_exactly_although_its_newest_checkpoint_is_damaged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -48,6 +49,7 @@ def test_a_run_resumes_exactly_although_its_newest_checkpoint_is_damaged(
     assert all(map(torch.equal, models, expected))
 
 
+@pytest.mark.slow
 def test_a_peer_whose_only_checkpoint_is_damaged_copies_that_of_another(tmp_path: Path) -> None:
     values = {**settings(tmp_path, peers=2, optimizer="adamw"), "chunk_seconds": 0.5}
     train(**values)
@@ -59,6 +61,7 @@ def test_a_peer_whose_only_checkpoint_is_damaged_copies_that_of_another(tmp_path
     assert "the checkpoint of peer 1" in rig.peers[0].resumed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chosen", [{}, {"checkpoint_every": 30.0}], ids=str)
 @in_virtual_time
 async def test_only_the_default_interval_follows_the_cost(
@@ -83,6 +86,7 @@ async def test_only_the_default_interval_follows_the_cost(
     assert vars(written)["event"]["stop_seconds"] == pytest.approx(0.25, abs=0.1)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_joiners_share_one_copy_or_wait_until_it_is_sent(tmp_path: Path) -> None:
     async with running(**OPTIONS | {"chunk_seconds": 5.0}, checkpoint=tmp_path) as cluster:
@@ -112,6 +116,7 @@ def _flip_bit(path: Path) -> None:
     path.write_bytes((data := path.read_bytes())[:-1] + bytes([data[-1] ^ 1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spoil", [_spoil_optimizer, _flip_bit])
 @in_virtual_time
 async def test_a_peer_copies_a_state_if_its_recent_checkpoint_is_unusable(

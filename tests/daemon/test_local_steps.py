@@ -66,6 +66,7 @@ def final_models(rig: Rig) -> Tensor:
     return torch.stack([peer.runner.master.params for peer in rig.peers])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "weighting"), [("momentum", "peers"), ("adam", "samples")])
 async def test_ring_all_reduce_is_the_mean_of_independently_trained_copies(optimizer: str, weighting: str) -> None:
     settings = config(
@@ -117,6 +118,7 @@ async def test_gossip_mixes_the_models_after_or_before_the_displacement(options:
     torch.testing.assert_close(final_models(rig), copies.params, rtol=2e-5, atol=2e-6)
 
 
+@pytest.mark.slow
 async def test_one_local_step_of_plain_sgd_is_a_step_with_the_mean_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
     """One local step changes the model by -lr times the mean gradient. So the models must be the same as without local steps, except for
     rounding."""

@@ -79,6 +79,7 @@ async def test_all_get_the_mean_and_a_link_carries_one_model_in_each_direction(t
     assert max(network.num_bytes.values()) < 1.01 * 4 * SIZE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize("hops", range(0, 18, 2))
 @in_virtual_time
@@ -103,6 +104,7 @@ async def test_a_peer_that_breaks_each_attempt_is_left_out() -> None:
     torch.testing.assert_close(mean, network.models[[0, 1, 3, 4]].mean(0))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_window_takes_one_round_trip_of_a_link_however_deep_the_tree_is() -> None:
     now, seconds = asyncio.get_running_loop().time, []
@@ -113,6 +115,7 @@ async def test_a_window_takes_one_round_trip_of_a_link_however_deep_the_tree_is(
     assert seconds[1] - seconds[0] == pytest.approx(2 * 2 * LATENCY, rel=0.05)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_slow_link_causes_no_timeout_and_no_long_queue_and_changes_no_bit() -> None:
     slow, fast = (Network("ring", 5, 3 * WINDOW * PIECE) for _ in range(2))

@@ -80,6 +80,7 @@ async def run_until(rig: Rig, condition: Callable[[Samples], bool]) -> None:
     assert {summary.stop_reason for summary in await running} >= {"asked: the test is over"}
 
 
+@pytest.mark.slow
 async def test_every_declared_metric_is_exported() -> None:
     rig = Rig(
         config(
@@ -171,6 +172,7 @@ async def test_the_parts_of_a_round_do_not_overlap_and_add_up_to_wall_time(optio
         assert page["grapevine_idle_ratio"][()] == pytest.approx(trained["idle",] / sum(trained.values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
 @in_virtual_time
 async def test_under_a_barrier_all_peers_wait_for_the_straggler(algorithm: str) -> None:
@@ -190,6 +192,7 @@ async def test_under_a_barrier_all_peers_wait_for_the_straggler(algorithm: str) 
     assert straggler["waiting",] < 0.25 * straggler["computing",]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_fastest_peer_closes_rounds_first_and_each_chunk_is_counted_once() -> None:
     rig = Rig(config(closing="first", max_rounds=16, chunk_seconds=0.003, straggler=("all=10x", "1=0.1x")))
@@ -213,6 +216,7 @@ async def test_the_fastest_peer_closes_rounds_first_and_each_chunk_is_counted_on
     assert scrape(rig.peers[0].metrics)["grapevine_chunks_total"]["carried",] > 0
 
 
+@pytest.mark.slow
 async def test_a_chunk_with_nan_gradients_is_dropped_and_counted() -> None:
     rig = Rig(config(task="tests.daemon.tasks:Poisoned", max_rounds=12))
     summaries = await rig.run()

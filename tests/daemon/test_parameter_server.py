@@ -55,6 +55,7 @@ async def test_every_worker_reports_a_dead_parameter_server(closing: str) -> Non
         assert "\n" not in fatal.message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"closing": "first"}, {"backup_workers": 1}], ids=str)
 @in_virtual_time
 async def test_the_run_continues_without_a_dead_worker(settings: dict[str, object]) -> None:
@@ -72,6 +73,7 @@ async def test_the_run_continues_without_a_dead_worker(settings: dict[str, objec
     assert set(server.edges_lost) <= {"link_down", "suspect", "left", "declined"}
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_backup_workers_in_the_daemon() -> None:
     """In each round, the slow worker finishes one of its two chunks, and its batch is too late."""
@@ -97,6 +99,7 @@ async def test_backup_workers_in_the_daemon() -> None:
     assert all(torch.equal(peer.runner.master.params, rig.peers[0].runner.master.params) for peer in rig.peers)
 
 
+@pytest.mark.slow
 async def test_one_worker_trains_the_same_model_as_in_the_simulator() -> None:
     settings = config(algorithm="async-sgd", peers=2, max_rounds=15, simulate_staleness=2)
     rig = Rig(settings)
@@ -109,6 +112,7 @@ async def test_one_worker_trains_the_same_model_as_in_the_simulator() -> None:
     assert worker.samples_started == worker.samples + worker.samples_abandoned
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_async_sgd_applies_every_gradient_once_also_if_a_worker_dies() -> None:
     slow = {"chunks": 1, "chunk_seconds": 0.004, "straggler": ("all=exp:1",)}

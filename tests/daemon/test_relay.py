@@ -35,6 +35,7 @@ def models(peers: Iterable[TaskPeer]) -> torch.Tensor:
     return torch.stack(found)
 
 
+@pytest.mark.slow
 def test_all_peers_train_the_same_model() -> None:
     """The peers do not finish at the same time. After its last batch, each peer still receives the remaining changes of all others."""
 

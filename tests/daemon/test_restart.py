@@ -66,8 +66,8 @@ class Restarts:
     [
         ("dpsgd", "first", True),
         ("dpsgd", "barrier", False),
-        ("ad-psgd", "none", True),
-        ("async-sgd", "none", True),
+        pytest.param("ad-psgd", "none", True, marks=pytest.mark.nightly),
+        pytest.param("async-sgd", "none", True, marks=pytest.mark.nightly),
     ],
 )
 async def test_a_restarted_peer_continues_with_the_state_of_a_neighbour(
@@ -102,6 +102,7 @@ async def test_a_restarted_peer_continues_with_the_state_of_a_neighbour(
     await run.stop(task)
 
 
+@pytest.mark.slow
 async def test_without_common_rounds_a_restarted_peer_does_not_repeat_its_data() -> None:
     run = Restarts(algorithm="ad-psgd")
     await run.end(RESTARTED, killed=False)
@@ -145,6 +146,7 @@ async def test_a_joining_peer_has_the_optimizer_and_the_algorithm_state_of_a_nei
     await run.stop(task)
 
 
+@pytest.mark.slow
 async def test_a_joining_peer_can_be_stopped_while_it_waits_for_a_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -174,6 +176,7 @@ async def test_a_peer_that_has_ended_its_training_refuses_a_snapshot_at_once() -
         assert await rig.peers[0].snapshots.next() is None
 
 
+@pytest.mark.slow
 async def test_a_joining_peer_keeps_its_checkpoints_of_a_later_state(tmp_path: Path) -> None:
     run = Restarts(algorithm="dpsgd", checkpoint=tmp_path, checkpoint_every=0.05)
     while not files_of(tmp_path, RESTARTED):

@@ -17,6 +17,8 @@ from tests.virtual.loop import VirtualLoop
 from tests.virtual.schedule import Schedule
 from tests.virtual.trainer import run_peers
 
+pytestmark = pytest.mark.slow
+
 
 def start(loop: VirtualLoop, topology: str = "ring") -> VirtualCluster:
     """Start three peers. A round takes 1 s, and a transfer on the edges of peer 0 takes 7.5 s, so it ends in its eighth round."""
@@ -30,7 +32,6 @@ def start(loop: VirtualLoop, topology: str = "ring") -> VirtualCluster:
     return cluster
 
 
-@pytest.mark.slow
 def test_slow_edges_show_their_rate_and_staleness_and_give_no_cause_for_an_alert() -> None:
     async def main(loop: VirtualLoop) -> None:
         cluster = start(loop)

@@ -72,8 +72,8 @@ def reports_of(cluster: VirtualCluster, peer: int) -> list[Any]:
     "options",
     [
         {"algorithm": "dpsgd"},
-        {"algorithm": "matcha", "wire_dtype": "bf16"},
-        {"algorithm": "choco-sgd"},
+        pytest.param({"algorithm": "matcha", "wire_dtype": "bf16"}, marks=pytest.mark.nightly),
+        pytest.param({"algorithm": "choco-sgd"}, marks=pytest.mark.nightly),
         pytest.param(
             {"peers": 8, "topology": "random-regular", "degree": 2, "random_graph_every": 1}, marks=pytest.mark.nightly
         ),
@@ -90,7 +90,12 @@ def test_a_slow_link_holds_up_no_peer(options: dict[str, Any]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
-    [{}, {"closing": "barrier", "peers": 5}, {"algorithm": "qg-dsgdm"}, {"algorithm": "ad-psgd"}],
+    [
+        {},
+        {"closing": "barrier", "peers": 5},
+        pytest.param({"algorithm": "qg-dsgdm"}, marks=pytest.mark.nightly),
+        pytest.param({"algorithm": "ad-psgd"}, marks=pytest.mark.nightly),
+    ],
     ids=["first", "barrier", "qg-dsgdm", "ad-psgd"],
 )
 def test_a_transfer_may_take_longer_than_the_timeout_for_a_silent_neighbor(options: dict[str, Any]) -> None:
@@ -102,7 +107,9 @@ def test_a_transfer_may_take_longer_than_the_timeout_for_a_silent_neighbor(optio
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"wire_dtype": "fp32"}], ids=["quantized", "fp32"])
+@pytest.mark.parametrize(
+    "options", [{}, pytest.param({"wire_dtype": "fp32"}, marks=pytest.mark.nightly)], ids=["quantized", "fp32"]
+)
 def test_slices_fill_the_link_and_continue_after_a_restart(options: dict[str, Any]) -> None:
     """A model takes ten steps. The restarted peer sends its whole model, and its neighbour a slice."""
     chosen = config(peers=2, task="tests.sim.test_slices:Flat", chunks=1, chunk_seconds=1.0, max_rounds=None, **options)
@@ -182,6 +189,7 @@ def test_the_peers_of_shared_batch_must_agree_on_quantization() -> None:
     assert chosen != default
 
 
+@pytest.mark.slow
 def test_a_plug_in_may_add_an_explicit_exchange_to_a_late_one() -> None:
     reports = reports_of(train(2, 30, algorithm=f"{__name__}:AlsoExplicit", peers=3), 0)
     assert len(reports) >= 8

@@ -86,6 +86,7 @@ def times_of(span: ReadableSpan) -> tuple[int, int]:
     return span.start_time, span.end_time
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "phases"), [("dpsgd", 1), ("ring-all-reduce", 1)])
 async def test_spans_are_nested_and_linked_to_those_of_the_neighbour(algorithm: str, phases: int) -> None:
     rig, found = await run_traced(algorithm=algorithm, closing="barrier")
@@ -123,6 +124,7 @@ async def test_spans_are_nested_and_linked_to_those_of_the_neighbour(algorithm: 
         assert len(with_name(mine, "mix")) == ROUNDS * mixed
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_spans_of_carried_exchanges_are_linked_and_exported_during_the_run() -> None:
     exporter = InMemorySpanExporter()
@@ -250,6 +252,7 @@ def test_a_missing_package_is_reported_in_one_sentence(grapevine: Grapevine, mon
     check_tracing(validated({}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("environment", "sentence"),
     [

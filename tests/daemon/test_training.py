@@ -18,6 +18,8 @@ from tests.daemon.rig import PATIENT, Rig, config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.virtual.trainer import in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 Array = NDArray[np.float64]
 
 
@@ -59,7 +61,6 @@ def mixing(settings: Config, round: int) -> Array:
     return matrix
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -100,7 +101,6 @@ async def test_ring_all_reduce_under_a_barrier_equals_sgd_with_a_large_batch(pee
     assert all(torch.equal(peer.runner.master.params, first) for peer in rig.peers), "bit-equal on all peers"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "dpsgd", "matcha", "noloco"])
 async def test_a_run_under_a_barrier_gives_the_same_model_over_memory_and_grpc(algorithm: str) -> None:
     models = []
@@ -129,7 +129,6 @@ RUNS: list[tuple[str, str, str, dict[str, object], set[str]]] = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "closing", "in_flight", "more", "reasons"), RUNS)
 @in_virtual_time
 async def test_every_sample_is_accounted_for_under_stragglers(

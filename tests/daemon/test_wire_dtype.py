@@ -101,6 +101,7 @@ async def test_peers_send_the_expected_number_of_bytes_over_grpc(algorithm: str,
     assert sum(peer.bytes_sent for peer in simulated.peers) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha", "ring-all-reduce"])
 def test_the_timing_task_simulates_the_right_number_of_bytes(algorithm: str) -> None:
     # An edge begins with the whole model only if that is small, and a ring cuts only a large one into parts.
@@ -154,6 +155,7 @@ def test_a_wrong_name_is_refused_by_the_config() -> None:
     assert validated({"wire_dtype": "top-k:0.10"}).wire_dtype == "top-k:0.1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "wire"), [("matcha", "int8"), ("dpsgd", "top-k:0.2")])
 async def test_no_edge_is_lost_if_rounds_are_cut_short_and_vectors_compressed(algorithm: str, wire: str) -> None:
     settings = config(

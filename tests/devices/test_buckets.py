@@ -29,7 +29,9 @@ def assert_as_alone(machine: Start, outputs: list[str], *words: str, tolerance: 
         assert not re.search("Traceback|has different", output), output
 
 
-@pytest.mark.parametrize(("words", "tolerance"), [(["overflow=9"], 2e-5), (["bfloat16"], 2e-2)])
+@pytest.mark.parametrize(
+    ("words", "tolerance"), [(["overflow=9"], 2e-5), pytest.param(["bfloat16"], 2e-2, marks=pytest.mark.nightly)]
+)
 def test_buckets_leave_during_the_backward_pass_with_few_synchronisations(
     words: list[str], tolerance: float, machine: Start
 ) -> None:

@@ -149,7 +149,9 @@ def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:
     assert all(re.search(f"memory per peer: .* on {device_type()}", output) for output in outputs), outputs
 
 
-@pytest.mark.parametrize(("options", "syncs"), [((), 6), (("--whole-batches",), 9)])
+@pytest.mark.parametrize(
+    ("options", "syncs"), [((), 6), pytest.param(("--whole-batches",), 9, marks=pytest.mark.nightly)]
+)
 def test_compress_copies_only_factors_and_gives_the_same_gradient_with_and_without_tf32(
     machine: Start, options: tuple[str, ...], syncs: int
 ) -> None:

@@ -47,11 +47,13 @@ def run(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(words, capture_output=True, text=True, timeout=150, check=False, cwd=ROOT)
 
 
+@pytest.mark.slow
 def test_the_compose_file_is_valid() -> None:
     done = run(sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec", str(COMPOSE))
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.slow
 def test_the_schema_check_finds_a_wrong_key(tmp_path: Path) -> None:
     wrong = tmp_path / "docker-compose.yml"
     wrong.write_text(COMPOSE.read_text().replace("stop_grace_period:", "stop_grace:"))

@@ -53,6 +53,7 @@ def check_best_model(output: str, folder: Path) -> None:
     assert float(best) == pytest.approx(0.55, abs=0.05)
 
 
+@pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_the_steps_without_containers(folder: Path) -> None:

@@ -62,6 +62,7 @@ def test_the_example_task_is_valid() -> None:
     Replica(names["Signs"]()).check()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_examples_for_training_loops_run(tmp_path: Path) -> None:

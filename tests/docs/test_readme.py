@@ -82,7 +82,7 @@ def test_the_example_of_an_own_model_has_at_most_15_lines() -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("page", [README, TASK_GUIDE], ids=["readme", "guide"])
+@pytest.mark.parametrize("page", [README, pytest.param(TASK_GUIDE, marks=pytest.mark.nightly)], ids=["readme", "guide"])
 def test_the_example_of_an_own_model_trains(page: str, folder: Path) -> None:
     (folder / "circle.py").write_text(block(page, "python", "class Circle"))
     done = start(". .venv/bin/activate\n" + block(page, "sh", "--task circle:Circle"), folder)
@@ -91,6 +91,7 @@ def test_the_example_of_an_own_model_trains(page: str, folder: Path) -> None:
     assert "target loss 0.1 reached" in output
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:

@@ -6,6 +6,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.conftest import Grapevine
 
 PAGE = Path(__file__).parents[2] / "docs/guides/non-blocking-dpsgd.md"
@@ -26,6 +28,7 @@ def test_each_line_of_the_pseudocode_links_to_its_function() -> None:
         assert name in functions_in(PAGE.parent / path), line
 
 
+@pytest.mark.slow
 def test_the_command_with_the_options_of_the_paper_runs(grapevine: Grapevine) -> None:
     (command,) = re.findall(r"^grapevine (.+)$", PAGE.read_text().replace("\\\n", ""), re.MULTILINE)
     done = grapevine(*command.split(), "--max-rounds", "3")

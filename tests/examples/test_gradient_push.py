@@ -62,6 +62,7 @@ def algorithms(simulation: Simulation) -> list[gradient_push.GradientPush]:
     return [cast(gradient_push.GradientPush, peer.algorithm) for peer in simulation.peers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["none", "message", "peer"])
 def test_the_simulator_follows_the_recursion(tmp_path: Path, fault: str) -> None:
     scenario = {"peer": "[[crash]]\npeer = 3\nat = 3.5", "message": "[network]\nlatency = '50ms'"}.get(fault, "")
@@ -94,6 +95,7 @@ def test_the_simulator_follows_the_recursion(tmp_path: Path, fault: str) -> None
     assert any(each.returned_weight.value for each in peers) is (fault != "none")
 
 
+@pytest.mark.slow
 def test_the_models_converge_to_the_unweighted_mean(tmp_path: Path) -> None:
     simulation = Simulation(settings(tmp_path, lr=1e-12, max_rounds=40, quarantine=False), exact=True)
     for number, each in enumerate(algorithms(simulation)):
@@ -102,6 +104,7 @@ def test_the_models_converge_to_the_unweighted_mean(tmp_path: Path) -> None:
     np.testing.assert_allclose(simulation.models().numpy(), 1.5, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_a_peer_without_in_neighbors_does_not_diverge(tmp_path: Path) -> None:
     ring = (np.eye(4) + np.roll(np.eye(4), 1, 0)) / 2
     run = settings(tmp_path, ring, "[[crash]]\npeer = 3\nat = 3.5", chunk_seconds=1, max_rounds=170)

@@ -46,11 +46,13 @@ def test_exact_diffusion_follows_the_recursion_of_the_paper(as_script: bool) -> 
     torch.testing.assert_close(train(plug_ins.ExactDiffusion, 10, as_script=as_script), x)
 
 
+@pytest.mark.slow
 def test_exact_diffusion_removes_the_bias_of_dpsgd() -> None:
     assert (train(plug_ins.ExactDiffusion, 100) - OPTIMA.mean(0)).abs().max() < 1e-4
     assert (train(DPSGD, 100) - OPTIMA.mean(0)).abs().max() > 0.1
 
 
+@pytest.mark.slow
 async def test_the_daemon_and_the_simulator_agree() -> None:
     algorithm, topology = "examples.plug_ins:ExactDiffusion", "examples.plug_ins:Barbell"
     await run_both(config(algorithm=algorithm, topology=topology, closing="barrier", max_rounds=4, preset=PATIENT))

@@ -55,6 +55,7 @@ def test_every_process_receives_every_message_once() -> None:
     assert network.sent[Data] == 7 * published
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link_goes_down", [True, False])
 def test_lost_parent_is_replaced_within_two_seconds(link_goes_down: bool) -> None:
     """A process receives the messages of another one from only one neighbour, its parent. Here, the connection to a parent fails.
@@ -76,6 +77,7 @@ def test_lost_parent_is_replaced_within_two_seconds(link_goes_down: bool) -> Non
             assert node.broadcast.counts[origin] >= counts[origin]
 
 
+@pytest.mark.slow
 def test_slow_link_is_avoided() -> None:
     network = ring()
     network.delays[frozenset((0, 1))] = 1.5

@@ -121,6 +121,7 @@ def test_a_script_does_not_give_with_an_old_learning_rate() -> None:
         assert rig.rule.is_behind == (rate < 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quantizes", [False, True])
 @pytest.mark.parametrize("seed", range(20))
 def test_late_overlapping_slices_replace_each_element_and_never_overshoot(seed: int, quantizes: bool) -> None:

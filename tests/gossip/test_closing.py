@@ -115,6 +115,7 @@ def test_the_adaptive_time_out_is_median_plus_mads_after_the_warm_up() -> None:
     assert policy.decide(view(), now=100 + 1.41) is CloseReason.DEADLINE
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 10**15)), max_size=60))
 def test_a_wrong_message_counts_at_most_for_the_window(messages: list[tuple[int, int]]) -> None:
     known, own_round = ClosedRounds(window=10), 5
@@ -137,6 +138,7 @@ def test_the_classification_of_closed_messages() -> None:
     assert known.furthest == 11
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 4), st.integers(0, 12), st.booleans()), max_size=80))
 def test_the_first_peer_is_the_one_whose_message_arrived_first(messages: list[tuple[int, int, bool]]) -> None:
     known, own_round, received = ClosedRounds(window=6), 0, list[tuple[int, int]]()

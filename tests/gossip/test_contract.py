@@ -104,6 +104,7 @@ def run_rounds(host: LockstepHost, rounds: int) -> None:
         host.run_round(k, zero_gradient)
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_consensus_is_a_fixed_point(algorithm: type[Algorithm]) -> None:
     start = params()[0].expand(N, D)
@@ -112,6 +113,7 @@ def test_consensus_is_a_fixed_point(algorithm: type[Algorithm]) -> None:
     assert torch.allclose(host.params, start, atol=1e-5)
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_mixing_keeps_the_mean_exactly_if_the_algorithm_declares_it(algorithm: type[Algorithm]) -> None:
     host = LockstepHost(algorithm, schedule_of(algorithm), params())
@@ -120,6 +122,7 @@ def test_mixing_keeps_the_mean_exactly_if_the_algorithm_declares_it(algorithm: t
     assert_mixed_only(host)
 
 
+@pytest.mark.slow
 @with_gradients_or_displacements
 @pytest.mark.parametrize("weighting", ["samples", "peers"])
 def test_from_equal_models_the_mean_moves_by_the_weighted_mean_gradient(
@@ -155,6 +158,7 @@ def test_from_equal_models_the_mean_moves_by_the_weighted_mean_gradient(
     assert is_in_hull(host.params, local_steps)
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_arrival_order_changes_no_bit(algorithm: type[Algorithm]) -> None:
     played = []
@@ -204,6 +208,7 @@ def test_models_do_not_oscillate_if_local_steps_almost_reach_the_minimum(name: s
     assert host.params.norm() < 1e-3
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_an_algorithm_tolerates_exactly_the_losses_that_it_declares(algorithm: type[Algorithm]) -> None:
     rng = random.Random(4)
@@ -259,6 +264,7 @@ def test_with_displacements_the_algorithm_uses_no_optimizer(algorithm: type[Algo
     assert {type(peer.state.samples_clock) for peer in host.peers} == {int}
 
 
+@pytest.mark.slow
 @with_gradients_or_displacements
 def test_a_round_without_finished_samples_only_mixes(algorithm: type[Algorithm], with_displacements: bool) -> None:
     def nothing(k: int, i: int, x: Tensor) -> tuple[Tensor, int]:
@@ -271,6 +277,7 @@ def test_a_round_without_finished_samples_only_mixes(algorithm: type[Algorithm],
     assert all(peer.state.optimizer.clock == [] for peer in host.peers)  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_exchanges_with_a_peer_that_sends_nan_are_dropped(algorithm: type[Algorithm]) -> None:
     """The gradient of peer 2 is NaN, and all others are 0. So the model of peer 2 is NaN after the first round, and no other peer may

@@ -195,6 +195,7 @@ def test_no_peer_waits_for_a_killed_one_although_only_its_neighbors_lost_a_link(
     assert cluster.closes_a_barrier(rest)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(st.randoms(use_true_random=False), st.booleans(), st.sets(st.integers(0, 11)))
 def test_in_any_order_of_messages_a_dead_peer_becomes_a_suspect_on_all_peers(
@@ -267,6 +268,7 @@ def test_peers_forward_all_closed_messages_only_if_the_policy_needs_them() -> No
         assert sender.closed == [(4, message) for message in forwarded]
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(st.tuples(st.integers(1, 5), st.integers(0, 8), st.sampled_from(["closed", "missed", "round", "left"])))
@@ -470,6 +472,7 @@ def test_a_barrier_never_stalls_while_the_graph_changes_and_a_peer_dies(
         assert has_progress, "the cluster is blocked"
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(st.integers(0, 10**6), st.integers(5, 100), st.integers(20, 200), st.integers(0, 40))
 def test_peers_do_not_wait_for_the_other_part_after_a_leaving_peer_has_exited(

@@ -64,6 +64,7 @@ def ring(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [SlowMo, DiLoCo])
 @pytest.mark.parametrize("gradients", [fixed, varying_gradient])
 def test_an_outer_step_without_momentum_and_with_learning_rate_1_equals_local_sgd(
@@ -234,6 +235,7 @@ def second_moments(alpha: float, gamma: float, n: int) -> float:
     return float(np.abs(np.linalg.eigvals(np.stack([x, cross + new_delta, new_delta]))).max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [2, 3, 8, 63])
 @pytest.mark.parametrize("alpha", [0.0, 0.5, 0.75, 0.9])
 def test_exactly_the_diverging_consensus_steps_of_noloco_are_refused(n: int, alpha: float) -> None:
@@ -256,6 +258,7 @@ def squared_distances(n: int, alpha: float, gamma: float, rounds: int) -> list[f
     return apart
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("alpha", "gamma", "n"), [(0.5, 1.0, 7), (0.7, 0.5, 8)])
 def test_noloco_converges_at_the_rate_of_the_second_moments(alpha: float, gamma: float, n: int) -> None:
     apart = squared_distances(n, alpha, gamma, 60)
@@ -264,6 +267,7 @@ def test_noloco_converges_at_the_rate_of_the_second_moments(alpha: float, gamma:
     assert apart[-1] < 1e-3 * apart[0]
 
 
+@pytest.mark.slow
 def test_noloco_diverges_earlier_with_an_odd_number_of_peers_and_is_refused() -> None:
     n, alpha = 5, 0.8
     most = 2 * (1 - alpha**2)
@@ -274,6 +278,7 @@ def test_noloco_diverges_earlier_with_an_odd_number_of_peers_and_is_refused() ->
     assert max(squared_distances(n, alpha, 0.6 * most, 100)[80:]) < 1e-3 * apart[0]
 
 
+@pytest.mark.slow
 def test_the_variance_between_peers_of_noloco_is_proportional_to_the_squared_learning_rate() -> None:
     """The paper proves this for the variance of the models after the outer steps (Kolehmainen et al. 2025)."""
 

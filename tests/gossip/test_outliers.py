@@ -131,6 +131,7 @@ COMBINATIONS: list[tuple[type[Algorithm], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "value"), [(0, 1e4), (6, 1e4)])
 @pytest.mark.parametrize(("algorithm", "wire"), COMBINATIONS, ids=[f"{a.name} {wire}" for a, wire in COMBINATIONS])
 def test_a_single_extreme_vector_does_not_change_the_other_models(

@@ -24,6 +24,7 @@ from tests.gossip.test_papers import LR, QUADRATICS, TARGETS, D, N, mixing_matri
 CURVATURE = torch.linspace(0.2, 1.0, 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["star", "random-regular"])
 def test_the_update_equals_that_of_the_paper(topology: str) -> None:
     """The test computes the formula of the paper in float64 and compares the models. Each peer averages with its neighbours, where the two
@@ -80,6 +81,7 @@ def worst_loss(algorithm: type[Algorithm]) -> float:
     return sum(worst[50:]) / 70
 
 
+@pytest.mark.slow
 def test_with_equal_data_the_worst_peer_is_better_than_that_of_dpsgd() -> None:
     assert worst_loss(ALDSGD) < 0.9 * worst_loss(DPSGD)
 

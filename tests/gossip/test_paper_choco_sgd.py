@@ -20,6 +20,8 @@ from tests.gossip.test_paper_qg_dsgdm import OPTIMUM
 from tests.gossip.test_papers import mixing_matrix, quadratic
 from tests.gossip.test_wire import decoded, spread
 
+pytestmark = pytest.mark.slow
+
 N, D = 8, 40
 TARGETS = params(7, N, D)
 
@@ -62,7 +64,6 @@ def stall(algorithm: type[Algorithm], wire: str, lr: float) -> float:
     return float((host.params - torch.tensor(OPTIMUM).float()).square().sum(1).mean().sqrt())
 
 
-@pytest.mark.slow
 def test_with_error_feedback_the_error_decreases_with_the_learning_rate() -> None:
     """With a smaller learning rate, the peers come nearer to the optimum. This must also be so with compression (theorem 4 of the
     paper)."""

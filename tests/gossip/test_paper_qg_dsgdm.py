@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 import torch
 from torch import Tensor
 
@@ -57,6 +58,7 @@ def test_the_update_equals_that_of_the_paper() -> None:
         np.testing.assert_allclose(host.params.numpy(), x, rtol=1e-3, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_with_different_data_it_is_better_than_local_momentum_and_faster_than_no_momentum() -> None:
     """Each peer has different data, so its gradients pull it away from the common optimum. If it has its own momentum beta, this pull is
     stronger by the factor 1/(1-beta). QG-DSGDm avoids this, because its momentum follows the averaged model."""

@@ -46,6 +46,7 @@ def mixing_matrix(schedule: Schedule, k: int) -> np.ndarray[tuple[int, int], np.
     return matrix
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "topology"), [(DPSGD, "exponential"), (Matcha, "ring")])
 @pytest.mark.parametrize("order", ["auto", "step-first", "mix-first"])
 def test_gossip_equals_the_matrix_recursion(algorithm: type[DPSGD] | type[Matcha], topology: str, order: str) -> None:
@@ -115,6 +116,7 @@ def test_topology_base_reaches_the_mean_after_one_period(n: int) -> None:
     assert torch.allclose(host.params, start.mean(0).expand(n, D), atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wire", "rounds"), [("fp16", 10), ("int8", 20), ("top-k:0.5", 60)])
 def test_all_formats_converge_on_a_changing_topology(wire: str, rounds: int) -> None:
     start = torch.randn(6, 40, generator=torch.Generator().manual_seed(1))

@@ -175,6 +175,7 @@ def model_of(round: int) -> Tensor:
     return torch.tensor([float(round)] * D + [0.0, 4.0] + [1.0, 1.0, 1.0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reported", "ends_after"), [(0, MAX_UNREPORTED + 3), (4, None), (4 * 10**6, 1)])
 def test_the_memory_of_a_worker_for_unreported_gradients_is_bounded(reported: int, ends_after: int | None) -> None:
     """A worker stores the sample counts of its gradients until the server reports that it has used them.

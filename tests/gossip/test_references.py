@@ -83,6 +83,7 @@ def drifted(size: int = D, kind: Format = ReferenceMixing, by: float = 0.002, n:
     return peers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_random_exchanges_keep_the_mean_and_converge_despite_faults(bits: int, seed: int) -> None:
     rng, edges = random.Random(seed), [(0, 1), (1, 2), (0, 2)]

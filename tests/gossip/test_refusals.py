@@ -60,6 +60,7 @@ def as_a_daemon(settings: Config) -> Parts:
     return assemble(settings, 0, notify=lambda event: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "options", "sentence"), REFUSED, ids=[f"{a} {o}" for a, o, _ in REFUSED])
 def test_invalid_combinations_are_refused_with_a_message(
     algorithm: str, options: dict[str, object], sentence: str
@@ -181,6 +182,7 @@ def test_the_recommended_algorithms_continue_without_any_lost_peer() -> None:
         assert not ALGORITHMS[name].has_parameter_server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_supported_combinations_start(algorithm: str) -> None:
     kind, own = ALGORITHMS[algorithm], METHODS[algorithm].model_fields

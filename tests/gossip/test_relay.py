@@ -95,6 +95,7 @@ def test_the_weight_of_a_change_depends_on_the_sum_of_the_speeds(speeds: list[fl
         assert relay.weight == pytest.approx(1 / (1 + OVERLAP * (total - 1)), rel=0.02)
 
 
+@pytest.mark.slow
 def test_late_changes_have_less_weight() -> None:
     cluster = Cluster([1.0] * 4, delay=4.0)
     cluster.run(200)
@@ -102,6 +103,7 @@ def test_late_changes_have_less_weight() -> None:
         assert relay.weight == pytest.approx(1 / (1 + OVERLAP * 5 * 3), rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_distant_process_does_not_reduce_the_steps_of_the_others() -> None:
     cluster = Cluster([1.0] * 5)
     cluster.delays[4] = 6.0

@@ -127,6 +127,7 @@ def test_damaged_messages_are_rejected_or_finite() -> None:
             assert torch.isfinite(target).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1_000_000_000, 3_000_000_000])
 def test_the_largest_message_of_a_large_model_fits_into_one_of_the_transport(size: int) -> None:
     positions = torch.arange(2 * relay_message.usual_count(size))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -110,6 +111,7 @@ def test_a_lost_member_keeps_its_slot_for_a_while_but_one_that_left_does_not() -
         assert peer.empty_slots(1.0 + SLOT_KEPT_SECONDS) == [2, 3]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(st.randoms(use_true_random=False), st.booleans())
 def test_all_peers_wait_for_a_restarted_peer_again(generator: random.Random, says_goodbye: bool) -> None:

@@ -179,6 +179,7 @@ class Simulation:
             assert len(set(host.state)) == len(host.state), "a contribution must not count twice"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_peers", [3, 5])
 @pytest.mark.parametrize("seed", range(7))
 def test_after_deaths_and_restarts_each_contribution_of_a_survivor_counts_once(num_peers: int, seed: int) -> None:

@@ -81,6 +81,7 @@ def test_the_table_in_the_docs_agrees_with_the_algorithms() -> None:
     assert documented == {name: algorithm.wire_dtypes for name, algorithm in ALGORITHMS.items()}
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_consensus_is_a_fixed_point(algorithm: type[Algorithm], wire: str) -> None:
     """If all models are equal, a round must not change a single bit of them, in spite of the rounding. The reason is that peers add only
@@ -91,6 +92,7 @@ def test_consensus_is_a_fixed_point(algorithm: type[Algorithm], wire: str) -> No
     assert torch.equal(host.params, start)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "wire"), [(a, wire) for a, wire in COMBINATIONS if a.keeps_mean])
 def test_rounding_and_lost_exchanges_do_not_change_the_mean(algorithm: type[Algorithm], wire: str) -> None:
     rng = random.Random(4)
@@ -117,6 +119,7 @@ def test_arrival_order_changes_no_bit(algorithm: type[Algorithm], wire: str) -> 
     assert torch.equal(played[0], played[1])
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_sample_counts_stay_exact(algorithm: type[Algorithm], wire: str) -> None:
     """Each peer has 1,000,003 samples. The formats bf16, fp16 and int8 can't represent this number, so it must not be rounded with the
@@ -169,6 +172,7 @@ def test_an_invalid_payload_in_a_ring_breaks_the_round(wire: str) -> None:
     assert broken.value.reason == "corrupt"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["fp32", "bf16", "fp16", "int8"])
 def test_large_shards_give_the_correct_sum_in_any_order_of_arrival(wire: str) -> None:
     n, d = 3, 4 * PIECE + 5
@@ -275,6 +279,7 @@ def test_random_vectors_converge_linearly_to_their_mean(
     assert torch.allclose(host.params.mean(0), mean, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "complete"])
 def test_twice_the_default_consensus_step_still_converges(topology: str) -> None:
     schedule = schedule_of(DPSGD, N, topology)
@@ -312,6 +317,7 @@ def replicas_agree(host: LockstepHost) -> bool:
     return all(torch.equal(a.own_replica, b.neighbor_replica) and a.stamp == b.stamp for a, b in pairs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "wire"), [(DPSGD, "top-k:0.1"), (Matcha, "int8"), (ChocoSGD, "int8")])
 def test_an_exchange_that_counted_on_one_end_only_resets_the_edge(algorithm: type[Algorithm], wire: str) -> None:
     """An exchange may count at one peer and be dropped at the other one. No protocol can exclude this (the two generals' problem). Here it
@@ -377,6 +383,7 @@ def test_a_random_payload_changes_nothing(algorithm: type[GossipAlgorithm], wire
     assert torch.equal(peer.state.params, before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["bf16", "int8"])
 def test_a_ring_finds_the_minimum_of_different_quadratics(wire: str) -> None:
     """At the minimum, the gradients of single peers are large, and only their sum is 0. So rounding errors have an effect even there. The

@@ -76,6 +76,7 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in folder.glob("*.safetensors")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new", [{"resume": "never"}, {"run": "second"}], ids=str)
 def test_a_new_start_happens_once_and_keeps_the_old_files(
     new: dict[str, str], tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -92,12 +93,14 @@ def test_a_new_start_happens_once_and_keeps_the_old_files(
     assert f"moved to {aside}, with a copy of the model file" in caplog.text
 
 
+@pytest.mark.slow
 def test_resume_never_starts_again_only_if_the_options_of_the_run_change(tmp_path: Path) -> None:
     train(options(tmp_path, resume="never"))
     assert first_round(train(options(tmp_path, resume="never", start_timeout=9))) >= 4
     assert first_round(train(options(tmp_path, resume="never", lr=0.0123))) == 0
 
 
+@pytest.mark.slow
 def test_a_rollback_happens_once_even_if_its_file_is_pruned(tmp_path: Path) -> None:
     train(options(tmp_path))
     file = files_of(tmp_path, 0)[0]
@@ -107,6 +110,7 @@ def test_a_rollback_happens_once_even_if_its_file_is_pruned(tmp_path: Path) -> N
     assert first_round(train(command)) >= round + 6
 
 
+@pytest.mark.slow
 def test_a_start_from_a_longer_run_is_repeated_until_it_has_a_checkpoint(tmp_path: Path) -> None:
     train(options(longer := tmp_path / "longer"), rounds=10)
     train(options(tmp_path))
@@ -118,6 +122,7 @@ def test_a_start_from_a_longer_run_is_repeated_until_it_has_a_checkpoint(tmp_pat
     assert first_round(train(command)) == round >= 10
 
 
+@pytest.mark.slow
 def test_the_end_counts_for_a_peer_that_was_down_but_not_for_the_next_training(tmp_path: Path) -> None:
     train(command := options(tmp_path, peers=3, resume="never"), range(3))
     Restarts(command, 2).note_end()
@@ -126,6 +131,7 @@ def test_the_end_counts_for_a_peer_that_was_down_but_not_for_the_next_training(t
     assert not Restarts(other, 0).has_ended()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "peers", "gone"),
     [("dpsgd", 3, 0), ("dpsgd", 3, 3), ("dpsgd", 2, 0), ("dpsgd", 2, 1), ("ring-all-reduce", 3, 2)],
@@ -156,6 +162,7 @@ def test_old_folders_are_bounded_but_keep_other_runs_and_the_longest_training(tm
     assert kept == {1, 2, 4, 5, *range(13 - KEPT_FOLDERS, 13)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resume", ["auto", "never"])
 def test_a_joining_host_follows_a_new_start(resume: str, tmp_path: Path) -> None:
     peer = train(options(tmp_path, resume=resume))[0]

@@ -112,6 +112,7 @@ def test_a_storm_of_changes_stays_within_the_budget() -> None:
     assert cluster.has_agreed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closing", ["first", "barrier"])
 def test_a_new_link_between_training_peers_costs_two_messages_each(closing: str) -> None:
     cluster = Timed(40, closing=closing)
@@ -137,6 +138,7 @@ def test_a_reconnect_delivers_the_changes_that_were_missed() -> None:
     assert cluster.has_agreed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_checksums_repair_lost_changes(seed: int) -> None:
     cluster, generator = Timed(12), random.Random(seed)

@@ -133,6 +133,7 @@ def test_in_a_complete_graph_no_record_is_forwarded() -> None:
     assert cluster.agreed(), "other peers forward the record past the broken link"
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(seed=st.integers(0, 10**6), refuses=st.sampled_from([0.0, 0.5, 0.9]))
 def test_the_newest_records_arrive_despite_full_queues_and_broken_links(seed: int, refuses: float) -> None:

@@ -26,6 +26,7 @@ def train(monitor: Monitor, values: list[float], delay: float = 0.0) -> tuple[in
     return epoch, best and best.round
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(50))
 def test_early_stopping_equals_counting_the_epochs_without_an_improvement(seed: int) -> None:
     rng = random.Random(seed)

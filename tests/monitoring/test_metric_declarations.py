@@ -18,6 +18,7 @@ ROOT = Path(__file__).parents[2]
 UNITS = {"seconds", "bytes", "ratio", "updates"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("metric", METRICS, ids=lambda metric: metric.name)
 def test_names_follow_the_conventions(metric: Metric) -> None:
     assert re.fullmatch(r"grapevine_[a-z_]+", metric.name)

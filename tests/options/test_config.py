@@ -145,6 +145,7 @@ def test_a_name_from_macos_is_equal_to_the_same_name_from_other_systems() -> Non
     assert validated({"run": "Ko\u0308ln"}) == validated({"run": "K\u00f6ln"})
 
 
+@pytest.mark.slow
 def test_the_largest_seed_works_everywhere(grapevine: Grapevine) -> None:
     for partition in ("iid", "dirichlet"):
         words = ("simulate", "--peers", "2", "--max-rounds", "1", "--partition", partition, "--seed", str(2**63 - 1))
@@ -175,6 +176,7 @@ def test_the_option_listen_needs_a_host_and_a_port(listen: str) -> None:
         validated({"listen": listen})
 
 
+@pytest.mark.slow
 def test_the_template_has_every_option_at_its_default(tmp_path: Path) -> None:
     values = tomllib.loads(template())
     assert Config.model_validate(values) == validated({})

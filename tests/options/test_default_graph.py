@@ -58,6 +58,7 @@ def test_the_plan_of_dpsgd_has_all_edges_and_nothing_of_matcha(grapevine: Grapev
     assert "--matchings: dpsgd does not have this option" in grapevine(*words, "--matchings", "random").err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "graph"),
     [
@@ -124,6 +125,7 @@ async def test_a_peer_without_checkpoints_adopts_the_graph_of_its_run(
     assert (slot and slot.config.topology) == ("ring" if adopts else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "graph"),
     [

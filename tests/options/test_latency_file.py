@@ -15,6 +15,7 @@ from grapevine.system.exit_codes import ConfigError
 EXPECTED = [[0, 0.02, 0.035], [0.02, 0, 0.015], [0.03, 0.015, 0]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [

@@ -145,6 +145,7 @@ def test_a_peer_warns_before_its_first_pass(monkeypatch: pytest.MonkeyPatch, cap
         assert ("3 peers need about" in caplog.text) == count
 
 
+@pytest.mark.slow
 def test_the_command_plan_shows_the_memory(grapevine: Grapevine) -> None:
     words = ["plan", "--peers", "4", "--parameters", "1e9", "--optimizer", "adamw", "--device", "cuda"]
     assert "with adamw, memory per peer: about 20 GB on cuda and " in grapevine(*words, "--topology", "base").out

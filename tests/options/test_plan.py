@@ -102,6 +102,7 @@ def test_the_file_of_init_gets_no_warning(tmp_path: Path) -> None:
     assert {("peers", "command line"), ("quarantine", "file"), ("lr", "task")} <= {*plan.sources}
 
 
+@pytest.mark.slow
 def test_a_command_prints_and_reports_its_plan(grapevine: Grapevine, tmp_path: Path) -> None:
     options = "--peers 2 --optimizer adam --partition sorted --max-rounds 1 --local-steps 2 --mix-moments --report"
     done = grapevine("simulate", *options.split(), str(file := tmp_path / "report.json"))
@@ -170,6 +171,7 @@ def accuracy(**options: Any) -> float:
     return float(simulate(typed(**options, batch_size=32, chunks=1, eval_every=1000))["test_accuracy"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "lr"), [("sgd", 0.7), ("momentum", 0.2), ("adam", 0.03)])
 @pytest.mark.parametrize(
     "options", [{"peers": 2}, {"peers": 4, "topology": "ring"}, {"peers": 2, "closing": "first"}, *OF_SCRIPTS], ids=str
@@ -178,6 +180,7 @@ def test_every_implicit_algorithm_trains_digits(options: dict[str, Any], optimiz
     assert accuracy(**options, task=f"{__name__}:PlainTask", optimizer=optimizer, lr=lr, max_rounds=25) > 0.75
 
 
+@pytest.mark.slow
 def test_a_ring_trains_a_deeper_model_with_momentum() -> None:
     """With relay, it would reach 47 %."""
     assert accuracy(peers=4, topology="ring", optimizer="momentum", lr=0.05, max_rounds=60) > 0.75

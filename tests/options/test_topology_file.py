@@ -63,6 +63,7 @@ def test_weighted_edges_of_networkx(file: Path, write: Any) -> None:
         mixing(file)
 
 
+@pytest.mark.slow
 def test_no_small_undirected_graph_is_ambiguous(file: Path) -> None:
     for graph in filter(nx.is_connected, map(nx.graph_atlas, range(3, 53))):
         expected = metropolis(Topology("", len(graph), tuple(sorted(graph.edges)))).weights

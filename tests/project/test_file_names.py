@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "peer" / "grapevine"
 #: A relative path of a module or, with a slash at its end, of a folder.
@@ -39,6 +41,7 @@ def wrong_names(path: Path, source: str) -> list[str]:
     )
 
 
+@pytest.mark.slow
 def test_comments_name_modules_by_a_path_that_exists() -> None:
     paths = [*(ROOT / "peer").rglob("*.py"), *(ROOT / "topology").rglob("*.py")]
     assert {

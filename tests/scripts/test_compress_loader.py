@@ -25,7 +25,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 SCRIPT = str(SCRIPTS / "wide_loader.py")
 
 
-@pytest.mark.parametrize(("option", "dtype"), [("--split=loader", "float32"), ("--whole-batches", "bfloat16")])
+@pytest.mark.parametrize(
+    ("option", "dtype"),
+    [("--split=loader", "float32"), pytest.param("--whole-batches", "bfloat16", marks=pytest.mark.nightly)],
+)
 def test_two_machines_keep_equal_weights(machine: Start, option: str, dtype: str) -> None:
     words = PATIENT, *RUN, option, "--join", free_address(), "--min-peers", "2", SCRIPT, dtype
     (first := machine(*words)).wait_until_member()

@@ -16,6 +16,8 @@ from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.state import training_state
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
 
+pytestmark = pytest.mark.slow
+
 Load = Callable[[], object]
 
 
@@ -36,7 +38,6 @@ def save_vector(model: nn.Module) -> Load:
     return lambda: copy_from_host(pairs_of(vector, [*model.buffers()]))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("save", [save_calls, save_batches, save_vector])
 @pytest.mark.parametrize(
     "saved", [torch.arange(3.0).expand(2, 3), torch.arange(6.0).view(2, 3)], ids=["expanded", "replaced"]

@@ -92,6 +92,7 @@ def test_an_undeclared_target_is_refused() -> None:
         pass
 
 
+@pytest.mark.slow
 @for_each()
 def test_the_guarantees_of_a_patch(owner: Any, name: str) -> None:
     before, original = stored(owner, name), getattr(owner, name)

@@ -7,6 +7,7 @@ import random
 import pytest
 import torch
 
+from tests.nightly import nightly_except
 from tests.shared_batch.cluster import BATCH, Cluster, gradient_of_rows
 
 SECONDS = 0.002
@@ -26,7 +27,7 @@ def check_model(cluster: Cluster, num_steps: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("exchange_seconds", [0.0, 0.002])
+@pytest.mark.parametrize("exchange_seconds", [pytest.param(0.0, marks=pytest.mark.nightly), 0.002])
 @pytest.mark.parametrize("paused", [0, 3])
 def test_a_pause_costs_only_the_work_of_the_paused_machine(paused: int, exchange_seconds: float) -> None:
     def duration(pause: float) -> float:
@@ -65,7 +66,7 @@ def test_a_much_slower_machine_does_not_take_over_the_rows_of_one_that_is_a_litt
 
 # With seed 136, a request crosses a repeated gradient. With 267, the others miss that the leader resigns.
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(20), 136, 267])
+@pytest.mark.parametrize("seed", nightly_except([*range(20), 136, 267], *range(4), 136, 267))
 def test_random_faults_do_not_change_the_model(seed: int) -> None:
     draw = random.Random(seed)
     count, latency = draw.randint(2, 5), draw.choice((1e-4, 1e-3, 0.02))

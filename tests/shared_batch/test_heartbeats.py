@@ -28,6 +28,7 @@ def longest_pause(cluster: Cluster, slots: tuple[int, ...], seconds: float) -> f
     return longest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [0, 2])
 def test_a_step_waits_for_a_costly_part(slow: int) -> None:
     cluster = scripts(3)
@@ -42,6 +43,7 @@ def test_a_step_waits_for_a_costly_part(slow: int) -> None:
     assert [len(machine.models) for machine in cluster.machines.values()] == [100] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange_seconds", [0.0, 0.01])
 @pytest.mark.parametrize("at", [2.0, 2.03, 2.06, 2.09])
 @pytest.mark.parametrize(("frozen", "healthy"), [(0, (1, 2)), (2, (0, 1))])
@@ -63,6 +65,7 @@ def test_a_new_leader_makes_its_first_step_with_the_other_machines() -> None:
     assert min(cluster.weights.values()) > 0.6 * BATCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [(0,), (2,), (0, 1), (1, 2)])
 def test_a_script_that_ends_early_only_leaves(ending: tuple[int, ...]) -> None:
     cluster = scripts(3)

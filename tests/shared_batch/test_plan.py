@@ -57,6 +57,7 @@ def train(duration: Callable[[int], float], seconds: float, num_all: int = 8) ->
     return sizes, num_steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", [0.001, 0.3, 10.0])
 def test_in_the_long_run_the_steps_are_hardly_slower_than_with_all_machines_or_one(exchange: float) -> None:
     """The exchange of a large model can take much longer than a step of one machine alone."""

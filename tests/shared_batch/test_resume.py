@@ -8,6 +8,8 @@ import torch
 from grapevine.shared_batch.messages import Origin
 from tests.shared_batch.cluster import BATCH, Cluster, Machine
 
+pytestmark = pytest.mark.slow
+
 
 def resume(machine: Machine, step: int) -> None:
     if step:

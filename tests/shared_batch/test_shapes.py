@@ -101,12 +101,14 @@ PLANNERS = pytest.mark.parametrize("planner", [of_batches, of_calls])
 SEEDS = pytest.mark.parametrize("seed", range(5))
 
 
+@pytest.mark.slow
 @PLANNERS
 @SEEDS
 def test_equal_machines_keep_their_parts_despite_noise(planner: Callable[[int], Planner], seed: int) -> None:
     assert len({*train(planner(256), [[0.01] * 4] * 200, seed)[10:]}) == 1
 
 
+@pytest.mark.slow
 @PLANNERS
 @SEEDS
 def test_parts_return_to_earlier_sizes_when_a_machine_is_slow_from_time_to_time(
@@ -118,6 +120,7 @@ def test_parts_return_to_earlier_sizes_when_a_machine_is_slow_from_time_to_time(
     assert len({*steps[10:]}) <= 4
 
 
+@pytest.mark.slow
 @PLANNERS
 @SEEDS
 def test_parts_with_a_fixed_cost_settle_after_few_sizes(planner: Callable[[int], Planner], seed: int) -> None:

@@ -12,6 +12,7 @@ from grapevine.shared_batch.leading.holds import MAX_HOLD_SECONDS
 from grapevine.shared_batch.messages import Join, Origin, Probe
 from grapevine.shared_batch.probing import NUM_PROBES
 from grapevine.shared_batch.rules import Rules
+from tests.nightly import nightly_except
 from tests.shared_batch.cluster import BATCH, Cluster
 from tests.shared_batch.test_steps import gradient_of
 
@@ -19,6 +20,7 @@ from tests.shared_batch.test_steps import gradient_of
 SECONDS, SIZE, RATE = 0.5 / BATCH, 25_000_000, 12.5e6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fastest", [0, 2])
 def test_the_fastest_machine_trains_alone_without_a_single_exchange(fastest: int) -> None:
     speeds = [SECONDS if slot == fastest else 2 * SECONDS for slot in range(4)]
@@ -72,7 +74,7 @@ def test_the_first_exchange_on_a_slow_link_has_8_bits(rate: float, wire: str) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(15))
+@pytest.mark.parametrize("seed", nightly_except(range(15), *range(4)))
 def test_after_random_faults_all_machines_end_with_the_same_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grapevine.shared_batch.probing.PROBE_ELEMENTS", 1 << 10)
     draw = random.Random(seed)

@@ -31,6 +31,7 @@ from grapevine.shared_batch.messages import (
 )
 from grapevine.shared_batch.rules import Rules, Stragglers
 from grapevine.shared_batch.steps import Steps
+from tests.nightly import nightly_except
 from tests.shared_batch.cluster import BATCH, Cluster
 
 SECONDS = 0.002
@@ -41,6 +42,7 @@ def gradient_of(step: int) -> Gradient:
     return Gradient(step, Contribution("model", 1.0, 1, True, ""), 0.1, 1.0, 0, 3, torch.ones(3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_machines", [1, 2, 4, 8])
 def test_equal_machines_make_the_same_steps_in_a_fraction_of_the_time(num_machines: int) -> None:
     cluster = Cluster([SECONDS] * num_machines, num_steps=100)
@@ -51,6 +53,7 @@ def test_equal_machines_make_the_same_steps_in_a_fraction_of_the_time(num_machin
     assert cluster.now < 1.1 * 100 * BATCH * SECONDS / num_machines + 0.1
 
 
+@pytest.mark.slow
 def test_a_machine_ten_times_slower_gets_a_smaller_part() -> None:
     cluster = Cluster([SECONDS, SECONDS, SECONDS, 10 * SECONDS], num_steps=200)
     cluster.run(until=60)
@@ -63,7 +66,7 @@ def test_a_machine_ten_times_slower_gets_a_smaller_part() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", [0, 7], ids=["leader", "follower"])
-@pytest.mark.parametrize("factor", [2, 4, 6, 8, 12, 16, 24])
+@pytest.mark.parametrize("factor", nightly_except([2, 4, 6, 8, 12, 16, 24], 2, 8, 24))
 def test_a_slow_machine_does_not_make_the_steps_longer_than_they_are_without_it(slow: int, factor: int) -> None:
     """With 17 machines, a part has only a few samples, so one more makes a difference."""
     speeds = [0.01] * 17
@@ -211,6 +214,7 @@ def test_the_others_continue_without_a_killed_machine(killed: int) -> None:
     assert [machine.step for machine in cluster.machines.values() if not machine.is_dead] == [300] * 3
 
 
+@pytest.mark.slow
 def test_a_machine_that_joins_late_makes_the_same_steps() -> None:
     cluster = Cluster([SECONDS] * 3, num_steps=300)
     cluster.run(until=2)
@@ -224,7 +228,13 @@ def test_a_machine_that_joins_late_makes_the_same_steps() -> None:
 
 # Each rule for stragglers gets small and large vectors, and machines that start together and one after the other.
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "stragglers"), [(seed, get_args(Stragglers)[seed // 4]) for seed in range(12)])
+@pytest.mark.parametrize(
+    ("seed", "stragglers"),
+    [
+        pytest.param(seed, get_args(Stragglers)[seed // 4], marks=[pytest.mark.nightly] if seed % 4 else [])
+        for seed in range(12)
+    ],
+)
 def test_random_faults(seed: int, stragglers: Stragglers) -> None:
     """Whatever fails, all machines that train have the same model before each step, and the training ends."""
     exchange_seconds = 0.01 * (seed // 2 % 2)
@@ -508,7 +518,9 @@ def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: f
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("slow", [0.03, 0.045, 0.1])
+@pytest.mark.parametrize(
+    "slow", [pytest.param(0.03, marks=pytest.mark.nightly), 0.045, pytest.param(0.1, marks=pytest.mark.nightly)]
+)
 def test_a_machine_that_is_too_slow_for_one_sample_does_not_stop_the_others_again_and_again(slow: float) -> None:
     cluster = Cluster([0.001] * 3 + [slow], num_steps=1500)
     cluster.copy_seconds = 0.5
@@ -535,6 +547,7 @@ def test_a_process_that_rests_because_of_short_steps_takes_part_when_they_are_lo
         assert (num_woken, 1 in leader.roster.peers) == (1, takes_part)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [2, 4, 10])
 def test_a_machine_that_becomes_slower_soon_gets_a_smaller_part(factor: int) -> None:
     cluster = Cluster([SECONDS] * 2, num_steps=200)
@@ -545,6 +558,7 @@ def test_a_machine_that_becomes_slower_soon_gets_a_smaller_part(factor: int) -> 
     assert 200 * BATCH - sum(cluster.weights.values()) <= 3 * BATCH
 
 
+@pytest.mark.slow
 def test_a_script_that_is_too_slow_for_one_sample_loses_no_samples_and_returns_when_it_is_faster() -> None:
     cluster = Cluster([SECONDS, 100 * SECONDS], num_steps=1200)
     cluster.run(until=70)
@@ -597,6 +611,7 @@ def test_no_gradient_is_dropped_because_another_machine_has_become_faster(factor
     assert sum(cluster.weights.values()) == 100 * BATCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [30, 100])
 def test_a_machine_that_is_dropped_before_it_has_finished_its_part_is_not_given_the_same_one_for_ever(
     factor: int,

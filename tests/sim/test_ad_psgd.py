@@ -38,6 +38,7 @@ def test_averaging_keeps_the_mean_and_the_models_converge_to_it(topology: str, p
     assert all(peer.round == 40 for peer in run.peers)
 
 
+@pytest.mark.slow
 def test_cuts_and_pauses_do_not_change_the_mean(tmp_path: Path) -> None:
     """Connections break in the middle of exchanges. Each exchange must count at both peers or at neither, because otherwise the mean would
     change."""

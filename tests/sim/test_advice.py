@@ -23,6 +23,7 @@ def timed(folder: Path, network: str, **options: Any) -> dict[str, Any]:
     return simulate(config(**base | options, scenario=str(scenario)), num_parameters=250_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("network", "options", "rounds", "ending"),
     [
@@ -53,6 +54,7 @@ def test_the_summary_is_silent_about_a_fast_link(tmp_path: Path) -> None:
     assert advice(report) == []
 
 
+@pytest.mark.slow
 def test_the_suggested_rate_follows_the_batches_that_the_peers_have_computed() -> None:
     equal, uneven = (simulate(config(max_rounds=8, straggler=each)) for each in ((), ("0=4x", "1=4x")))
     assert advice(equal)[0].endswith("try 2 times that rate")
@@ -60,12 +62,14 @@ def test_the_suggested_rate_follows_the_batches_that_the_peers_have_computed() -
     assert advice(equal | {"error": "the loss is NaN"}) == []
 
 
+@pytest.mark.slow
 def test_non_iid_data_get_a_suggested_rate_only_with_the_drift_correction() -> None:
     on, off = (advice(simulate(config(max_rounds=3, partition="own", correct_drift=each))) for each in (True, False))
     assert on[0].endswith("try 2 times that rate")
     assert not off
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "dpsgd"])
 def test_a_batch_of_four_times_the_size_sends_a_quarter_for_the_same_samples(algorithm: str) -> None:
     small, large = (simulate(config(algorithm=algorithm, batch_size=size, max_rounds=64 // size)) for size in (8, 32))

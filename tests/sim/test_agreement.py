@@ -21,6 +21,8 @@ from grapevine.sim.simulator import Simulation
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import PATIENT, Rig, config
 
+pytestmark = pytest.mark.slow
+
 
 async def run_both(settings: Config) -> tuple[Tensor, list[PeerSummary]]:
     """Run the daemon and the simulator, and check that models and statistics are equal. Return the models [n, d] and the summaries of the
@@ -46,7 +48,6 @@ async def test_a_loss_that_depends_on_the_split_has_the_same_bits_as_in_the_daem
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [name for name, kind in ALGORITHMS.items() if kind.has_rounds])
 async def test_every_algorithm_ends_with_the_same_bits_as_the_daemon(algorithm: str) -> None:
     """Here, most options differ from their defaults. The other tests use the default optimizer, weighting and data."""
@@ -58,7 +59,6 @@ async def test_every_algorithm_ends_with_the_same_bits_as_the_daemon(algorithm: 
     await run_both(config(algorithm=algorithm, closing="barrier", **optimizer, **data, **slow, **small))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -76,7 +76,6 @@ async def test_buffers_and_every_format_end_with_the_same_bits_as_the_daemon(opt
     assert all(not summary.edges_lost for summary in real)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -100,7 +99,6 @@ class _Diverged(DPSGD):
         return super().round(plan)
 
 
-@pytest.mark.slow
 async def test_both_refuse_the_vectors_of_a_peer_whose_model_diverged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

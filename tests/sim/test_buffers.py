@@ -9,6 +9,8 @@ from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
 from tests.training.chunks.split_tasks import Plain
 
+pytestmark = pytest.mark.slow
+
 
 class Spectral(Plain):
     def layer(self) -> nn.Module:

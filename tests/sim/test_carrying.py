@@ -25,6 +25,7 @@ from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import config
+from tests.nightly import nightly_except
 from tests.virtual.trainer import SwitchableTask
 
 #: Each round has one exchange with each neighbour, of the whole model.
@@ -92,6 +93,7 @@ def random_delays(seed: int) -> Callable[[int, int], float]:
     return draw if seed % 2 else cache(draw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", ["fp32", "fp16"])
 def test_a_late_exchange_adds_half_the_weighted_difference_of_the_sent_models(wire_dtype: str) -> None:
     run = SlowEdges(one_slow_edge, peers=3, max_rounds=5, wire_dtype=wire_dtype, **MIX_FIRST)
@@ -102,6 +104,7 @@ def test_a_late_exchange_adds_half_the_weighted_difference_of_the_sent_models(wi
     assert (run.staleness(0, 1), run.staleness(0, 2)) == ([4], [0] * 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "matcha", "choco-sgd"])
 def test_fast_links_give_the_models_of_the_barrier(algorithm: str) -> None:
     first, barrier = (SlowEdges(lambda i, j: 0.01, algorithm=algorithm, closing=each) for each in ("first", "barrier"))
@@ -109,7 +112,10 @@ def test_fast_links_give_the_models_of_the_barrier(algorithm: str) -> None:
     assert first.num_buffers == (1 if algorithm == "matcha" else 2), "one for each neighbour of a round, and no copy"
 
 
-@pytest.mark.parametrize("algorithm", ["dpsgd", "matcha", "choco-sgd"])
+@pytest.mark.parametrize(
+    "algorithm",
+    ["dpsgd", pytest.param("matcha", marks=pytest.mark.nightly), pytest.param("choco-sgd", marks=pytest.mark.nightly)],
+)
 @pytest.mark.slow
 def test_each_edge_runs_at_its_own_rate(algorithm: str) -> None:
     run = SlowEdges(
@@ -123,6 +129,7 @@ def test_each_edge_runs_at_its_own_rate(algorithm: str) -> None:
     assert set(run.staleness(1, 2)) == {0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "choco-sgd"])
 def test_an_edge_is_on_time_again_after_its_link_recovers(algorithm: str) -> None:
     delays = iter([2.5, 3.5] * 2)
@@ -148,7 +155,11 @@ CLUSTERS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(k, marks=pytest.mark.nightly) for k in (1, 2, 3))])
-@pytest.mark.parametrize("options", CLUSTERS, ids=lambda options: "-".join(map(str, options.values())))
+@pytest.mark.parametrize(
+    "options",
+    nightly_except(CLUSTERS, CLUSTERS[0], CLUSTERS[7]),
+    ids=lambda options: "-".join(map(str, options.values())),
+)
 def test_random_delays_keep_the_mean_and_reach_consensus(options: dict[str, Any], seed: int) -> None:
     run = SlowEdges(random_delays(seed), **{"peers": 8, "max_rounds": 80, "seed": seed, **options})
     assert any(staleness for reports in run.reports for report in reports for staleness in report.mixed.values())
@@ -166,12 +177,14 @@ def test_full_weights_diverge_where_late_weights_converge(monkeypatch: pytest.Mo
     assert SlowEdges(lambda i, j: 9.5, **options).distance_left() > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [0, 1, 3])
 def test_a_peer_waits_at_the_maximum_staleness(limit: int) -> None:
     run = SlowEdges(lambda i, j: 100.0, peers=2, max_rounds=12, max_staleness=limit, **MIX_FIRST)
     assert run.staleness(0, 1) == [limit] * (12 // (limit + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"max_rounds": 3}, {"max_rounds": None, "max_samples": 6}])
 def test_the_last_round_waits_for_its_exchanges(limit: dict[str, Any]) -> None:
     assert SlowEdges(lambda i, j: 50.0, peers=2, **limit, **MIX_FIRST).staleness(0, 1) == [2]
@@ -179,17 +192,20 @@ def test_the_last_round_waits_for_its_exchanges(limit: dict[str, Any]) -> None:
     assert [(reports[-1].num_received > 0, reports[-1].is_carrying) for reports in run.reports] == [(True, False)] * 2
 
 
+@pytest.mark.slow
 def test_an_exchange_without_progress_is_dropped() -> None:
     run = SlowEdges(lambda i, j: math.inf if (i, j) == (0, 1) else 0.001, peers=3, max_rounds=30)
     assert "deadline" in {report.lost.get(1 - i) for i in (0, 1) for report in run.reports[i][:25]}
     assert run.reports[0][29].timing.began < 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["qg-dsgdm", "examples.plug_ins:ExactDiffusion"])
 def test_algorithms_with_their_own_state_wait_for_their_exchanges(algorithm: str) -> None:
     assert SlowEdges(one_slow_edge, algorithm=algorithm, peers=2).staleness(0, 1) == [0] * 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "carries", "heals"), [("Stateless", True, True), ("LazyState", False, False), ("Declared", True, False)]
 )
@@ -201,6 +217,7 @@ def test_a_plug_in_with_state_gets_only_what_it_declares(name: str, carries: boo
             SlowEdges(one_slow_edge, algorithm=f"{__name__}:{name}", max_staleness=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delays", "is_late"), [([0.3] + [0.001] * 19, False), ([0.3], True)])
 def test_rounds_wait_for_jitter_but_not_for_a_lasting_delay(delays: list[float], is_late: bool) -> None:
     seconds = itertools.cycle(delays)
@@ -233,6 +250,7 @@ def test_late_weights_are_stable_on_dense_bipartite_graphs(graph: networkx.Graph
     assert x.std() < 0.01
 
 
+@pytest.mark.slow
 def test_with_keeps_in_step_only_a_slow_link_makes_exchanges_late(monkeypatch: pytest.MonkeyPatch) -> None:
     def staleness() -> list[int]:
         run = SlowEdges(lambda i, j: 0.001, peers=2, max_rounds=20, straggler=("1=1.5x",), **MIX_FIRST)

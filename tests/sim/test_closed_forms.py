@@ -66,6 +66,7 @@ def speed_up(scenario: str, straggler: str, rounds: int, in_flight: str = "redo"
     return rates[0] / rates[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
 def test_one_peer_three_times_slower_with_redo(no_network: str, algorithm: str) -> None:
     """One peer is k = 3 times slower. At the end of a round, it loses the chunk that it computes, and starts it again in the next round. So
@@ -74,6 +75,7 @@ def test_one_peer_three_times_slower_with_redo(no_network: str, algorithm: str) 
     assert speed_up(no_network, "0=3x", 10, algorithm=algorithm) == pytest.approx(expected, rel=2e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("k", "in_flight"), [(3, "carry"), (10, "carry"), (20, "redo")])
 def test_nothing_is_wasted_if_chunks_are_carried(no_network: str, k: int, in_flight: str) -> None:
     """One peer is k times slower. With `carry`, the chunk that it computes at the end of a round counts in the next round. So no work is
@@ -83,6 +85,7 @@ def test_nothing_is_wasted_if_chunks_are_carried(no_network: str, k: int, in_fli
     assert run.samples() / run.event_queue.now == pytest.approx(PEERS - 1 + 1 / k, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_iid_exponential_chunks(no_network: str) -> None:
     """The time for each chunk is random, with an exponential distribution. So the time for a batch has an Erlang(8) distribution.
 
@@ -100,6 +103,7 @@ def test_iid_exponential_chunks(no_network: str) -> None:
     )
 
 
+@pytest.mark.slow
 def test_one_exponential_draw_a_round(no_network: str) -> None:
     """In each round, every peer draws a random number from Exp(1) and is slower by the factor 1 + this number. Then S = 2.01."""
     assert speed_up(no_network, "all=exp:1", 150) == pytest.approx(2.01, abs=0.06)

@@ -66,6 +66,7 @@ def assert_all_samples_are_accounted_for(run: Simulation) -> None:
         assert summary["samples_started"] == sum(fates), summary  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_all_samples_are_accounted_for_and_times_are_in_order(tmp_path: Path, algorithm: type[Algorithm]) -> None:
     slow = "straggler = ['0=6x', '1=exp:1', '2=chunk-exp:1', '3=pause:0.3s@0.3s/1s']\n[network]\nlatency = '20ms'\njitter = '5ms'\n"
@@ -86,6 +87,7 @@ def test_all_samples_are_accounted_for_and_times_are_in_order(tmp_path: Path, al
     assert run.models().isfinite().all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", EXCHANGING, ids=lambda algorithm: algorithm.name)
 def test_averaging_keeps_the_mean_if_the_algorithm_declares_it(tmp_path: Path, algorithm: type[Algorithm]) -> None:
     run = make(tmp_path, algorithm, f"{SILENT}[network]\nlatency = '8ms'\njitter = '4ms'\n", lr=NO_STEP, task=TASK)
@@ -100,6 +102,7 @@ def test_averaging_keeps_the_mean_if_the_algorithm_declares_it(tmp_path: Path, a
     assert apart[1] < 0.5 * apart[0]
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_a_crashed_peer_does_not_delay_the_others(tmp_path: Path, algorithm: type[Algorithm]) -> None:
     run = make(tmp_path, algorithm, f"[[crash]]\npeer = {HURT}\nat = 1\n")
@@ -125,6 +128,7 @@ def test_a_crash_of_the_parameter_server_ends_the_run_with_an_error(tmp_path: Pa
     assert run.event_queue.now < 2
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_a_peer_that_pauses_does_not_delay_the_others_and_continues(tmp_path: Path, algorithm: type[Algorithm]) -> None:
     run = make(tmp_path, algorithm, "straggler = ['3=pause:2s@1s']\n")
@@ -136,6 +140,7 @@ def test_a_peer_that_pauses_does_not_delay_the_others_and_continues(tmp_path: Pa
     assert_all_samples_are_accounted_for(run)
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_a_suspended_peer_takes_part_again_when_it_continues(tmp_path: Path, algorithm: type[Algorithm]) -> None:
     """The run takes 5 seconds. Peer 3 stands still once, for 2 seconds. A peer that has an exchange with peer 3 at that time may also wait

@@ -15,6 +15,7 @@ from grapevine import Task
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
 from grapevine.sim.simulator import Simulation
 from grapevine_topology.stability import DECAY
+from tests.nightly import nightly_except
 from tests.sim.test_slices import D, Links, unequal_edges
 
 PEERS = 4
@@ -85,6 +86,7 @@ def corrections(simulation: Simulation) -> list[Tensor | None]:
     return [None if each._drift_correction is None else each._drift_correction._m for each in algorithms]
 
 
+@pytest.mark.slow
 def test_a_ring_follows_the_recursion() -> None:
     simulation = run(max_rounds=12)
     mixing = (torch.eye(PEERS) + torch.eye(PEERS).roll(1, 0) + torch.eye(PEERS).roll(-1, 0)) / 3
@@ -101,15 +103,15 @@ def test_a_ring_follows_the_recursion() -> None:
     ("seconds", "options"),
     [
         (0.0, {"topology": "base"}),
-        (0.0, {"algorithm": "matcha"}),
-        (0.0, {"optimizer": "momentum", "lr": 0.01}),
+        pytest.param(0.0, {"algorithm": "matcha"}, marks=pytest.mark.nightly),
+        pytest.param(0.0, {"optimizer": "momentum", "lr": 0.01}, marks=pytest.mark.nightly),
         (0.0, {"optimizer": "adam", "lr": 0.02, "mix_gradients": True}),
-        (0.0, {"wire_dtype": "bf16"}),
-        (0.0, {"wire_dtype": "int8"}),
-        (0.0, {"local_steps": 3, "lr": 0.03}),
+        pytest.param(0.0, {"wire_dtype": "bf16"}, marks=pytest.mark.nightly),
+        pytest.param(0.0, {"wire_dtype": "int8"}, marks=pytest.mark.nightly),
+        pytest.param(0.0, {"local_steps": 3, "lr": 0.03}, marks=pytest.mark.nightly),
         (0.5, {"topology": "base"}),
-        (2.0, {"wire_dtype": "fp32"}),
-        (8.0, {}),
+        pytest.param(2.0, {"wire_dtype": "fp32"}, marks=pytest.mark.nightly),
+        pytest.param(8.0, {}, marks=pytest.mark.nightly),
     ],
     ids=str,
 )
@@ -126,13 +128,8 @@ GRAPHS: list[dict[str, Any]] = [
 ]
 
 
-def seeds(quick: int, nightly: int) -> list[Any]:
-    return [
-        pytest.param(seed, marks=pytest.mark.slow if seed < quick else pytest.mark.nightly) for seed in range(nightly)
-    ]
-
-
-@pytest.mark.parametrize("seed", seeds(2, 32))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", nightly_except(range(32), 0))
 def test_late_edges_and_slices_keep_the_mean_and_stay_stable(seed: int) -> None:
     """Without gradients, nothing but the mixing damps the correction. A late exchange moves the mean until its share of m has decayed."""
     rng = random.Random(seed)
@@ -181,7 +178,8 @@ class Faulty(Links):
         return super().run()
 
 
-@pytest.mark.parametrize("seed", seeds(2, 16))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", nightly_except(range(16), 0))
 def test_the_survivors_of_a_crash_and_a_partition_find_their_optimum(seed: int) -> None:
     """The decay removes the share of the lost peer."""
     options = {**OPTIONS, **GRAPHS[seed % len(GRAPHS)], "seed": seed, "max_rounds": 220}
@@ -201,6 +199,7 @@ def test_the_stable_learning_rates(topology: str, seconds: float, lr: float) -> 
     torch.testing.assert_close(simulation.after.mean(0), TARGETS.mean(0), atol=0.01, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["Decaying", "Scheduled"])
 def test_the_correction_falls_with_the_learning_rate(name: str) -> None:
     """It falls to a hundredth after 20 steps. Before that, the correction is about a tenth of the distance to a peer's target."""

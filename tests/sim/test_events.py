@@ -5,12 +5,14 @@ from __future__ import annotations
 
 import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from grapevine.sim.event_queue import EventQueue
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from([0.0, 1.0, 1.5, 2.0, math.inf])), st.data())
 def test_events_are_ordered_by_time_and_then_by_scheduling(times: list[float], data: st.DataObject) -> None:
     event_queue = EventQueue()

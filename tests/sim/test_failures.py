@@ -46,6 +46,7 @@ def play(tmp_path: Path, scenario: str, **options: object) -> Simulation:
     return simulation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "first", "second"),
     [("ring", [(0, 7)], []), ("ring", [(0, 7)], [(3, 4)]), ("torus", [(0, 1)], [])],
@@ -73,6 +74,7 @@ def test_a_cut_link_drops_exchanges_without_delay(
         assert lost["link_down"] > 10 * lost["suspect"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "closing"),
     [
@@ -155,6 +157,7 @@ def test_a_ring_is_joined_again_after_a_partition(tmp_path: Path) -> None:
     assert run.peers[0].totals.rounds < run.peers[3].totals.rounds == 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closing", CLOSINGS)
 def test_both_sides_of_a_partition_continue_and_exchange_again_afterwards(tmp_path: Path, closing: str) -> None:
     """For 10 s, the two halves of a ring of 6 peers are disconnected. Meanwhile, exchanges between them are dropped at both ends."""
@@ -181,6 +184,7 @@ def test_a_short_cut_delays_exchanges_and_drops_none(tmp_path: Path) -> None:
     assert run.event_queue.now == pytest.approx(60 * 0.4 + 1.0, abs=0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closing", ["first", "barrier"])
 def test_a_peer_takes_part_again_after_a_long_pause(tmp_path: Path, closing: str) -> None:
     run = play(tmp_path, "straggler = ['3=pause:20s@2s']\n", closing=closing, max_rounds=100)
@@ -226,6 +230,7 @@ def test_the_error_for_a_short_trace_names_file_and_line(tmp_path: Path) -> None
         play(tmp_path, f"straggler = ['0=trace:{trace}']\n")
 
 
+@pytest.mark.slow
 def test_a_link_under_two_overlapping_cuts_returns_after_both(tmp_path: Path) -> None:
     """Peer 0 is disconnected from 5 s to 20 s, and also from 10 s to 60 s. So its connections must not return before 60 s. Each round still
     takes 0.4 s, because no peer waits for an exchange over a broken connection."""
@@ -238,6 +243,7 @@ def test_a_link_under_two_overlapping_cuts_returns_after_both(tmp_path: Path) ->
     assert all(110 < count < 150 for count in lost.values()), "about the number of rounds between 5 s and 60 s"
 
 
+@pytest.mark.slow
 def test_a_run_reports_that_all_peers_have_crashed(tmp_path: Path) -> None:
     crashes = "".join(f"[[crash]]\npeer = {peer}\nat = 2\n" for peer in range(6))
     file = tmp_path / "all.toml"
@@ -248,12 +254,14 @@ def test_a_run_reports_that_all_peers_have_crashed(tmp_path: Path) -> None:
     assert report["train_loss"] is None
 
 
+@pytest.mark.slow
 def test_a_run_that_diverges_ends_with_the_same_error_as_in_the_daemon() -> None:
     report = simulate(config(task="digits", lr=1e9, max_rounds=None, target_loss=0.1))
     assert "chunks in a row had NaN or infinite gradients; lower --lr" in report["error"]
     assert report["simulation"]["exit_code"] == ExitCode.NONFINITE
 
 
+@pytest.mark.slow
 def test_the_event_queue_stays_small() -> None:
     """With ring all-reduce, an exchange may take up to 300 s. If the queue kept an event for the end of this time, the exchanged vectors
     would also stay in memory until then."""
@@ -270,6 +278,7 @@ def test_the_event_queue_stays_small() -> None:
     assert 0 < most < 8 * 10
 
 
+@pytest.mark.slow
 def test_phases_whose_vectors_have_already_arrived_do_not_nest_calls(tmp_path: Path) -> None:
     """Peer 0 is much slower than the others. When it is ready, the vectors of all 118 phases of the sum have already arrived. The simulator
     must not process them with nested calls, because these would exceed the recursion limit of this test."""
@@ -286,6 +295,7 @@ def test_phases_whose_vectors_have_already_arrived_do_not_nest_calls(tmp_path: P
     assert all(peer.round == 1 for peer in run.peers)
 
 
+@pytest.mark.slow
 def test_the_rounds_of_the_loss_curve_are_those_of_the_peers_that_have_not_crashed(tmp_path: Path) -> None:
     run = play(tmp_path, "[[crash]]\npeer = 2\nat = '1s'\n", task=TASK, max_rounds=10)
     assert run.crashed == {2}

@@ -35,6 +35,7 @@ def test_a_fault_gives_the_gradient_of_the_wrong_data_while_it_lasts(now: float,
     torch.testing.assert_close(found.gradient, expected.gradient * (-2 if is_faulty else 1))
 
 
+@pytest.mark.slow
 def test_only_the_healthy_peers_are_scored() -> None:
     report = simulate(validated({"scenario": "faulty", "algorithm": "dpsgd", "peers": 3, "max_rounds": 1}))
     assert [row["peer"] for row in report["peers"] if row["train_loss"] is not None] == [0, 2]
@@ -64,6 +65,7 @@ def test_the_summary_says_what_was_withheld_without_a_verdict(tmp_path: Path, fa
     assert text in shown.get()
 
 
+@pytest.mark.slow
 def test_a_faulty_peer_with_infinite_gradients_does_not_end_the_run(tmp_path: Path) -> None:
     (file := tmp_path / "faults.toml").write_text("[[fault]]\npeer = 1\ninput_scale = 1e39")
     report = simulate(validated({"scenario": file, "algorithm": "dpsgd", "peers": 3, "max_rounds": 6}))

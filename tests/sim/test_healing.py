@@ -16,6 +16,7 @@ from grapevine.sim.simulator import Simulation
 from grapevine_topology import TOPOLOGIES, VARYING
 from grapevine_topology.healing import HealingSchedule
 from tests.daemon.rig import config
+from tests.nightly import nightly_except
 
 
 def ring(**options: object) -> Simulation:
@@ -32,7 +33,7 @@ def edges(run: Simulation) -> set[tuple[int, int]]:
     return {(i, j) for i in run.alive() for j in run.peers[i].schedule.plan(0, i).neighbors if i < j}
 
 
-@pytest.mark.parametrize("seed", [*range(11), *(pytest.param(k, marks=pytest.mark.nightly) for k in range(11, 22))])
+@pytest.mark.parametrize("seed", nightly_except(range(22), *range(3)))
 @pytest.mark.slow
 def test_the_survivors_of_random_faults_agree_on_the_members(seed: int) -> None:
     draw = Random(seed)
@@ -68,6 +69,7 @@ def test_a_bridge_joins_the_halves_of_a_ring_with_two_blocked_links() -> None:
     assert j in run.linked_peers(i)
 
 
+@pytest.mark.slow
 def test_trackers_sum_to_the_gradients_of_the_survivors() -> None:
     """The crashed peers leave the graph before their neighbours have dropped three exchanges."""
     run = ring(algorithm="gradient-tracking", task=config().task, closing="barrier", chunk_seconds=1.0, max_seconds=9.5)
@@ -78,6 +80,7 @@ def test_trackers_sum_to_the_gradients_of_the_survivors() -> None:
     assert sum((each.tracker - each.gradient).numpy() for each in survivors) == pytest.approx(0, abs=1e-4)
 
 
+@pytest.mark.slow
 def test_replicas_follow_the_edges() -> None:
     crash(run := ring(task=config().task, wire_dtype="int8", max_seconds=6.2), 0, 4)
     run.run()

@@ -32,6 +32,7 @@ def lost_edges(simulation: Simulation) -> Counter[int]:
     return sum((Counter(peer.totals.lost_by_neighbor) for peer in simulation.peers), Counter[int]())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "step_seconds", "options"),
     [
@@ -52,6 +53,7 @@ def test_nothing_times_out(algorithm: str, step_seconds: float, options: dict[st
     assert simulation.rounds >= ROUNDS
 
 
+@pytest.mark.slow
 def test_a_barrier_waits_for_a_slow_peer_that_advances(tmp_path: Path) -> None:
     simulation = play(tmp_path, chunk_seconds=7.5, algorithm="dpsgd", closing="barrier", straggler="0=20x")
     assert not any(timeouts(simulation))

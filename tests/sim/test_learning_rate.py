@@ -16,6 +16,8 @@ from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import Linear
 from tests.virtual.trainer import in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 PEERS, ROUNDS = 4, 12
 SAMPLES = ROUNDS * PEERS * 8
 
@@ -57,7 +59,6 @@ class RecordingSimulation(Simulation):
         return super().round_ended(peer, report)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "local_steps"),
     [

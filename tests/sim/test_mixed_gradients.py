@@ -117,6 +117,7 @@ async def test_the_simulator_ends_with_the_same_bits_as_the_daemon(options: dict
     assert not any(summary.edges_lost for summary in real)
 
 
+@pytest.mark.slow
 def test_the_neighbors_do_not_wait_for_the_batch_of_a_straggler() -> None:
     simulation = Simulation(config(mix_gradients=True, chunks=1, chunk_seconds=0.1, straggler="3=4x", max_rounds=30))
     simulation.run()

@@ -59,8 +59,8 @@ TUG: dict[str, Any] = {
     ("seconds", "options"),
     [
         (0.0, {}),
-        (0.0, {"closing": "barrier", "wire_dtype": "bf16"}),
-        (0.0, {"algorithm": "matcha", "task": f"{__name__}:OwnAdam"}),
+        pytest.param(0.0, {"closing": "barrier", "wire_dtype": "bf16"}, marks=pytest.mark.nightly),
+        pytest.param(0.0, {"algorithm": "matcha", "task": f"{__name__}:OwnAdam"}, marks=pytest.mark.nightly),
         (4.0, {}),
     ],
     ids=["fast", "barrier", "matcha", "slices"],
@@ -71,6 +71,7 @@ def test_adam_finds_the_optimum_of_all_data_only_with_common_moments(seconds: fl
     assert float(local.after.mean()) < 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -58,6 +58,7 @@ def test_sync_sgd_equals_sgd_in_one_process(extra: dict[str, object]) -> None:
     torch.testing.assert_close(models[0], one_machine(settings, 10), rtol=2e-5, atol=2e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("computes", [True, False])
 @pytest.mark.parametrize("closing", CLOSINGS)
 def test_all_models_are_equal_with_every_closing_policy(closing: str, computes: bool) -> None:
@@ -83,6 +84,7 @@ def test_all_models_are_equal_with_every_closing_policy(closing: str, computes: 
     assert (run.peers[0].totals.samples > 0) == computes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("computes", [True, False])
 @pytest.mark.parametrize("closing", CLOSINGS)
 def test_the_others_finish_while_one_worker_pauses(closing: str, computes: bool) -> None:
@@ -103,6 +105,7 @@ def test_the_others_finish_while_one_worker_pauses(closing: str, computes: bool)
     assert [peer.round for peer in run.peers if peer.peer != 2] == [30, 30, 30]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "computes", "backups"), [(8, True, 1), (7, False, 3)])
 def test_the_report_has_the_wasted_share_and_the_share_of_a_slow_peer(peers: int, computes: bool, backups: int) -> None:
     """With e backup workers, the server drops the e slowest gradients in each round. If it uses m gradients, the wasted share is e / (m +
@@ -138,6 +141,7 @@ def test_the_report_has_the_wasted_share_and_the_share_of_a_slow_peer(peers: int
         assert row["samples_started"] == sum(fates)
 
 
+@pytest.mark.slow
 def test_the_least_share_is_zero_if_a_peer_never_contributes() -> None:
     """All peers are equally fast, and the server does not wait for the last gradient. It receives them in the order of the peers' numbers.
     So it never uses the gradient of the last peer."""
@@ -169,6 +173,7 @@ def test_with_backup_workers_a_round_does_not_wait_for_the_slowest() -> None:
     assert seconds[0] / seconds[1] == pytest.approx(10, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closing", CLOSINGS)
 def test_only_a_crash_of_the_parameter_server_ends_the_run(tmp_path: Path, closing: str) -> None:
     file = tmp_path / "crash.toml"
@@ -240,6 +245,7 @@ def test_async_sgd_with_one_worker_equals_sgd_with_delayed_gradients(extra: dict
     assert torch.equal(run.models()[0], expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "tau"), [(5, 0), (5, 10)])
 def test_staleness_is_the_number_of_other_workers_plus_the_simulated_staleness(peers: int, tau: int) -> None:
     """Staleness is the number of updates between reading the model and applying the gradient. Equally fast workers take turns. So there are
@@ -273,6 +279,7 @@ def test_async_sgd_ends_when_its_last_worker_crashes(tmp_path: Path) -> None:
     assert "async-sgd needs a worker" in report["error"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "tau"), [(4, 0), (4, 50)])
 def test_the_report_counts_rounds_and_samples_of_the_parameter_server(peers: int, tau: int) -> None:
     """The server makes 30 updates with 16 samples each. Only these count, although the workers have computed more gradients."""
@@ -293,6 +300,7 @@ def test_the_report_counts_rounds_and_samples_of_the_parameter_server(peers: int
         assert report["finished_fraction"] < 0.5
 
 
+@pytest.mark.slow
 def test_workers_count_their_applied_samples_except_for_the_last_replies() -> None:
     """A worker counts its samples when the server reports that it has applied them. It may miss the last report, but it must never count
     more samples than the server."""
@@ -306,6 +314,7 @@ def test_workers_count_their_applied_samples_except_for_the_last_replies() -> No
         assert math.isfinite(run.peers[worker].totals.train_loss)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_the_run_succeeds_if_a_refusal_overtakes_the_record_of_the_finished_server(seed: int, tmp_path: Path) -> None:
     """With jitter, a worker can learn from a refused vector that the parameter server has left, before its record arrives."""

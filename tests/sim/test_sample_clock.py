@@ -28,6 +28,7 @@ def simulated(**options: object) -> Simulation:
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_a_run_with_stragglers_trains_on_max_samples(algorithm: str) -> None:
     full_round = 4 * 8 * config(algorithm=algorithm).local_steps
@@ -36,7 +37,16 @@ def test_a_run_with_stragglers_trains_on_max_samples(algorithm: str) -> None:
     assert 59 <= run.samples() / full_round <= (62 if ALGORITHMS[algorithm].has_rounds else 63)
 
 
-@pytest.mark.parametrize("closing", ["first", "quorum", "deadline", "barrier"])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "closing",
+    [
+        "first",
+        pytest.param("quorum", marks=pytest.mark.nightly),
+        pytest.param("deadline", marks=pytest.mark.nightly),
+        "barrier",
+    ],
+)
 @pytest.mark.parametrize(
     "scenario",
     ["[[crash]]\npeer = 2\nat = 1.01", "[[partition]]\npeers = [0, 1]\nat = 0.5\nuntil = 2.5"],
@@ -78,6 +88,7 @@ class Recording(Linear):
         return 1 - samples / planned
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce", "sync-sgd"])
 @pytest.mark.parametrize("local_steps", [1, 2])
 @pytest.mark.parametrize("limit", [{"max_rounds": 10}, {"max_samples": 301}])
@@ -88,6 +99,7 @@ def test_a_schedule_ends_with_the_run(algorithm: str, local_steps: int, limit: d
     assert Recording.fractions.count(1) < 0.25 * len(Recording.fractions)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "relay", "ad-psgd"])
 @in_virtual_time
 async def test_a_resumed_run_trains_on_the_remaining_samples(algorithm: str, tmp_path: Path) -> None:
@@ -103,7 +115,8 @@ async def test_a_resumed_run_trains_on_the_remaining_samples(algorithm: str, tmp
     assert 990 <= sum(summary.samples for summary in (*first, *second)) <= 1064
 
 
-@pytest.mark.parametrize("closing", ["first", "barrier"])
+@pytest.mark.slow
+@pytest.mark.parametrize("closing", ["first", pytest.param("barrier", marks=pytest.mark.nightly)])
 @in_virtual_time
 async def test_added_and_restarted_peers_are_counted(closing: str) -> None:
     async with training(range(3), peers=3, closing=closing, straggler=("0=2x",), max_samples=1200) as cluster:

@@ -11,6 +11,7 @@ import torch
 from grapevine.options.config import Config, validated
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
+from tests.nightly import nightly_except
 from tests.tasks.test_shared_batch import shared
 from tests.virtual.one_machine import train_alone
 
@@ -41,7 +42,7 @@ def test_peers_of_different_speeds_together_reach_the_sum_of_their_speeds(num_pe
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+@pytest.mark.parametrize("optimizer", [pytest.param("sgd", marks=pytest.mark.nightly), "adamw"])
 def test_simulated_peers_reach_the_model_of_one_machine(optimizer: str) -> None:
     settings = shared(peers=4, optimizer=optimizer, lr=0.01)
     run = Simulation(settings)
@@ -75,7 +76,7 @@ def test_the_others_continue_without_a_peer(tmp_path: Path, event: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", nightly_except(range(8), 0, 1))
 def test_stragglers_and_faults_do_not_change_the_model(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,6 +98,7 @@ def test_stragglers_and_faults_do_not_change_the_model(
         torch.testing.assert_close(run._params[peer], alone, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wire_dtype", "seconds"), [(None, 0.2), ("fp32", 0.8)])
 def test_on_slow_links_simulated_peers_send_8_bits_by_default(
     wire_dtype: str | None, seconds: float, tmp_path: Path
@@ -110,7 +112,7 @@ def test_on_slow_links_simulated_peers_send_8_bits_by_default(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", nightly_except(range(40), *range(8)))
 def test_a_large_model_is_trained_to_the_end_after_a_partition_and_a_crash(seed: int, tmp_path: Path) -> None:
     draw, file = random.Random(seed), tmp_path / "scenario.toml"
     num_peers, at = draw.randint(3, 5), draw.uniform(0.1, 1.5)

@@ -19,6 +19,7 @@ from grapevine.gossip.exchange.carrying import CarriedExchanges
 from grapevine.gossip.mixing.slice_mixing import NO_WORK, SliceMixing
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
+from tests.nightly import nightly_except
 
 D = 2000
 
@@ -84,6 +85,7 @@ def unequal_edges(seed: int) -> Callable[[int, int], float]:
     return lambda i, j: usual(i, j) * (rng.uniform(0.7, 1.4) if seed % 2 else 1.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"wire_dtype": "fp32"}, {"algorithm": "matcha", "wire_dtype": "bf16"}])
 def test_slices_are_on_time_and_hold_up_no_peer(options: dict[str, Any]) -> None:
     run = Links(lambda i, j: 10.0, peers=3, max_rounds=41, **options)
@@ -93,6 +95,7 @@ def test_slices_are_on_time_and_hold_up_no_peer(options: dict[str, Any]) -> None
         assert not any(any(report.mixed.values()) for report in reports[20:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("straggler", ["1=pause:0.8s@15s", "1=1.6x", "1=4x"])
 @pytest.mark.parametrize("seconds", [0.0, 5.0])
 def test_a_neighbor_that_lags_costs_neither_exchanges_nor_time(straggler: str, seconds: float) -> None:
@@ -110,6 +113,7 @@ def test_a_slice_has_the_full_weight() -> None:
     assert Links(lambda i, j: 4.0, peers=2, max_rounds=15, mixing_order="mix-first").distance_left() > 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [None, "fp32"])
 def test_slices_are_mixed_during_the_computation_with_the_same_result(
     wire_dtype: str | None, monkeypatch: pytest.MonkeyPatch
@@ -131,6 +135,7 @@ def test_slices_are_mixed_during_the_computation_with_the_same_result(
     torch.testing.assert_close(early.after, late.after)
 
 
+@pytest.mark.slow
 def test_quantization_is_the_default_on_a_slow_link_but_never_replaces_a_chosen_format() -> None:
     default, chosen = (Links(lambda i, j: 20.0, peers=2, max_rounds=38, wire_dtype=each) for each in (None, "fp32"))
     assert default.distance_left() < 0.01
@@ -144,6 +149,7 @@ class Buffered(Flat):
         return model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_unequal_edges_keep_the_mean_of_the_buffers(seed: int) -> None:
     run = Links(unequal_edges(seed), "Buffered", peers=4, max_rounds=40)
@@ -157,6 +163,7 @@ class Masked(Flat):
         return model
 
 
+@pytest.mark.slow
 def test_a_huge_constant_does_not_disturb_a_quantized_edge() -> None:
     run = Links(lambda i, j: 8.0, "Masked", peers=2, max_rounds=45)
     assert not any(report.lost for report in run.reports[0])
@@ -173,6 +180,7 @@ class Drifting(Bowl):
         return super().loss(outputs[:, :20] - 40 * targets[:, None] + 20, targets)
 
 
+@pytest.mark.slow
 def test_replicas_that_drift_apart_during_the_first_exchange_are_no_outliers() -> None:
     run = Links(lambda i, j: 40.0, "Drifting", peers=2, max_rounds=50, partition="sorted", lr=0.004, is_random=False)
     assert not any(report.lost for reports in run.reports for report in reports)
@@ -198,7 +206,7 @@ def name_of(options: dict[str, Any]) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("options", CLUSTERS, ids=name_of)
+@pytest.mark.parametrize("options", nightly_except(CLUSTERS, CLUSTERS[0], CLUSTERS[5]), ids=name_of)
 def test_unequal_edges_keep_the_mean_and_reach_consensus(options: dict[str, Any], seed: int) -> None:
     run = Links(unequal_edges(seed), **{"peers": 6, "max_rounds": 120, "seed": seed, **options})
     torch.testing.assert_close(run.after.mean(0), run.before.mean(0), rtol=0, atol=1e-5)
@@ -207,12 +215,13 @@ def test_unequal_edges_keep_the_mean_and_reach_consensus(options: dict[str, Any]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("options", [CLUSTERS[0], CLUSTERS[5], CLUSTERS[6]], ids=name_of)
+@pytest.mark.parametrize("options", nightly_except([CLUSTERS[0], CLUSTERS[5], CLUSTERS[6]], CLUSTERS[0]), ids=name_of)
 def test_unequal_edges_are_stable_with_half_the_largest_rate_of_one_machine(options: dict[str, Any], seed: int) -> None:
     run = Links(unequal_edges(seed), "Bowl", **{"peers": 6, "max_rounds": 60, "lr": 0.95, "seed": seed, **options})
     assert run.after.abs().max() < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("order", "seconds", "lr", "is_stable"),
     [
@@ -228,7 +237,8 @@ def test_the_stable_learning_rates_of_a_ring(order: str, seconds: float, lr: flo
     assert bool(run.after.norm() < 0.1 * run.before.norm()) == is_stable
 
 
-@pytest.mark.parametrize("algorithm", ["dpsgd", "matcha"])
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["dpsgd", pytest.param("matcha", marks=pytest.mark.nightly)])
 def test_whole_batches_of_random_duration_stay_stable_on_slow_edges(
     algorithm: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,11 +256,13 @@ def test_whole_batches_of_random_duration_stay_stable_on_slow_edges(
     assert Links(lambda i, j: 5.0, "Bowl", **options).after.norm() > 0.1 * run.before.norm()
 
 
+@pytest.mark.slow
 def test_a_barrier_exchanges_whole_models() -> None:
     slow, fast = (Links(lambda i, j, each=each: each, "Bowl", closing="barrier") for each in (10.0, 0.0))  # type: ignore[misc]
     assert torch.equal(slow.after, fast.after)
 
 
+@pytest.mark.slow
 def test_gradients_cross_only_the_edges_with_whole_models() -> None:
     run = Links(lambda i, j: 10.0 * ((i, j) == (0, 1)), "Bowl", peers=3, max_rounds=41, mix_gradients=True)
     assert run.reports[0][40].timing.began < 41

@@ -31,7 +31,7 @@ def throughput(simulation: Simulation) -> float:
     return simulation.samples() / simulation.event_queue.now
 
 
-@pytest.mark.parametrize("delay", [0.6, 4.0])
+@pytest.mark.parametrize("delay", [0.6, pytest.param(4.0, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("algorithm", WITH_CLOSING)
 @pytest.mark.slow
 def test_with_a_slow_link_non_blocking_keeps_up_with_the_barrier(algorithm: str, delay: float) -> None:
@@ -43,12 +43,14 @@ def test_with_a_slow_link_non_blocking_keeps_up_with_the_barrier(algorithm: str,
         assert min(samples) >= 0.9 * max(samples), closing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", WITH_CLOSING)
 def test_beside_a_slow_link_a_slow_device_still_delays_nobody(algorithm: str) -> None:
     alike, with_straggler = play(algorithm, "first", 0.6), play(algorithm, "first", 0.6, straggler="1=8x")
     assert with_straggler.event_queue.now <= alike.event_queue.now + 1.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "max_staleness"), [("dpsgd", 0), ("dpsgd", 3), ("matcha", 3)])
 def test_a_peer_that_waits_at_the_staleness_bound_is_not_starved(algorithm: str, max_staleness: int) -> None:
     simulation = play(algorithm, "first", 10.0, max_staleness=max_staleness, max_rounds=40)

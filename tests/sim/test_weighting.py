@@ -29,7 +29,16 @@ def trained(**options: Any) -> tuple[float, Simulation]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"chunks": 1}, {"optimizer": "adam"}, {"algorithm": "matcha"}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"chunks": 1},
+        pytest.param({"optimizer": "adam"}, marks=pytest.mark.nightly),
+        pytest.param({"algorithm": "matcha"}, marks=pytest.mark.nightly),
+    ],
+    ids=str,
+)
 def test_the_effective_learning_rate_stays_with_stragglers(options: dict[str, Any]) -> None:
     steps, run = trained(straggler=("0=4x", "1=2x"), **options)
     assert steps == pytest.approx(1.0, abs=0.06)

@@ -12,6 +12,8 @@ from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import Rig, config
 from tests.virtual.trainer import in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 NEARLY_EQUAL = ("1=1.02x", "2=1.04x", "3=1.06x")
 
 

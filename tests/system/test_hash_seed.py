@@ -20,6 +20,7 @@ def output(folder: Path, *command: str, **variables: str) -> str:
     return subprocess.check_output(command, env=environment | variables, text=True, timeout=120)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["up", "peer", "join", "simulate", "compare", "export"])
 def test_the_commands_of_tasks_have_a_fixed_hash_seed(tmp_path: Path, command: str) -> None:
     expected = output(tmp_path, sys.executable, "-c", PROBE, PYTHONHASHSEED="0")

@@ -163,6 +163,7 @@ def named_events(path: Path) -> Iterator[str]:
                 yield ast.literal_eval(node.args[position])
 
 
+@pytest.mark.slow
 def test_the_documented_events_are_those_of_the_code() -> None:
     root = Path(__file__).parents[2]
     events = {name for path in (root / "peer").rglob("*.py") for name in named_events(path)}

@@ -19,6 +19,7 @@ from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.tasks.peer import TaskPeer
 from grapevine.training.task import Task
 from tests.daemon.test_joining import Machines, run_in_virtual_time
+from tests.nightly import nightly_except
 from tests.tasks.test_shared_batch import models, run, shared
 from tests.transport.rig import Rig
 from tests.virtual.one_machine import train_alone
@@ -75,6 +76,7 @@ def gradients() -> Tensor:
     return torch.cat([(left @ right.mT).flatten(1), left[:, 0]], 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ratio", [4, 64, 160])
 @in_virtual_time
 async def test_the_rest_of_a_gradient_follows_later_although_the_shards_change(ratio: float) -> None:
@@ -97,7 +99,9 @@ async def test_a_repeated_sum_and_an_overflow_leave_no_residual() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("straggler", ["1=4x", "0=pause:5s@1s", "2=pause:1s@1s", "all=chunk-exp:1"])
+@pytest.mark.parametrize(
+    "straggler", nightly_except(["1=4x", "0=pause:5s@1s", "2=pause:1s@1s", "all=chunk-exp:1"], "0=pause:5s@1s")
+)
 def test_a_task_with_a_straggler_learns_as_on_one_machine(straggler: str) -> None:
     settings = shared(**WIDE, max_rounds=60, straggler=(straggler,))
     rig, alone = run(settings), train_alone(settings, 60)
@@ -109,7 +113,7 @@ def test_a_task_with_a_straggler_learns_as_on_one_machine(straggler: str) -> Non
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", [0, 1])
+@pytest.mark.parametrize("lost", [0, pytest.param(1, marks=pytest.mark.nightly)])
 def test_a_peer_joins_late_and_another_is_lost_between_the_two_sums(lost: int, monkeypatch: pytest.MonkeyPatch) -> None:
     all_reduce, left = LowRankAllReduce._all_reduce, list[TaskPeer]()
 

@@ -19,6 +19,8 @@ from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowS
 from tests.daemon.rig import TASK
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 
 class Far:
     """Links on which a message takes longer than a step alone."""
@@ -60,7 +62,6 @@ def test_a_resting_peer_that_stops_names_the_peer_with_the_newer_model(is_last: 
     run_in_virtual_time(scene())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"max_rounds": 80}, {"max_seconds": 20.0}])
 def test_at_a_limit_a_resting_peer_gets_the_newest_model(limit: dict[str, object]) -> None:
     async def scene() -> None:
@@ -74,7 +75,6 @@ def test_at_a_limit_a_resting_peer_gets_the_newest_model(limit: dict[str, object
     run_in_virtual_time(scene())
 
 
-@pytest.mark.slow
 def test_the_time_limit_does_not_cancel_a_slow_copy_of_the_final_model(monkeypatch: pytest.MonkeyPatch) -> None:
     copy = StepDriver._copy
 

@@ -41,7 +41,9 @@ def models(rig: Rig) -> list[Tensor]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("num_peers", "optimizer"), [(2, "adamw"), (4, "momentum"), (8, "sgd")])
+@pytest.mark.parametrize(
+    ("num_peers", "optimizer"), [(2, "adamw"), (4, "momentum"), pytest.param(8, "sgd", marks=pytest.mark.nightly)]
+)
 def test_peers_reach_the_model_of_one_machine_in_a_fraction_of_the_time(num_peers: int, optimizer: str) -> None:
     settings = shared(peers=num_peers, optimizer=optimizer, lr=0.01)
     rig = run(settings)
@@ -52,6 +54,7 @@ def test_peers_reach_the_model_of_one_machine_in_a_fraction_of_the_time(num_peer
     assert rig.peers[0].seconds() < 1.15 * 100 * BATCH_SECONDS / num_peers
 
 
+@pytest.mark.slow
 def test_whole_batches_give_each_peer_a_batch_of_its_own() -> None:
     settings = shared(peers=3, whole_batches=True, max_rounds=20)
     rig = run(settings)
@@ -71,7 +74,14 @@ def test_a_slow_peer_computes_a_smaller_part() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_large", [False, True])
-@pytest.mark.parametrize("straggler", ["0=pause:5s@1s", "2=pause:5s@1s", "all=chunk-exp:1"])
+@pytest.mark.parametrize(
+    "straggler",
+    [
+        "0=pause:5s@1s",
+        pytest.param("2=pause:5s@1s", marks=pytest.mark.nightly),
+        pytest.param("all=chunk-exp:1", marks=pytest.mark.nightly),
+    ],
+)
 def test_the_other_peers_compute_the_rows_of_a_straggler(
     straggler: str, is_large: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,11 +98,13 @@ def test_the_other_peers_compute_the_rows_of_a_straggler(
         assert rig.peers[1].seconds() < 60 * BATCH_SECONDS / 3 + 5 / 3 + 1
 
 
+@pytest.mark.slow
 def test_with_their_own_data_the_peers_leave_a_straggler_out() -> None:
     rig = run(shared(peers=3, batch_size=24, max_rounds=60, partition="own", straggler=("2=pause:5s@1s",)))
     assert sum(peer.runner.totals.samples for peer in rig.peers) < 60 * 24
 
 
+@pytest.mark.slow
 def test_a_peer_joins_late_and_continues_after_the_first_peer_has_left() -> None:
     """The first peer decides which gradients a step contains. Another one must replace it."""
 
@@ -115,6 +127,7 @@ def test_a_peer_joins_late_and_continues_after_the_first_peer_has_left() -> None
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_peer_that_has_lost_all_others_counts_its_steps_alone() -> None:
     async def scene() -> None:
         machines = Machines(algorithm="shared-batch", peers=2, topology="complete", closing="none")

@@ -72,6 +72,7 @@ def test_any_members_reach_consensus(name: str) -> None:
         assert np.linalg.norm(error, 2) < 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_different_views_never_drive_the_models_apart(name: str) -> None:
     base, draw = SCHEDULES[name](), Random(1)
@@ -99,6 +100,7 @@ def test_the_original_schedule_returns_with_all_members(name: str) -> None:
         assert (schedule.plan(round, 0), schedule.links(round, 0)) == (base.plan(round, 0), base.links(round, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_a_repair_is_local_and_at_most_doubles_a_degree(name: str) -> None:
     graph, draw = build(name, 36), Random(2)

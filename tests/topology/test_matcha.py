@@ -135,6 +135,7 @@ def upper_bound(laplacians: Matrix, budget: float) -> float:
             return bound
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "budget"), [("random-regular", 0.1), ("erdos-renyi", 0.7), ("exponential", 0.9), ("geometric", 0.7)]
 )
@@ -168,6 +169,7 @@ def test_alpha_minimises_rho() -> None:
     assert rho <= min(others) + 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("budget", [1e-9, 1 / 3, 0.999999])
 def test_probabilities_use_the_whole_budget_but_not_more(budget: float) -> None:
     for topology in (graph_0, ring_8, build("ring", 2), build("erdos-renyi", 12, seed=1)):
@@ -178,6 +180,7 @@ def test_probabilities_use_the_whole_budget_but_not_more(budget: float) -> None:
         assert plan.rho < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "n"), [("erdos-renyi", 64), ("torus", 144)])
 def test_large_graphs_are_solved(name: str, n: int) -> None:
     topology = build(name, n)
@@ -222,6 +225,7 @@ def test_solutions_of_another_process_are_reused(
     solve.cache_clear()
 
 
+@pytest.mark.slow
 def test_the_computation_counts_its_steps_and_refuses_too_many_peers() -> None:
     for topology in (graph_0, build("ring", 101)):
         steps: list[int] = []

@@ -23,6 +23,7 @@ def assert_valid_matchings(topology: Topology, matchings: tuple[Matching, ...]) 
     assert len(matchings) <= topology.max_degree + 1
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.integers(2, 200), st.floats(0.01, 1.0), st.integers(0, 10**6))
 def test_matchings_of_random_graphs(n: int, p: float, seed: int) -> None:
@@ -33,6 +34,7 @@ def test_matchings_of_random_graphs(n: int, p: float, seed: int) -> None:
     assert_valid_matchings(topology, misra_gries(topology))
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.integers(4, 9), st.data())
 def test_misra_gries_on_small_dense_graphs(n: int, data: st.DataObject) -> None:

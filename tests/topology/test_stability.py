@@ -39,6 +39,7 @@ def test_the_formula_for_fixed_graphs_agrees_with_the_recursion(name: str) -> No
     assert contracts(schedule, members, [gain, 2.5]) == [True, False]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_rare_random_matchings_get_a_gain_that_stays_stable_in_later_rounds(seed: int) -> None:
     schedule = MatchaSchedule(build("star", 8), 0.1, seed)

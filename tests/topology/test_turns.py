@@ -35,6 +35,7 @@ def matrix(schedule: Schedule, round: int, peers: Sequence[int]) -> Matrix:
     return weights[np.ix_(peers, peers)]
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(millionths, seeds, first_rounds)
 def test_each_matching_has_its_frequency_in_every_window(units: list[int], seed: int, first: int) -> None:
@@ -47,6 +48,7 @@ def test_each_matching_has_its_frequency_in_every_window(units: list[int], seed:
         assert np.ptp(errors) <= (1 + math.ceil(math.log2(len(units))) if 0 < p < 1 else 0) + 1e-3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frequencies", [(0.5, 0.5), (0.500001, 0.499999), (0.333333,) * 3, (0.35, 0.35, 0.3)])
 def test_frequencies_that_sum_to_one_leave_no_round_idle_despite_rounding(frequencies: tuple[float, ...]) -> None:
     assert busy_rounds(frequencies, 3, MILLION)[-1] == MILLION - 1
@@ -65,6 +67,7 @@ def test_busy_rounds_are_those_with_an_active_matching(frequencies: tuple[float,
     assert busy_rounds(frequencies, 5, 20) == expected[:20]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [range(12), (0, 1, 3, 4, 5, 8, 9, 11), range(1, 15)], ids=["all", "lost", "grown"])
 @pytest.mark.parametrize(("name", "budget"), [("ring", 0.5), ("star", 0.1), ("geometric", 0.3), ("complete", 1.0)])
 def test_rounds_are_doubly_stochastic_and_each_window_contracts(
@@ -105,6 +108,7 @@ def test_both_schedules_are_the_same_on_every_platform_and_in_every_release() ->
     assert solutions(turns) == solutions(drawn)
 
 
+@pytest.mark.slow
 def test_the_description_is_that_of_the_rounds_that_run() -> None:
     assert describe_matcha(MatchaSchedule(graph_0, 0.5)) == describe(graph_0, 0.5)
     ring = describe_matcha(in_turns("ring", 8))

@@ -26,6 +26,7 @@ def mixing_matrix(schedule: Schedule, k: int) -> Matrix:
     return w
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("k", [1, 2, 4])
 def test_base_graph_reaches_exact_consensus_for_any_number_of_peers(k: int) -> None:
     """After all rounds of the schedule, every peer has the exact mean of all models (Takezawa et al. 2023, theorem 1).

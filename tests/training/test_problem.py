@@ -73,6 +73,7 @@ def test_another_length_is_refused() -> None:
     assert "peer 0 has different training data: 100 samples instead of 101" in second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stream", [False, True])
 @pytest.mark.parametrize(
     ("sample", "name"),
@@ -101,6 +102,7 @@ def seeded_by_host(host: int, index: int) -> tuple[float, int]:
     return 0.0, random.randrange(10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [2, 10**6])
 @pytest.mark.parametrize(
     "sample",
@@ -153,6 +155,7 @@ def test_frozen_weights_may_differ_only_by_rounding() -> None:
         assert ["frozen weights: 'b';" in each for each in refusals(usual, of_weights(a=a, b=other))] == [True, True]
 
 
+@pytest.mark.slow
 def test_a_huge_model_fits_into_the_hello() -> None:
     huge = of_weights(**{f"{'layer' * 20}{i}": torch.ones(1).expand(10**6, 10**6) for i in range(1500)})
     assert len(huge.frozen) == problem.MAX_TENSORS

@@ -56,6 +56,7 @@ def test_each_chunk_has_its_own_seed_also_after_it_is_put_back() -> None:
     assert stream.seed == first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
 async def test_the_simulator_draws_the_same_numbers_as_the_daemon(algorithm: str) -> None:
     settings = config(

@@ -19,6 +19,7 @@ def test_constant_factors_by_peer_range_and_list() -> None:
     assert [s.factor(9) for s in parse([], num_peers=2)] == [1.0, 1.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "mean", "deviation", "least"),
     [

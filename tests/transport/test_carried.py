@@ -20,6 +20,7 @@ def carried(transport: Transport, send: Tensor, receive: Tensor, round: int = 0)
     return transport.exchange(peer, transport.carried_key(peer), send, receive, atomic=True, weight=0.5, round=round)
 
 
+@pytest.mark.slow
 async def test_an_exchange_continues_from_a_copy_in_later_rounds(rig: Rig) -> None:
     a, b = await rig.pair()
     model, inbox = torch.ones(BIG), torch.empty(BIG)
@@ -71,6 +72,7 @@ def sliced(transport: Transport, send: Tensor, max_bytes: int) -> ExchangeHandle
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("other", "is_discarded"),
     [(torch.ones(4), False), (torch.ones(BIG), True), (torch.ones(0), True), (torch.ones(16, dtype=torch.uint8), True)],

@@ -18,6 +18,8 @@ from tests.virtual.trainer import in_virtual_time
 
 from .rig import PATIENCE_SECONDS, Member, Rig, without
 
+pytestmark = pytest.mark.slow
+
 SIZE = 600_000  # two frames
 ROUNDS = 40
 Record = dict[tuple[int, int, int], Outcome]  # how each exchange ended, by (round, peer, other peer)
@@ -95,7 +97,6 @@ def disagreements(record: Record) -> list[tuple[Outcome, Outcome]]:
 
 
 @in_virtual_time
-@pytest.mark.slow
 async def test_both_peers_get_the_same_result_if_vectors_are_lost_or_damaged() -> None:
     rig = Rig("memory", FaultyWiring(1, drop=0.15, corrupt=0.03, delay_seconds=0.001), grace_seconds=0.1)
     try:

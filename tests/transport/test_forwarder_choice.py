@@ -64,6 +64,7 @@ async def renew(
         await asyncio.sleep(0.25)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("public", [[77], range(0, 256, 7), range(256)])
 @in_virtual_time
 async def test_a_peer_registers_where_a_missing_neighbour_has_for_as_long_as_needed(public: Collection[int]) -> None:

@@ -49,6 +49,7 @@ async def test_a_client_gets_the_status_and_a_snapshot(observed: tuple[GrpcTrans
     await client.close()
 
 
+@pytest.mark.slow
 async def test_a_host_is_silent_if_it_neither_accepts_nor_refuses(observed: tuple[GrpcTransport, str]) -> None:
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
@@ -82,6 +83,7 @@ async def test_the_system_closes_no_connection_for_a_stall_of_two_seconds(observ
     assert all(milliseconds == 0 or milliseconds > 2000 for milliseconds in timeouts), timeouts
 
 
+@pytest.mark.slow
 async def test_a_client_waits_for_a_slow_connection_as_long_as_for_an_answer(
     observed: tuple[GrpcTransport, str],
 ) -> None:

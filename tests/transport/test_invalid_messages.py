@@ -60,6 +60,7 @@ def invalid_frames(client: RawClient, kind: str) -> list[bytes]:
     }[kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dtype", "dtype unknown", "size", "order", "duplicate", "range", "length"])
 async def test_an_invalid_frame_makes_only_its_own_exchange_fail(server: Member, client: RawClient, kind: str) -> None:
     inbox = torch.full((4,), 7.0)
@@ -111,6 +112,7 @@ async def test_an_exchange_fails_if_an_invalid_frame_arrived_before_it_was_opene
     await check_next_exchange(server, client)
 
 
+@pytest.mark.slow
 async def test_the_number_of_aborts_for_future_exchanges_is_limited(server: Member, client: RawClient) -> None:
     for round_ in range(10**9, 10**9 + 1024 + MAX_MALFORMED):
         await client.send_control(wire.ControlMessage(abort=wire.Abort(round=round_)))

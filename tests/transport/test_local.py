@@ -242,6 +242,7 @@ def forbidden(*_: object) -> int:
     raise PermissionError
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", ["another container", "no memory", "another user", "no answer"])
 async def test_vectors_use_grpc_if_a_local_connection_is_impossible(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, obstacle: str

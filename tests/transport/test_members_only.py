@@ -122,6 +122,7 @@ async def test_a_silent_or_slow_client_is_disconnected(grpc_rig: Rig, monkeypatc
         writer.close()
 
 
+@pytest.mark.slow
 async def test_members_can_connect_despite_a_thousand_silent_connections(grpc_rig: Rig, server: Member) -> None:
     with contextlib.ExitStack() as connections:
         for _ in range(1000):

@@ -8,6 +8,8 @@ import time
 from itertools import pairwise
 from unittest.mock import patch
 
+import pytest
+
 from grapevine.transport.grpc_channel import open_channel
 from tests.docker.monitoring.test_discovery import answer
 from tests.transport.memory import MemoryNetwork
@@ -42,6 +44,7 @@ async def test_a_peer_keeps_retrying_every_second_during_a_long_outage() -> None
     assert max(after - before for before, after in pairwise([*attempts, time.monotonic()])) < 1.1
 
 
+@pytest.mark.slow
 async def test_a_channel_repeats_its_dns_lookup_soon_after_a_refused_connection() -> None:
     loop = asyncio.get_running_loop()
     with socket.socket(type=socket.SOCK_DGRAM) as dns, socket.socket() as refusing:

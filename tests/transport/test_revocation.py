@@ -93,6 +93,7 @@ async def test_a_channel_accepts_only_the_pinned_certificate(grpc_rig: Rig) -> N
             await status(b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_list", [True, False], ids=["updated list", "first list"])
 async def test_running_peers_drop_a_revoked_site_and_accept_its_replacement(
     grpc_rig: Rig, authority: AuthorityFolder, has_list: bool

@@ -26,6 +26,7 @@ K = ExchangeKey
 BIG = 3_000_000  # elements, so 12 MB, more than the buffers of any connection have room for
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "atomic"), [(0, True), (1, False), (524_288, True), (524_289, False), (1_250_000, True)]
 )
@@ -174,6 +175,7 @@ async def test_an_atomic_exchange_works_with_one_vector_and_without_any(rig: Rig
     assert await loss_reasons(a.open(1, K(0, 1), None, None), b.open(0, K(0, 1), None, None)) == [None, None]
 
 
+@pytest.mark.slow
 async def test_a_sender_waits_until_the_receiver_opens_the_exchange_and_nothing_is_lost(rig: Rig) -> None:
     a, b = await rig.pair()
     outbox = [torch.full((BIG,), float(k)) for k in range(3)]
@@ -243,6 +245,7 @@ async def test_a_peer_that_is_far_behind_gets_an_answer_for_each_exchange_that_i
             assert await loss_reasons(b.open(0, K(round, 0), x, torch.zeros_like(x))) == [LossReason.STALE]
 
 
+@pytest.mark.slow
 async def test_cancelling_before_the_vote_ends_the_exchange_at_both_peers(rig: Rig) -> None:
     a, b = await rig.pair()
     x = torch.ones(BIG)
@@ -334,6 +337,7 @@ async def test_the_last_control_message_before_stop_arrives(rig: Rig) -> None:
     await b.recorder.until(lambda: len(b.recorder.links) == 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "field", "sentence_at_0", "sentence_at_1"),
     [

@@ -56,6 +56,7 @@ NIGHTLY: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [{"peers": 4}, {"closing": "barrier"}, *(pytest.param(each, marks=pytest.mark.nightly) for each in NIGHTLY)],
@@ -74,6 +75,7 @@ async def test_woken_peers_take_but_do_not_give(options: dict[str, Any]) -> None
             torch.testing.assert_close(each.runner.master.params, start, rtol=0, atol=OFFSET / 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limit", [{}, pytest.param({"max_rounds": None, "max_seconds": 9.5}, marks=pytest.mark.nightly)], ids=str
 )
@@ -84,6 +86,7 @@ async def test_the_final_mean_leaves_out_a_peer_that_has_not_caught_up(limit: di
         assert_mean((await ended(cluster))[1:])
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_slower_half_of_a_partition_is_not_behind() -> None:
     async with running(None, **FROZEN | {"peers": 4, "straggler": ["2=3x", "3=3x"]}) as cluster:

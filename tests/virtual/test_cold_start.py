@@ -22,8 +22,11 @@ from grapevine.options.config import Config
 from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import config
 from tests.daemon.test_checkpoints import settings, train
+from tests.nightly import nightly_except
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.trainer import run_peers
+
+pytestmark = pytest.mark.slow
 
 PEERS = 4
 TIMEOUT = 5.0
@@ -62,8 +65,7 @@ async def begin(config: Config, delays: list[float], rounds: int = 4) -> list[Ta
     return peers
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", nightly_except(range(6), 0, 1))
 def test_all_members_begin_with_the_same_state(seed: int, checkpoints: Path, tmp_path: Path) -> None:
     rng = random.Random(seed)
     folder = tmp_path / "checkpoints"
@@ -88,7 +90,6 @@ def test_all_members_begin_with_the_same_state(seed: int, checkpoints: Path, tmp
         assert clocks == {choose_start(offers, common=True, parameter_server=None).samples_clock}
 
 
-@pytest.mark.slow
 def test_a_newer_checkpoint_that_appears_later_is_kept_and_reported(
     checkpoints: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -90,6 +90,7 @@ class Restarting(Linear):
         return 1e-6 if samples < 400 else 1.0
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_jump_of_the_common_schedule_limits_nothing() -> None:
     async with running(task=f"{__name__}:Restarting", local_steps=2, straggler=("2=5x",)) as peers:
@@ -99,6 +100,7 @@ async def test_a_jump_of_the_common_schedule_limits_nothing() -> None:
         assert [peer.parts.trainer.samples.dropped for peer in peers] == [0] * len(peers)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_whole_stale_batches_of_a_straggler_are_no_outliers() -> None:
     async with running(peers=3, straggler=("2=8x",)) as peers:
@@ -108,6 +110,7 @@ async def test_the_whole_stale_batches_of_a_straggler_are_no_outliers() -> None:
         assert peers[2].parts.trainer.samples.applied > peers[2].parts.trainer.samples.dropped == 0
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> None:
     async with running(optimizer="adam", lr=0.01, local_steps=2, peers=3) as peers:
@@ -131,6 +134,7 @@ async def test_a_fast_faulty_peer_does_no_harm_before_the_first_batch_of_the_oth
             assert peers[0].runner.master.params.norm() < torch.arange(1.0, NUM_INPUTS + 1).norm()
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_resumed_run_knows_the_sizes_of_the_early_updates() -> None:
     with TemporaryDirectory() as folder:

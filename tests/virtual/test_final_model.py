@@ -82,6 +82,7 @@ def assert_mean(peers: list[TaskPeer]) -> None:
     torch.testing.assert_close(peers[0].final_model()[0], mean)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limit",
     [{"max_rounds": 4}, pytest.param({"max_samples": 100}, marks=pytest.mark.nightly), {"max_seconds": 1.1}],
@@ -103,6 +104,7 @@ async def test_all_peers_end_with_the_same_model(algorithm: str, limit: dict[str
             assert integers == peers[0].replica.integers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ALL)
 @in_virtual_time
 async def test_the_target_ends_all_peers_and_is_true_of_the_final_model(algorithm: str) -> None:
@@ -124,16 +126,17 @@ async def test_the_target_ends_all_peers_and_is_true_of_the_final_model(algorith
         assert {peer.stop_reason for peer in peers} == {"target loss 60 reached"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "victims"),
     [
         ({"topology": "ring"}, [0]),
-        ({"topology": None}, [0]),
+        pytest.param({"topology": None}, [0], marks=pytest.mark.nightly),
         ({"topology": "ring"}, [1, 3]),
         ({"topology": "star"}, [0]),
-        ({"algorithm": "noloco"}, [0]),
-        ({"algorithm": "ad-psgd"}, [0, 1]),
-        ({"algorithm": "relay"}, [1]),
+        pytest.param({"algorithm": "noloco"}, [0], marks=pytest.mark.nightly),
+        pytest.param({"algorithm": "ad-psgd"}, [0, 1], marks=pytest.mark.nightly),
+        pytest.param({"algorithm": "relay"}, [1], marks=pytest.mark.nightly),
     ],
     ids=str,
 )
@@ -154,6 +157,7 @@ async def test_the_survivors_of_a_loss_during_the_mean_average_their_models(
         assert not any(peer.split for peer in peers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 2])
 @pytest.mark.parametrize("moment", ["survey", pytest.param("pieces", marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("fault", ["kill", "pause", "hang"])
@@ -170,6 +174,7 @@ async def test_the_end_survives_a_restart_or_a_hung_peer(victim: int, moment: st
         assert_mean([peer for peer in peers if fault == "pause" or peer.peer != victim])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["matcha", "ad-psgd"])
 @in_virtual_time
 async def test_a_hung_trainer_does_not_prevent_the_end(algorithm: str) -> None:
@@ -179,6 +184,7 @@ async def test_a_hung_trainer_does_not_prevent_the_end(algorithm: str) -> None:
         await ended(cluster, seconds=70)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_hung_optimizer_does_not_prevent_the_end_of_the_others() -> None:
     async with running(algorithm="ad-psgd", peers=4, topology="ring") as cluster:
@@ -189,6 +195,7 @@ async def test_a_hung_optimizer_does_not_prevent_the_end_of_the_others() -> None
             assert_mean(await ended(cluster, (1, 2, 3), seconds=300))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_mean_may_take_longer_than_all_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     read = TaskEnd._read
@@ -202,6 +209,7 @@ async def test_a_mean_may_take_longer_than_all_timeouts(monkeypatch: pytest.Monk
         assert_mean(await ended(cluster, seconds=200))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_peer_that_is_cut_off_during_the_end_reports_it() -> None:
     async with running() as cluster:
@@ -221,6 +229,7 @@ async def test_workers_fail_if_their_server_is_lost_during_the_end() -> None:
             await ended(cluster, [1])
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_replica_that_is_not_finite_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running() as cluster:
@@ -234,6 +243,7 @@ async def test_a_replica_that_is_not_finite_is_left_out(monkeypatch: pytest.Monk
         assert_mean((await ended(cluster))[1:])
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_quarantined_replica_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(algorithm="dpsgd") as cluster:
@@ -248,6 +258,7 @@ async def test_a_quarantined_replica_is_left_out(monkeypatch: pytest.MonkeyPatch
         assert_mean((await ended(cluster))[1:])
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_restart_at_the_limit_computes_the_same_mean(tmp_path: Path) -> None:
     models = []
@@ -259,6 +270,7 @@ async def test_a_restart_at_the_limit_computes_the_same_mean(tmp_path: Path) -> 
     assert torch.equal(*models)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "shared-batch", "sync-sgd"])
 @in_virtual_time
 async def test_a_peer_with_a_shorter_time_limit_only_leaves(algorithm: str) -> None:
@@ -269,6 +281,7 @@ async def test_a_peer_with_a_shorter_time_limit_only_leaves(algorithm: str) -> N
         assert (cluster.current[2].peer.has_own_limit, cluster.current[2].peer.outcome) == (True, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "rounds", "cause"),
     [

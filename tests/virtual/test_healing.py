@@ -94,6 +94,7 @@ async def test_the_parts_of_a_partition_close_and_merge_again() -> None:
         await check_consensus(cluster)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_peer_returns_between_two_departed_ones() -> None:
     async with training(range(6), peers=6) as cluster:

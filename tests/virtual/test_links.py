@@ -49,7 +49,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("closing", ["first", "barrier"])
+@pytest.mark.parametrize("closing", ["first", pytest.param("barrier", marks=pytest.mark.nightly)])
 @in_virtual_time
 @pytest.mark.slow
 async def test_a_random_graph_closes_its_unused_links_quietly(closing: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -101,6 +101,7 @@ async def test_a_ring_names_its_slow_link_and_starves_nobody(
         assert min(samples) >= 0.85 * max(samples)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_ring_does_not_blame_a_link_for_a_slow_device(caplog: pytest.LogCaptureFixture) -> None:
     async with training(4, straggler="1=8x", in_flight="drain", **RING):
@@ -121,7 +122,9 @@ async def ring_after(cluster: VirtualCluster, seconds: float) -> set[int]:
 
 
 @pytest.mark.parametrize(
-    ("peers", "lost"), [(8, {3, 4, 5}), (10, {1, 2, 4, 5}), (14, {1, 2, 3, 9, 10, 11})], ids=["gap", "island", "split"]
+    ("peers", "lost"),
+    [(8, {3, 4, 5}), (10, {1, 2, 4, 5}), pytest.param(14, {1, 2, 3, 9, 10, 11}, marks=pytest.mark.nightly)],
+    ids=["gap", "island", "split"],
 )
 @in_virtual_time
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from tests.virtual.test_final_model import ended, running
 from tests.virtual.trainer import in_virtual_time
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
 @in_virtual_time
 async def test_a_batch_that_advances_is_not_cut(algorithm: str) -> None:
@@ -30,6 +31,7 @@ async def test_a_batch_that_advances_is_not_cut(algorithm: str) -> None:
     assert not any(peer.totals.rounds_by_reason.get("timeout") for peer in peers)
 
 
+@pytest.mark.slow
 def test_the_local_steps_of_scripts_are_not_cut(monkeypatch: pytest.MonkeyPatch) -> None:
     reasons: list[str] = []
     add = Totals.add

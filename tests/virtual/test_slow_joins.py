@@ -17,6 +17,8 @@ from tests.virtual.gossip.oracles import PROBLEM, common_model
 from tests.virtual.test_final_model import ended, running, until
 from tests.virtual.trainer import in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 COPY_SECONDS = 15.0
 OPTIONS: dict[str, Any] = {"peers": 2, "chunk_seconds": 1.0, "max_rounds": None, "optimizer": "adamw"}
 
@@ -56,7 +58,6 @@ async def test_gossip_peers_resume_from_their_own_recent_checkpoints(
     assert peers[0].seconds() == pytest.approx(peers[1].seconds(), abs=1.5)
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_peer_whose_own_checkpoint_lacks_many_steps_catches_up(tmp_path: Path, copies: list[bytearray]) -> None:
     options = {**OPTIONS, "chunks": 1, "chunk_seconds": 0.1, "checkpoint": tmp_path, "max_seconds": 19}

@@ -64,7 +64,7 @@ def test_a_ring_recovers_from_faults() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2001, 2002])
+@pytest.mark.parametrize("seed", [2001, pytest.param(2002, marks=pytest.mark.nightly)])
 def test_peers_that_all_reduce_large_gradients_keep_the_model_of_one_machine(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

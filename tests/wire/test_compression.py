@@ -53,6 +53,7 @@ def size(name: str, d: int) -> int:
     raise AssertionError(name)
 
 
+@pytest.mark.slow
 @every_format
 @pytest.mark.parametrize("d", SIZES)
 def test_sizes_and_errors_agree_with_the_documentation(name: str, d: int) -> None:
@@ -153,6 +154,7 @@ def test_random_bytes_are_refused_or_decode_to_finite_numbers(name: str, d: int,
     assert around[0] == around[-1] == 7.0
 
 
+@pytest.mark.slow
 @given(st.sampled_from(LOSSY), st.lists(st.tuples(st.integers(0, 10**6), st.integers(1, 255)), min_size=1, max_size=4))
 def test_a_damaged_payload_is_refused_or_decodes_to_finite_numbers(name: str, flips: list[tuple[int, int]]) -> None:
     wire, d = make_format(name), 2100

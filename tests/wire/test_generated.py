@@ -15,6 +15,7 @@ ROOT = Path(__file__).parents[2]
 WIRE = ROOT / "peer" / "grapevine" / "wire"
 
 
+@pytest.mark.slow
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
     pytest.importorskip("grpc_tools")
     environment = {**os.environ, "PYTHON": sys.executable}

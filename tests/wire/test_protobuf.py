@@ -53,6 +53,7 @@ def example(kind: Any, chance: random.Random) -> Any:
     return kind(*(example(each, chance) for each in hints_of(kind, include_extras=True).values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 def test_every_field_survives_and_only_valid_values_are_accepted(engine: str) -> None:
     """The JSON encoding is the reference for what is valid."""

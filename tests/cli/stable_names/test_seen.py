@@ -52,7 +52,7 @@ def metrics(text: str) -> Iterator[str]:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("algorithm", ["dpsgd", "relay", "shared-batch"])
+@pytest.mark.parametrize("algorithm", ["dpsgd", pytest.param("relay", marks=pytest.mark.nightly), "shared-batch"])
 def test_the_names_that_other_programs_read(algorithm: str, grapevine: Grapevine, tmp_path: Path) -> None:
     *ports, metrics_port = free_ports(3)
     words = [

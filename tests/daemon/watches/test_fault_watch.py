@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from rich.console import Console
 
 from grapevine.checkpoints.checkpoints import KEPT, CheckpointFolder, files_of
@@ -56,6 +57,7 @@ async def test_large_updates_are_reported_once_and_are_no_fault() -> None:
     await peer.close()
 
 
+@pytest.mark.slow
 async def test_a_run_resumes_from_the_checkpoints_before_a_fault(tmp_path: Path) -> None:
     async def train(rounds: int, **options: object) -> str:
         rig = Rig(config(peers=2, closing="barrier", max_rounds=rounds, checkpoint=tmp_path, **options))

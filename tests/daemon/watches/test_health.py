@@ -74,6 +74,7 @@ def problems(rig: Rig) -> list[list[str]]:
     return [[reason for (reason,), value in each.items() if value] for each in found]
 
 
+@pytest.mark.slow
 @EVERY_KIND
 @in_virtual_time
 async def test_a_stopped_peer_with_a_hung_trainer_saves_its_last_round(options: dict[str, Any], tmp_path: Path) -> None:
@@ -87,6 +88,7 @@ async def test_a_stopped_peer_with_a_hung_trainer_saves_its_last_round(options: 
     assert max(read(file).round for file in files_of(tmp_path, 2)) == rig.peers[2].runner.master.rounds
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_stop_does_not_wait_for_a_long_step_during_which_the_peer_has_mixed(tmp_path: Path) -> None:
     with (
@@ -102,7 +104,16 @@ async def test_a_stop_does_not_wait_for_a_long_step_during_which_the_peer_has_mi
     assert [read(file).round for file in files_of(tmp_path, 2)] == [2]
 
 
-@pytest.mark.parametrize("options", [{"algorithm": "matcha"}, {"algorithm": "relay"}, {"in_flight": "drain"}], ids=str)
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"algorithm": "matcha"},
+        pytest.param({"algorithm": "relay"}, marks=pytest.mark.nightly),
+        pytest.param({"in_flight": "drain"}, marks=pytest.mark.nightly),
+    ],
+    ids=str,
+)
 @in_virtual_time
 async def test_a_peer_with_a_hung_trainer_is_reported_and_ends_with_the_run(options: dict[str, Any]) -> None:
     rig, tasks = await start(round_timeout=10, max_samples=300, **options)
@@ -137,6 +148,7 @@ async def test_a_hung_optimizer_is_reported_until_it_recovers(monkeypatch: pytes
     await stop(rig, tasks)
 
 
+@pytest.mark.slow
 async def test_hung_threads_are_reported_until_they_recover_and_do_not_block_saving(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -171,6 +183,7 @@ async def test_hung_threads_are_reported_until_they_recover_and_do_not_block_sav
         may_run.set()
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_training_survives_a_full_disk_and_a_stop_survives_a_hung_one(tmp_path: Path) -> None:
     rig, tasks = await start(peers=2, checkpoint=tmp_path, checkpoint_every=3)

@@ -18,6 +18,8 @@ from tests.daemon.test_metrics import scrape
 from tests.transport.faulty import FaultyWiring
 from tests.virtual.trainer import in_virtual_time
 
+pytestmark = pytest.mark.slow
+
 WARNING = f"grapevine: warning: missing link between peers 1 and 2. {FIX}\n"
 
 
@@ -32,7 +34,6 @@ def three_peers(algorithm: str = "dpsgd") -> tuple[Rig, FaultyWiring]:
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce", "shared-batch"])
 @in_virtual_time
-@pytest.mark.slow
 async def test_a_missing_link_is_named_once_within_15_seconds(
     algorithm: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -95,6 +95,7 @@ def test_both_parts_fail_without_the_peer_between_them(line: str, is_killed: boo
     assert parts(splits(fault, topology=line)) == TWO_PARTS
 
 
+@pytest.mark.slow
 def test_the_survivors_of_killed_peers_succeed(line: str) -> None:
     assert not splits(kill(1, 3))
     assert not splits(kill(1, 2, 3, 4), topology=line)
@@ -110,6 +111,7 @@ def test_a_directed_graph_must_stay_strongly_connected(tmp_path: Path) -> None:
     assert "no directed path is left from peer 0 to peer 2" in found[0].message
 
 
+@pytest.mark.slow
 def test_a_peer_that_finishes_early_causes_no_partition(line: str) -> None:
     slow = ("0=5x", "1=5x", "2=5x", "3=5x")
     assert not splits(kill(), topology=line, algorithm="ad-psgd", straggler=slow, max_rounds=5, max_seconds=None)
@@ -123,7 +125,15 @@ def test_only_a_majority_succeeds_behind_a_network_cut(algorithm: str) -> None:
     assert not splits(cut(9), algorithm=algorithm, peers=4)
 
 
-@pytest.mark.parametrize("options", [{}, {"closing": "barrier"}, {"max_staleness": 2}, {"algorithm": "matcha"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"closing": "barrier"},
+        pytest.param({"max_staleness": 2}, marks=pytest.mark.nightly),
+        pytest.param({"algorithm": "matcha"}, marks=pytest.mark.nightly),
+    ],
+)
 @pytest.mark.slow
 def test_groups_that_cannot_mix_fail(options: dict[str, object]) -> None:
     found = splits(damage(), peers=4, max_seconds=40.0, **options)
@@ -132,6 +142,7 @@ def test_groups_that_cannot_mix_fail(options: dict[str, object]) -> None:
     assert "common model" not in found[0].message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"algorithm": "noloco", "local_steps": 1}])
 def test_slow_transfers_cause_only_a_warning(options: dict[str, object], caplog: pytest.LogCaptureFixture) -> None:
     assert not splits(throttle(1000, (0,), (1,)), peers=2, max_seconds=30.0, **options)
@@ -139,6 +150,7 @@ def test_slow_transfers_cause_only_a_warning(options: dict[str, object], caplog:
     assert "will fail" not in caplog.text
 
 
+@pytest.mark.slow
 def test_a_peer_that_has_slept_predicts_no_failure(caplog: pytest.LogCaptureFixture) -> None:
     async def fault(cluster: VirtualCluster) -> None:
         await asyncio.gather(cluster._cut(2, (0, 1), 32), pause(cluster))  # its network returns later
@@ -160,6 +172,7 @@ def test_a_short_run_a_slow_link_and_a_redundant_edge_cause_no_failure() -> None
     assert not splits(damage((1,), (2,)), peers=4, max_seconds=30.0)
 
 
+@pytest.mark.slow
 def test_the_simulator_fails_in_the_same_cases(line: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def error(scenario: str, **options: object) -> Any:
         (path := tmp_path / "scenario.toml").write_text(scenario)

@@ -19,6 +19,8 @@ from grapevine.system.output import OutputFile
 from grapevine.training.model.replica import Replica
 from tests.tasks.launch.tasks import Signs, Stateful
 
+pytestmark = pytest.mark.slow
+
 
 def replica_of(module: nn.Module, *, has_saved_state: bool = False) -> Replica:
     class Given(Signs):
@@ -38,7 +40,6 @@ def save(replica: Replica, vector: Tensor, path: Path) -> None:
         file.write(pack_model(validated({}), replica, vector, {}))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_saved_state", [False, True])
 def test_a_compiled_model_saves_its_own_names_and_keeps_its_fingerprint(has_saved_state: bool) -> None:
     module: Any = Stateful()

@@ -275,6 +275,7 @@ async def test_a_client_that_disconnects_causes_no_log_line(
     assert caplog.text == ""
 
 
+@pytest.mark.slow
 async def test_the_number_of_event_streams_is_limited() -> None:
     async with running_server() as server:
         open_streams = await asyncio.gather(*(server.open_stream() for _ in range(MAX_STREAMS)))

@@ -60,6 +60,7 @@ def test_both_versions_of_a_foreign_file_are_kept(
     assert "model.pt" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleted_at", [1, 4, 6])
 def test_a_foreign_file_is_not_deleted(deleted_at: int, tmp_path: Path) -> None:
     def save(step: int) -> None:
@@ -78,6 +79,7 @@ def test_a_foreign_file_is_not_deleted(deleted_at: int, tmp_path: Path) -> None:
     assert contents(tmp_path) == {"out": None, "out/notes.txt": b"foreign"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["append", "truncate", "swap folders"])
 def test_a_foreign_file_survives_the_reuse_of_its_name(how: str, tmp_path: Path) -> None:
     os.mkdir("out")
@@ -189,6 +191,7 @@ def test_the_earlier_version_of_a_database_keeps_its_write_ahead_log() -> None:
         assert database.execute("SELECT * FROM scores").fetchall() == [(1,)]
 
 
+@pytest.mark.slow
 def test_a_shared_log_keeps_the_rows_of_other_experiments() -> None:
     def append(row: object) -> None:
         with open("log.txt", "a") as file:
@@ -214,6 +217,7 @@ def test_other_experiments_are_hidden_but_new_inputs_are_not() -> None:
         assert (os.listdir("runs"), os.path.isdir("data")) == ([], True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("existed", [False, True])
 def test_native_code_does_not_write_through_links_to_large_files_and_folders(
     existed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -239,6 +243,7 @@ def test_native_code_does_not_write_through_links_to_large_files_and_folders(
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
 def test_a_database_and_a_child_process_stay_open(mode: str) -> None:
     def save(step: int) -> None:
@@ -380,6 +385,7 @@ def test_a_journal_of_version_0_3_is_read() -> None:
         assert [Path(name).read_text() for name in ("best.pt", "last.pt")] == ["\0valid", f"\0{last}"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems keep all overlays")
 @pytest.mark.parametrize("script", ["read x; cp input $0", "exec 3<.; cd /; read x; cp /dev/fd/3/input /dev/fd/3/$0"])
 def test_a_peer_that_often_falls_behind_keeps_only_few_overlays(script: str, tmp_path: Path) -> None:

@@ -188,6 +188,7 @@ def test_a_peer_that_falls_behind_keeps_its_newest_checkpoint_until_it_has_a_new
         assert resume() == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 def test_a_small_binary_file_does_not_replace_the_newest_checkpoint(is_restarted: bool) -> None:
     if is_restarted:
@@ -202,6 +203,7 @@ def test_a_small_binary_file_does_not_replace_the_newest_checkpoint(is_restarted
     assert load_numbered() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_complete", [True, False])
 def test_a_best_model_from_before_the_restart_is_used_if_it_is_complete(is_complete: bool) -> None:
     with Peer() as peer:

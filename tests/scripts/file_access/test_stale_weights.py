@@ -221,6 +221,7 @@ def test_a_resumed_script_gets_the_best_weights_of_the_interrupted_run(
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["best.pt", "renamed.pt"])
 def test_a_resumed_script_does_not_trust_a_file_that_is_older_than_its_checkpoint(
     name: str, capsys: pytest.CaptureFixture[str]

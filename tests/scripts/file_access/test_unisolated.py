@@ -33,6 +33,7 @@ def append(name: str, data: bytes) -> None:
         file.write(data)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
 @pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="this torch has no TorchScript")
 def test_torchscript_at_an_absolute_path_stays(out: Path) -> None:
@@ -92,6 +93,7 @@ def test_a_large_database_is_named(
     assert "large.db changed" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_site", [False, True])
 def test_a_late_peer_names_the_files_with_stale_data(
     is_site: bool, out: Path, capsys: pytest.CaptureFixture[str]

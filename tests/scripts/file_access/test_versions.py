@@ -45,7 +45,10 @@ def run(how: str, resumes_at: int, saves_at: int, last: int) -> None:
             peer.finish()
 
 
-@pytest.mark.parametrize("checkpoint", [1, 4, 5])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "checkpoint", [pytest.param(1, marks=pytest.mark.nightly), 4, pytest.param(5, marks=pytest.mark.nightly)]
+)
 @pytest.mark.parametrize("how", ["overwrite", "rename", "delete", "back up", "create first", "exists"])
 def test_each_row_exists_once_after_two_kills(how: str, checkpoint: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(versions, "MAX_OTHER_BYTES", 0)
@@ -57,6 +60,7 @@ def test_each_row_exists_once_after_two_kills(how: str, checkpoint: int, monkeyp
     assert pickle.loads(HISTORY.read_bytes()) == [*range(0 if how == "exists" else 2, 17, 2)]
 
 
+@pytest.mark.slow
 def test_a_second_kill_before_the_next_row(monkeypatch: pytest.MonkeyPatch) -> None:
     """The second process saves a state in its private copy, and is killed before it replaces the file."""
     monkeypatch.setattr(versions, "MAX_OTHER_BYTES", 0)

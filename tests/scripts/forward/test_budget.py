@@ -84,6 +84,7 @@ def test_neither_checks_nor_experiments_can_block_what_sharding_needs() -> None:
     assert tried.allows(1000.0, 8.0)
 
 
+@pytest.mark.slow
 def test_inner_modules_are_replicated_until_the_budget_covers_their_checks() -> None:
     def train(cluster: Imagined | None) -> list[float]:
         torch.manual_seed(0)

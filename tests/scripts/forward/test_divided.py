@@ -56,6 +56,7 @@ class Dropping(nn.Module):
         return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reentrant", [None, False, True])
 def test_dropout_has_the_result_of_one_machine_with_the_same_masks(is_reentrant: bool | None) -> None:
     torch.manual_seed(0)

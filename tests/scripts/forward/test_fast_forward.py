@@ -187,7 +187,7 @@ def _short_run(monkeypatch: pytest.MonkeyPatch) -> Any:
     gc.unfreeze()
 
 
-@pytest.mark.parametrize("is_sharded", [False, True])
+@pytest.mark.parametrize("is_sharded", [pytest.param(False, marks=pytest.mark.nightly), True])
 @pytest.mark.parametrize("way", ["stateless", "closure", "accumulation_with_scaler_and_clipping", "looks_at_gradients"])
 @pytest.mark.slow
 def test_a_skipped_step_touches_no_large_tensor(way: str, is_sharded: bool) -> None:

@@ -17,6 +17,7 @@ from grapevine.scripts.forward.hooks.checks.watch import StateWatcher
 from grapevine.scripts.forward.hooks.tensors.call_context import has_hooks, running_statistics
 from grapevine.scripts.forward.hooks.tensors.flat_buffers import FlatBuffers
 from grapevine.scripts.forward.hooks.tensors.inventory import ModuleInventory
+from tests.nightly import nightly_except
 
 
 class Block(nn.Module):
@@ -65,7 +66,7 @@ def full_state(value: Any) -> object:
     return [*map(full_state, value)] if isinstance(value, list | tuple) else value
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", nightly_except(range(8), 0, 1))
 @pytest.mark.slow
 def test_the_guards_agree_with_a_full_analysis_after_random_changes(seed: int) -> None:
     generator, model = random.Random(seed), nn.Sequential(Block(), Block())
@@ -86,6 +87,7 @@ def test_the_guards_agree_with_a_full_analysis_after_random_changes(seed: int) -
             assert full_state(model) == before
 
 
+@pytest.mark.slow
 def test_the_guards_make_as_many_calls_for_a_large_model_as_for_a_small_one() -> None:
     def count(num_blocks: int) -> int:
         model = nn.Sequential(*(Block() for _ in range(num_blocks)))

@@ -123,6 +123,7 @@ CASES: dict[str, tuple[Callable[[Tensor, int], Any], Callable[[Any, Any], Any], 
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "width"), [*((name, 2) for name in CASES), ("metadata", WIDE)])
 def test_the_script_sees_what_it_sees_with_python(name: str, width: int) -> None:
     make, finish, is_sharded = CASES[name]
@@ -134,6 +135,7 @@ def test_the_script_sees_what_it_sees_with_python(name: str, width: int) -> None
     assert (cluster.num_divided == 2 * STEPS) is is_sharded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sharded", [False, True])
 @pytest.mark.parametrize("width", [2, WIDE])
 def test_a_result_from_the_log_has_its_type_and_attributes(width: int, is_sharded: bool) -> None:

@@ -51,6 +51,7 @@ def test_it_finds_how_each_result_is_joined() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cast", [False, True])
 @pytest.mark.parametrize(
     ("function", "obstacle"),
@@ -95,6 +96,7 @@ def test_it_names_the_obstacle(function: Callable[..., Any], obstacle: str, is_c
         assert check(Model(function)).obstacle == obstacle
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "merge_rules"),
     [

@@ -68,6 +68,7 @@ machines = st.integers(0, 7)
 divisions = st.dictionaries(machines, st.integers(1, 9), min_size=1)
 
 
+@pytest.mark.slow
 @given(
     divisions,
     divisions,

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from grapevine.channel.events import WeightsLost
+from tests.nightly import nightly_except
 from tests.scripts.forward_protocol.schedule import (
     LARGE,
     Fault,
@@ -31,17 +32,17 @@ def outcomes(simulation: Simulation) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [*range(8), 33, 85, *(pytest.param(k, marks=pytest.mark.nightly) for k in range(8, 20))]
-)
+@pytest.mark.parametrize("seed", nightly_except([*range(20), 33, 85], 0, 1, 33, 85))
 def test_random_faults_leave_the_weights_and_figures_of_one_machine(seed: int) -> None:
     simulate(draw(seed))
 
 
+@pytest.mark.slow
 def test_a_seed_repeats_its_run() -> None:
     assert checksum(simulate(draw(3))) == checksum(simulate(draw(3)))
 
 
+@pytest.mark.slow
 @sizes
 def test_three_machines_are_more_than_twice_as_fast(job: Job) -> None:
     assert simulate(Schedule(job, THREE)).now < alone(job).trained_at / 2
@@ -50,7 +51,7 @@ def test_three_machines_are_more_than_twice_as_fast(job: Job) -> None:
 @sizes
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pause", "pause script"])
-@pytest.mark.parametrize("slot", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("slot", [0, pytest.param(2, marks=pytest.mark.nightly)], ids=["leader", "follower"])
 def test_a_pause_costs_the_others_less_than_the_pause(job: Job, kind: str, slot: int) -> None:
     two = simulate(Schedule(job, (1.0, 1.0))).now
     simulation = simulate(Schedule(job, THREE, (Fault(1.5, kind, slot, 2.0),)))
@@ -59,6 +60,7 @@ def test_a_pause_costs_the_others_less_than_the_pause(job: Job, kind: str, slot:
     assert simulation.processes[slot].script.shared_at[-1] == job.steps - 1
 
 
+@pytest.mark.slow
 @sizes
 def test_a_late_machine_fast_forwards_and_takes_part(job: Job) -> None:
     simulation = simulate(Schedule(job, (1.0,), (Fault(3.0, "join", 1),)))
@@ -68,6 +70,7 @@ def test_a_late_machine_fast_forwards_and_takes_part(job: Job) -> None:
     assert simulation.processes[1].script.shared_at[-1] == job.steps - 1
 
 
+@pytest.mark.slow
 def test_a_machine_that_is_still_behind_at_the_end_gets_the_final_state() -> None:
     job = replace(JOB, loading=0.05)
     simulation = simulate(Schedule(job, (1.0,), (Fault(alone(job).trained_at - 1, "join", 1),)))
@@ -80,6 +83,7 @@ def test_a_fast_forward_ends_with_an_error_if_the_weights_are_lost() -> None:
     assert outcomes(simulation) == ["killed", str(WeightsLost())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [3.2, 3.5])
 def test_a_donor_whose_script_hangs_is_replaced(at: float) -> None:
     faults = Fault(3.0, "join", 2), Fault(at, "pause script", 0, 25.0)
@@ -96,6 +100,7 @@ def test_both_sides_of_a_partition_go_on_and_share_calls_again(job: Job) -> None
     assert all(each.script.shared_at[-1] == job.steps - 1 for each in simulation.processes)
 
 
+@pytest.mark.slow
 def test_a_full_log_does_not_slow_the_cluster() -> None:
     job = replace(JOB, size=1000, result_bytes=2000)
     assert simulate(Schedule(job, THREE, log_bytes=40_000)).now < 1.05 * simulate(Schedule(job, THREE)).now
@@ -126,6 +131,7 @@ def test_a_machine_with_damaged_weights_is_named_and_copies_the_state(job: Job, 
         assert process.script.shared_at[-1] == job.steps - 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slot", [0, 2], ids=["leader", "follower"])
 def test_a_machine_with_other_data_is_named_and_contributes_nothing(slot: int) -> None:
     simulation = prepare(Schedule(JOB, THREE))
@@ -151,7 +157,11 @@ def test_the_rows_of_a_machine_that_computes_nan_are_computed_again(slot: int) -
 
 
 @sizes
-@pytest.mark.parametrize("starting", [0b1, 0b111, 0b11010], ids=["one", "the same", "one and two new ones"])
+@pytest.mark.parametrize(
+    "starting",
+    [0b1, pytest.param(0b111, marks=pytest.mark.nightly), 0b11010],
+    ids=["one", "the same", "one and two new ones"],
+)
 @pytest.mark.slow
 def test_after_all_machines_were_killed_the_training_continues_from_a_checkpoint(job: Job, starting: int) -> None:
     schedule = Schedule(job, THREE, (Fault(3.0, "kill all", 0, 0.05, starting),), checkpoint_seconds=0.3)

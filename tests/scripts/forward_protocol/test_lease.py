@@ -109,6 +109,7 @@ def test_a_pass_that_a_silent_host_has_committed_is_not_replicated() -> None:
     assert [each and each.sources for each in hosts.entries()] == [OWNERS] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut_off", [(), (0, 1)], ids=["to all peers", "only to secondaries"])
 def test_the_last_entry_spreads_with_a_few_messages_per_peer(cut_off: tuple[int, ...]) -> None:
     hosts = Hosts((5, 0), (5, 1), *((2, each) for each in cut_off), num_peers=30)
@@ -150,6 +151,7 @@ def test_a_mismatch_goes_to_the_leader_at_once(change: Callable[[ShardReport], S
     assert not any(each.leader.lease.is_active for each in hosts.members.values())
 
 
+@pytest.mark.slow
 def test_a_lease_saves_a_network_hop_per_exchange(monkeypatch: pytest.MonkeyPatch) -> None:
     schedule = Schedule(Job(steps=40, forward=0.1, validate_every=99), (1.0,) * 3, delay=0.02)
     with_lease = simulate(schedule).now

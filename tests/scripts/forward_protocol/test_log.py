@@ -45,6 +45,7 @@ def content(log: ReplicatedLog) -> list[Message]:
     return [decode(each.encoded) for each in log.after(())]
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from([-1, 0, 1, 255, 256, 1 << 52]), max_size=3).map(tuple)))
 def test_keys_sort_like_positions(positions: list[Position]) -> None:
     assert [*map(position_of, sorted(map(key_of, positions)))] == sorted(positions)

@@ -16,6 +16,7 @@ from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.leader import LeaderOptions
 from grapevine.scripts.forward.protocol.member import Member
 from grapevine.scripts.forward.protocol.messages import join, split
+from tests.nightly import nightly_except
 from tests.wire.fuzzing import mutated
 
 MARK = Fingerprint((0.1,), (1.0, 2.0), ((3.0, 4.0),))
@@ -150,7 +151,7 @@ def fuzz(seed: int) -> None:
         member.outbox.clear()
 
 
-@pytest.mark.parametrize("first", range(0, 200, 50))
+@pytest.mark.parametrize("first", nightly_except(range(0, 200, 50), 0))
 @pytest.mark.slow
 def test_damaged_messages_raise_only_value_error(first: int) -> None:
     for seed in range(first, first + 50):

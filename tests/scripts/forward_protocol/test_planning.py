@@ -77,6 +77,7 @@ def test_small_changes_of_the_speeds_leave_the_plan() -> None:
     assert plan([1.0, 3.0], before=before) != before
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.integers(0, 9), st.floats(0.01, 100), min_size=1), st.integers(1, 300), st.integers(1, 20))
 def test_the_shards_have_all_rows_and_none_is_too_small(speeds: dict[int, float], rows: int, min_rows: int) -> None:
     shard_sizes = shard_sizes_for(speeds, rows, min_rows)
@@ -91,6 +92,7 @@ def test_a_shard_grows_to_the_minimum_if_that_is_faster_than_one_machine_less() 
     }
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0.1, 10), min_size=3, max_size=3), st.integers(0, 20), st.integers(1, 12))
 def test_no_allowed_division_is_faster(speeds: list[float], half: int, min_rows: int) -> None:
     def seconds(counts: Iterable[tuple[int, int]]) -> float:

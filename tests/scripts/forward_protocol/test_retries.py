@@ -73,6 +73,7 @@ def test_nobody_waits_for_a_process_that_begins_to_rest(monkeypatch: pytest.Monk
     assert first < 2 < copy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slowness", [4.0, 10.0])
 def test_the_wait_for_a_straggler_does_not_count_as_the_link(slowness: float) -> None:
     def link_seconds(slowest: float) -> float:

@@ -56,6 +56,7 @@ class Run:
         return lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alone", [0.05, 0.5, 2.0])
 @pytest.mark.parametrize("sharded", [1.12, 1.25])
 def test_sharding_ends_if_the_steps_are_longer_although_each_call_seems_to_pay(alone: float, sharded: float) -> None:
@@ -65,6 +66,7 @@ def test_sharding_ends_if_the_steps_are_longer_although_each_call_seems_to_pay(a
     assert run.plans[6] == ShardingPlan({}, {1: "short", 2: "short"}, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("catching_up", [0.0, 1.0])
 def test_a_process_that_catches_up_slowly_costs_no_more_than_the_budget(catching_up: float) -> None:
     run = Run(lambda _: 1.25, replicated=1.8, catching_up=catching_up)

@@ -8,9 +8,12 @@ from dataclasses import replace
 
 import pytest
 
+from tests.nightly import nightly_except
 from tests.scripts.forward_protocol.schedule import LARGE, Fault, Schedule, alone, check, prepare
 from tests.scripts.forward_protocol.script import USED, Job, Script
 from tests.scripts.forward_protocol.simulation import Simulation
+
+pytestmark = pytest.mark.slow
 
 JOB = Job(steps=30, validate_every=99)
 THREE = (1.0, 1.0, 1.0)
@@ -42,8 +45,7 @@ def drift(script: Script, steps: Container[int], amount: float) -> None:
     optimizer.step = drifting  # type: ignore[method-assign]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", nightly_except(range(20), *range(4)))
 def test_all_machines_divide_the_same_calls_whenever_a_plan_arrives(seed: int) -> None:
     chance = random.Random(seed)
     slowness = (1.0, 1.0, chance.choice((1.0, 1.3, 2.0)))[: chance.randint(2, 3)]
@@ -76,7 +78,6 @@ def test_all_machines_adopt_the_obstacle_that_one_has_found() -> None:
 
 @pytest.mark.parametrize("size", [USED, LARGE], ids=["small sums", "large sums"])
 @pytest.mark.parametrize("slot", [0, 2], ids=["leader", "follower"])
-@pytest.mark.slow
 def test_drift_is_healed_again_and_again_without_a_line_or_a_fast_forward(slot: int, size: int) -> None:
     simulation = run(Schedule(replace(JOB, size=size), THREE), slot, lambda script: drift(script, range(8, 27, 3), 1))
     assert not simulation.notices

@@ -83,6 +83,7 @@ def test_discarded_statistics_are_computed_again() -> None:
         assert layer.training
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("offset", "drift", "stride", "passes", "ramp", "expected"),
     [

@@ -11,6 +11,8 @@ from grapevine.scripts.channel.gossip import MeanReport, MixedModel, StepsReport
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.life_cycle import LifeCycle
 
+pytestmark = pytest.mark.slow
+
 REPLIES = {
     "behind": MixedModel(position=2),
     "over": MixedModel(has_model=True, is_over=True),

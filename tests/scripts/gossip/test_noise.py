@@ -62,6 +62,7 @@ class OneSite:
         return AllReduceResult(own.weight, own.present, own.is_finite, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["by_hand", "scaler", "hook", "subclass", "wrapper", *OPAQUE])
 def test_only_noised_values_reach_the_daemon(style: str) -> None:
     train = runpy.run_path(SCRIPT)["train"]

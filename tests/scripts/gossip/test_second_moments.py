@@ -156,6 +156,7 @@ def moments_of_site(style: str, secret: int) -> list[float]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
 @pytest.mark.parametrize("style", ["by_hand", "scaler", "hook", "wrapper", "opacus", "plain_wrapper", "post_hook"])
 def test_the_moments_of_a_site_do_not_depend_on_its_raw_gradients(style: str) -> None:
@@ -167,6 +168,7 @@ def test_the_moments_of_a_site_do_not_depend_on_its_raw_gradients(style: str) ->
     assert any(first) == (style not in ("plain_wrapper", "post_hook"))
 
 
+@pytest.mark.slow
 def test_without_noise_the_moments_of_a_site_show_its_gradients() -> None:
     assert moments_of_site("without_noise", 1) != moments_of_site("without_noise", 2)
 

@@ -48,7 +48,7 @@ def lines(name: str, output: str) -> list[str]:
     ("options", "arguments"),
     [
         ("", "larger=2 clip=1 schedule=1 sgd=1"),
-        ("--weighting peers", "larger=1 optimizers=2 equal=1"),
+        pytest.param("--weighting peers", "larger=1 optimizers=2 equal=1", marks=pytest.mark.nightly),
         pytest.param("", "larger=1 scaler=1 clip=1 overflow=3", marks=RARE),
         pytest.param("", "scaler=1 fused=1 overflow=1", marks=pytest.mark.nightly),
         pytest.param("", "larger=1 optimizers=2 closure=1", marks=pytest.mark.nightly),

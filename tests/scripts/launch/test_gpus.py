@@ -94,6 +94,7 @@ def test_a_line_explains_what_the_number_of_gpus_means(num_gpus: int, num_worker
     assert bool(notice) == bool(start)
 
 
+@pytest.mark.slow
 async def test_the_processes_get_their_gpus_and_the_terminal_gets_the_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

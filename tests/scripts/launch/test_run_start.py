@@ -32,7 +32,7 @@ print(os.environ.get("OPENBLAS_NUM_THREADS"))
 """
 
 
-@pytest.mark.parametrize(("num_workers", "threads"), [("1", None), ("2", "3")])
+@pytest.mark.parametrize(("num_workers", "threads"), [pytest.param("1", None, marks=pytest.mark.nightly), ("2", "3")])
 def test_a_script_begins_before_the_daemon_loads_and_keeps_the_threads_of_numpy(
     tmp_path: Path, num_workers: str, threads: str | None
 ) -> None:

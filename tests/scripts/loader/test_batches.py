@@ -36,6 +36,7 @@ from tests.scripts.loader.loops import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAMPLERS)
 def test_machines_use_each_sample_once(name: str) -> None:
     steps = check_shared(SAMPLERS[name])
@@ -51,7 +52,7 @@ def test_worker_processes_load_the_parts(is_persistent: bool) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("start", ["forkserver", "spawn"])
+@pytest.mark.parametrize("start", [pytest.param("forkserver", marks=pytest.mark.nightly), "spawn"])
 @pytest.mark.parametrize("samples", [SAMPLES, Stream()], ids=["samples", "stream"])
 def test_workers_that_are_new_processes_load_the_parts(start: str, samples: Dataset[Any]) -> None:
     forkserver.context()  # otherwise the loader would start a fork server without torch, which all later tests would use

@@ -203,6 +203,7 @@ def train_with_closure(machine: Machine, make_optimizer: Callable[..., Optimizer
     return [*model.parameters(), *losses]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clips", [False, True])
 @pytest.mark.parametrize(
     "optimizer",

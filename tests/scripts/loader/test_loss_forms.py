@@ -192,6 +192,7 @@ STATISTICS: dict[str, tuple[Loss, Loss]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STATISTICS)
 def test_a_statistic_of_the_batch_is_reported(name: str) -> None:
     results = [compare(loss, EVEN + EVEN[2:]) for loss in STATISTICS[name]]
@@ -224,6 +225,7 @@ def test_another_gradient_is_reported_with_its_cause(name: str) -> None:
         assert cause in warnings, (error, cuts, [each[:40] for each in warnings])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["classes", "VAE", "loop", "tokens over samples"])
 def test_accumulation_is_exact(name: str) -> None:
     error, warnings = compare(EXACT[name], UNEVEN, accumulation=2)

@@ -91,6 +91,7 @@ def test_a_clear_reduction_is_inferred_without_a_warning(name: str) -> None:
         assert train(loss, steps) == ({reduction}, []), steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCHEDULED)
 def test_a_scheduled_weight_is_not_mistaken_for_the_shard_size(name: str) -> None:
     loss, reduction = SCHEDULED[name]
@@ -98,6 +99,7 @@ def test_a_scheduled_weight_is_not_mistaken_for_the_shard_size(name: str) -> Non
         assert train(loss, steps) == ({reduction}, [AMBIGUOUS.format(reduction)]), steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HIDDEN)
 def test_a_hidden_reduction_is_reported_and_can_be_declared(name: str) -> None:
     loss, reduction = HIDDEN[name]

@@ -42,6 +42,7 @@ class Seeds(Dataset[int]):
         return 50
 
 
+@pytest.mark.slow
 def test_before_the_machines_share_batches_all_random_numbers_are_those_of_one_machine_alone() -> None:
     def seed() -> None:
         torch.manual_seed(3)
@@ -59,6 +60,7 @@ def test_before_the_machines_share_batches_all_random_numbers_are_those_of_one_m
         assert [draw() for _ in loader] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1}, {"num_workers": 1, "persistent_workers": True}], ids=str)
 def test_all_epochs_have_the_order_of_a_script_without_grapevine(options: dict[str, Any]) -> None:
     def train(step: Callable[[], object]) -> list[list[int]]:
@@ -138,6 +140,7 @@ def test_random_numbers_differ_in_steps_and_are_the_same_between_epochs(kind: st
     assert len({*first, *first_inside, *second_inside}) == len(first) + 2 * len(first_inside)
 
 
+@pytest.mark.slow
 def test_machines_augment_their_samples_differently() -> None:
     def seeds(part: ShardRange) -> list[int]:
         loader = DataLoader(Seeds(), 8, num_workers=1)

@@ -51,6 +51,7 @@ class Training:
                 self.scaler.update()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_steps", [0, 1], ids=["fresh", "used"])
 @pytest.mark.parametrize(
     "optimizer",
@@ -118,6 +119,7 @@ SCHEDULERS: dict[str, Callable[[Optimizer], schedulers.LRScheduler]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR of torch 2.8 causes this warning itself
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_machine_that_has_missed_steps_continues_the_schedule_of_the_others(name: str) -> None:

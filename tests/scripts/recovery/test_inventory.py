@@ -137,6 +137,7 @@ def test_a_tensor_is_restored_wherever_the_script_keeps_it(name: str) -> None:
     torch.testing.assert_close(execute(*KEPT[name], saved), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shard", [4, 3], ids=["same shard", "other shard"])
 def test_values_per_sample_are_restored_but_another_peer_keeps_its_batch(shard: int) -> None:
     setup = "batches, rows, labels, joined, center = [], collections.deque(maxlen=20), [], torch.zeros(0, 3), 0"
@@ -192,6 +193,7 @@ def test_a_view_of_the_data_is_not_overwritten_with_other_samples() -> None:
     assert execute(*script, saved, shard=4).tolist() == expected.tolist()
 
 
+@pytest.mark.slow
 def test_datasets_are_not_copied() -> None:
     setup = "x = torch.ones(5 << 20); samples = [torch.ones(500) for _ in range(2001)]; y = numpy.ones(9999)"
     script = setup, "if step == 2: later, views = TensorDataset(x + 1), (x[::2], y[::2], x.numpy())", "out"
@@ -219,6 +221,7 @@ def test_a_dataset_is_not_hashed_again_for_each_state(monkeypatch: pytest.Monkey
     assert 0 < sum(call.args[0].numel() for spy in spies for call in spy.call_args_list) < len(data) / 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "update", "name", "is_foreseen"),
     [
@@ -306,6 +309,7 @@ def test_only_an_object_with_both_methods_can_be_registered() -> None:
         grapevine.register_state("pool", [])  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_scans_are_safe_while_another_thread_builds_tuples_and_changes_containers() -> None:
     is_done, errors, shared = threading.Event(), [], dict[int, Any]()
 

@@ -48,7 +48,7 @@ def test_a_peer_is_killed_at_the_set_time_and_the_others_continue(grapevine: Gra
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("wire", "steps"), [("fp32", 2), ("bf16", 6)])
+@pytest.mark.parametrize(("wire", "steps"), [("fp32", 2), pytest.param("bf16", 6, marks=pytest.mark.nightly)])
 def test_each_step_of_a_ring_all_reduce_takes_the_latency_of_the_network(
     grapevine: Grapevine, tmp_path: Path, wire: str, steps: int
 ) -> None:

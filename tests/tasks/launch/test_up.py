@@ -162,7 +162,6 @@ def test_up_trains_to_a_target_and_reports(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "matcha"])
-@pytest.mark.smoke
 def test_up_ends_after_the_set_number_of_rounds(algorithm: str, grapevine: Grapevine, tmp_path: Path) -> None:
     report = tmp_path / "report.json"
     words = ["up", "--peers", "3", "--algorithm", algorithm, "--max-rounds", "12", "--report", str(report)]
@@ -281,7 +280,6 @@ def test_only_an_option_starts_a_gradient_process(algorithm: str, task: str, tra
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
 def test_a_run_continues_without_killed_or_stopped_peers(tmp_path: Path) -> None:
     """One peer is killed. Of another peer, only the process that computes gradients is killed. A third peer is stopped with SIGTERM. The
     remaining two peers must complete all rounds, and lose only their exchanges with these three."""
@@ -406,7 +404,9 @@ def scraped(port: int) -> tuple[float, dict[str, float]]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("algorithm", "num_senders"), [("dpsgd", 2), ("relay", 1)])
+@pytest.mark.parametrize(
+    ("algorithm", "num_senders"), [("dpsgd", 2), pytest.param("relay", 1, marks=pytest.mark.nightly)]
+)
 def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num_senders: int, tmp_path: Path) -> None:
     """A peer is suspended until its links break, like a laptop that sleeps. The others must continue without it. Afterwards, it must
     reach their round, and both of its links must work again. Relay sends along a tree, so one link may carry only announcements.
@@ -444,7 +444,6 @@ def test_a_suspended_peer_exchanges_again_after_it_continues(algorithm: str, num
 
 
 @pytest.mark.slow
-@pytest.mark.smoke
 def test_standalone_peers_connect_by_address_and_serve_status_and_metrics(tmp_path: Path) -> None:
     *ports, metrics_port = free_ports(3)
     config = tmp_path / "peer.toml"

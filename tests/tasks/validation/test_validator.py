@@ -21,6 +21,7 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import NUM_INPUTS, NUM_SAMPLES, Linear
 from tests.daemon.test_metrics import scrape
+from tests.nightly import nightly_except
 from tests.virtual.trainer import in_virtual_time
 
 
@@ -76,6 +77,7 @@ def loss_of_file(path: Path, task: type[Linear] = Overfitting) -> float:
     return task().loss(model(inputs), targets).item()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("algorithm", "model"), [("dpsgd", "mean"), ("shared-batch", "replica")])
 @in_virtual_time
 async def test_all_peers_show_the_same_validations_by_default(algorithm: str, model: str) -> None:
@@ -91,6 +93,7 @@ async def test_all_peers_show_the_same_validations_by_default(algorithm: str, mo
     assert page["grapevine_evaluated_model"] == {(model,): 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("monitor", "model"), [(None, "replica"), ("loss", "mean")])
 @in_virtual_time
 async def test_a_slow_mean_is_used_only_if_an_option_needs_it(monitor: str | None, model: str) -> None:
@@ -105,6 +108,7 @@ async def test_a_slow_mean_is_used_only_if_an_option_needs_it(monitor: str | Non
     assert [each.model for each in run.seen[1]] == [model]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_host_with_little_memory_does_not_validate_by_default(caplog: pytest.LogCaptureFixture) -> None:
     with mock.patch("grapevine.tasks.peer.host_bytes", return_value=100):
@@ -114,6 +118,7 @@ async def test_a_host_with_little_memory_does_not_validate_by_default(caplog: py
     assert "its host has little memory" in caplog.text
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_validations_do_not_change_the_training() -> None:
     runs = [Running(closing="barrier", max_rounds=40, eval_steps=steps) for steps in (0, 10)]
@@ -123,6 +128,7 @@ async def test_validations_do_not_change_the_training() -> None:
     assert torch.equal(runs[0].peers[1].final_model()[0], runs[1].peers[1].final_model()[0])
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_validated_model_is_the_mean_of_the_replicas() -> None:
     run = Running(max_rounds=None)
@@ -140,7 +146,14 @@ async def test_the_validated_model_is_the_mean_of_the_replicas() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "algorithm", ["dpsgd", "shared-batch", "ring-all-reduce", "matcha", "relay", "ad-psgd", "sync-sgd", "async-sgd"]
+    "algorithm",
+    nightly_except(
+        ["dpsgd", "shared-batch", "ring-all-reduce", "matcha", "relay", "ad-psgd", "sync-sgd", "async-sgd"],
+        "dpsgd",
+        "shared-batch",
+        "ring-all-reduce",
+        "async-sgd",
+    ),
 )
 @in_virtual_time
 async def test_early_stopping_ends_all_peers_and_keeps_the_best_model(algorithm: str, tmp_path: Path) -> None:
@@ -156,6 +169,7 @@ async def test_early_stopping_ends_all_peers_and_keeps_the_best_model(algorithm:
     assert os.listdir(tmp_path) == ["net.best.safetensors"]
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_best_file_has_the_state_outside_the_vector(tmp_path: Path) -> None:
     run = Running(WithState, monitor="fit", monitor_mode="max", eval_steps=5, save=tmp_path / "net")
@@ -165,6 +179,7 @@ async def test_the_best_file_has_the_state_outside_the_vector(tmp_path: Path) ->
     assert loss_of_file(tmp_path / "net.best", WithState) == pytest.approx(best.loss, rel=1e-5)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_next_peer_continues_the_validations_and_knows_the_best_value(tmp_path: Path) -> None:
     run = Running(monitor="loss", eval_steps=10, max_rounds=150, save=tmp_path / "net")
@@ -204,6 +219,7 @@ async def test_the_best_model_survives_a_resume(resume: str, tmp_path: Path) -> 
     assert loss_of_file(tmp_path / "net.best") == pytest.approx(later if resume == "never" else best, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"max_rounds": 60}, {"early_stopping_patience": 2}])
 @in_virtual_time
 async def test_every_host_gets_the_best_model(limit: dict[str, Any], tmp_path: Path) -> None:
@@ -224,6 +240,7 @@ async def test_a_host_refuses_a_best_model_that_is_too_large(tmp_path: Path) -> 
     assert all(peer.outcome is not None for peer in run.peers)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_nobody_takes_over_the_validation_of_a_peer_that_looks_idle() -> None:
     run = Running(algorithm="shared-batch", eval_steps=20, max_rounds=35)
@@ -261,6 +278,7 @@ async def test_an_unknown_metric_is_an_error() -> None:
     assert raised.value.code is ExitCode.CONFIG
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_private_sites_get_the_best_model_by_the_test_set_of_peer_0(tmp_path: Path) -> None:
     run = Running(partition="own", monitor="loss", eval_steps=4, max_rounds=7, folder=tmp_path)
@@ -271,6 +289,7 @@ async def test_private_sites_get_the_best_model_by_the_test_set_of_peer_0(tmp_pa
     assert [loss_of_file(Path(each["path"])) for each in best] == pytest.approx([best[0]["value"]] * 3, rel=1e-5)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_private_sites_warn_if_the_monitored_one_is_lost(caplog: pytest.LogCaptureFixture) -> None:
     run = Running(partition="own", monitor="loss", max_rounds=60)
@@ -282,6 +301,7 @@ async def test_private_sites_warn_if_the_monitored_one_is_lost(caplog: pytest.Lo
     assert caplog.text.count("no early stopping until peer 0 returns") == 2
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_the_patience_of_a_resumed_run_has_its_new_intervals(tmp_path: Path) -> None:
     first = Running(peers=2, monitor="loss", eval_steps=20, max_rounds=45, checkpoint=tmp_path)

@@ -241,6 +241,7 @@ class _RandomHost:
 EVENTS = st.lists(st.tuples(st.sampled_from(["open", "start", "finish", "nonfinite", "close"]), st.integers(1, 5)))
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(st.sampled_from(InFlight), EVENTS)
 def test_all_samples_are_accounted_for_in_any_order_of_events(mode: InFlight, events: list[tuple[str, int]]) -> None:

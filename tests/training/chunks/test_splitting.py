@@ -35,6 +35,7 @@ def simulation(task: type[Task], **options: object) -> Simulation:
     return Simulation(validated({"task": f"{split_tasks.__name__}:{task.__name__}", **usual, **options}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [*EQUAL, *DIFFERENT, *DOUBTFUL])
 def test_the_check_accepts_only_means_over_independent_samples(task: type[Task]) -> None:
     result = worker_of(task()).check_split(CheckSplit(16, 2))
@@ -89,6 +90,7 @@ def test_a_peer_returns_to_whole_batches_although_its_short_passes_are_inefficie
     assert planner.chunks == 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunks", [0, 8])
 def test_the_simulator_computes_the_passes_of_a_real_peer(chunks: int) -> None:
     run, task = (
@@ -106,8 +108,9 @@ def test_the_simulator_computes_the_passes_of_a_real_peer(chunks: int) -> None:
     torch.testing.assert_close(run.models()[0], FlatModel(model).vector)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"local_steps": 2}, {"in_flight": "redo"}, {"algorithm": "ring-all-reduce"}])
-@pytest.mark.parametrize("straggler", ["0=3.7x", "all=exp:1.0"])
+@pytest.mark.parametrize("straggler", ["0=3.7x", pytest.param("all=exp:1.0", marks=pytest.mark.nightly)])
 def test_an_emulated_straggler_has_chunks_only_if_they_keep_the_gradient(
     straggler: str, options: dict[str, object]
 ) -> None:
@@ -120,8 +123,9 @@ def test_an_emulated_straggler_has_chunks_only_if_they_keep_the_gradient(
         torch.testing.assert_close(default.models(), explicit.models())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
-@pytest.mark.parametrize(("slowdown", "size"), [(2.6, 16), (4, 16), (4, 11)])
+@pytest.mark.parametrize(("slowdown", "size"), [(2.6, 16), pytest.param(4, 16, marks=pytest.mark.nightly), (4, 11)])
 def test_the_private_data_of_a_straggler_without_chunks_keeps_its_weight(
     algorithm: str, slowdown: float, size: int
 ) -> None:
@@ -133,6 +137,7 @@ def test_the_private_data_of_a_straggler_without_chunks_keeps_its_weight(
     assert started == sum(fates)
 
 
+@pytest.mark.slow
 def test_a_mean_over_tokens_reaches_the_optimum_of_whole_batches() -> None:
     run = simulation(TokenMean, batch_size=8, straggler="0=4x", max_rounds=100, lr=0.05)
     run.run()
@@ -141,6 +146,7 @@ def test_a_mean_over_tokens_reaches_the_optimum_of_whole_batches() -> None:
     assert model.module(torch.ones(4)).softmax(0)[1].item() == pytest.approx(17 / 19, abs=0.06)  # chunks give 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "options", "warning"),
     [

@@ -292,6 +292,7 @@ def _play_randomly(host: Rig, rounds: int, seed: int) -> None:
         host.close(round)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", InFlight)
 @pytest.mark.parametrize("chunk_seconds", [0.0, 2e-4])
 def test_all_samples_are_accounted_for_after_random_calls(

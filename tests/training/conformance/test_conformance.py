@@ -39,6 +39,7 @@ WITHOUT_DDP = ["Bfloat16", "Reused", "Quantized"]
 TIMM = Path(sys.prefix) / "vision"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES + WITHOUT_DDP)
 async def test_one_peer_equals_a_plain_loop(case: str) -> None:
     settings = settings_of(case, 1)
@@ -84,11 +85,13 @@ def _simulated(task: type, algorithm: str, **options: object) -> Simulation:
     return simulation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", sorted(ALGORITHMS))
 def test_every_algorithm_applies_the_hook_once_to_each_raw_gradient(algorithm: str) -> None:
     torch.testing.assert_close(_simulated(Halved, algorithm).models(), _simulated(HalfLoss, algorithm).models())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [name for name in sorted(ALGORITHMS) if not ALGORITHMS[name].plain_sgd])
 def test_no_algorithm_decays_an_unused_parameter(algorithm: str) -> None:
     simulation = _simulated(tasks.Experts, algorithm, optimizer="adamw")
@@ -97,6 +100,7 @@ def test_no_algorithm_decays_an_unused_parameter(algorithm: str) -> None:
     assert change["experts.3.weight"].abs().max() < 1e-5 < change["down.weight"].abs().max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "async-sgd", "relay", "shared-batch", "choco-sgd"])
 def test_quantization_aware_training_learns_like_a_plain_loop(algorithm: str) -> None:
     size = 32 if algorithm == "shared-batch" else 8  # each peer observes eight samples

@@ -51,6 +51,7 @@ WRITES: dict[str, Callable[[Broken], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["in_pass", "in_step"])
 @pytest.mark.parametrize("message", WRITES)
 async def test_a_write_that_does_not_fit(monkeypatch: pytest.MonkeyPatch, message: str, method: str) -> None:

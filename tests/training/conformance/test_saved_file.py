@@ -96,6 +96,7 @@ async def test_an_idiom(task: type[Task], tmp_path: Path) -> None:
     await check(task, tmp_path)
 
 
+@pytest.mark.slow
 async def test_a_global_model(tmp_path: Path) -> None:
     await check(GlobalModel, tmp_path, like=idioms.ClipsSelfNet)
 
@@ -106,6 +107,7 @@ async def test_local_steps(task: type[Task], tmp_path: Path) -> None:
     await check(task, tmp_path, local_steps=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "shared-batch", "ring-all-reduce", "sync-sgd", "ad-psgd"])
 async def test_all_idioms_together(algorithm: str, tmp_path: Path) -> None:
     await check(idioms.Everything, tmp_path, algorithm=algorithm, closing=None)
@@ -123,6 +125,7 @@ class OwnAdam(idioms.EmaFromOptimizer):
         return torch.optim.Adam(params.values(), lr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "rate"),
     [(OwnAdam, 1e-3), ("Classifier-adamw", 1e-3), (idioms.AssignsInOptimizer, 0.25), (idioms.OwnParameters, 0.1)],
@@ -138,6 +141,7 @@ def test_a_given_rate_is_kept_although_it_equals_the_default() -> None:
     assert_same(simulated_file(settings), plain_file(settings))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [idioms.Counting, idioms.Everything])
 async def test_evaluations_between_the_steps_leave_no_trace(task: type[Task]) -> None:
     rig = Rig(settings := settings_of(task, 1)).build()
@@ -203,6 +207,7 @@ class MethodsNamedLikeHooks(idioms.Layers):
         return 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [ValuesNamedLikeHooks, MethodsNamedLikeHooks])
 async def test_a_hook_does_not_capture_an_attribute(task: type[Task], tmp_path: Path) -> None:
     await check(task, tmp_path, like=idioms.Layers)
@@ -253,6 +258,7 @@ def test_a_command_its_resume_and_its_export(
             assert_same(load_file(tmp_path / name), expected, f"{name} after {steps} steps")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "shared-batch"])
 @pytest.mark.parametrize("task", [idioms.Everything, idioms.Counting])
 def test_simulate(grapevine: Grapevine, tmp_path: Path, task: type[Task], algorithm: str) -> None:

@@ -41,6 +41,7 @@ def read(kind: str, size: int, peer: int, part: range, scheme: str = "iid", **op
     return list(reader(order.next(), part.start).targets.tolist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [24, 26, 27])
 @pytest.mark.parametrize("kind", KINDS)
 def test_any_peer_alone_covers_the_dataset_and_resumes_anywhere(kind: str, size: int) -> None:

@@ -19,6 +19,7 @@ from tests.training.counting import Counting
 LABELS = np.arange(1000) % 10
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.lists(st.integers(0, 5), min_size=1, max_size=80),
@@ -84,6 +85,7 @@ def test_only_partitions_by_label_need_labels() -> None:
     assert sum(map(len, partition_dataset(digits, digits.train_data(), 8, "dirichlet", 0.1))) == 1437
 
 
+@pytest.mark.slow
 @given(st.integers(1, 20), st.integers(1, 50), st.integers(0, 5))
 def test_each_pass_has_every_sample_once_even_if_chunks_overlap_two_passes(size: int, chunk: int, peer: int) -> None:
     indices = np.arange(100, 100 + size)
@@ -101,6 +103,7 @@ def test_streams_are_deterministic_and_differ_by_peer_and_pass() -> None:
     assert one != first.next().tolist()
 
 
+@pytest.mark.slow
 @given(st.lists(st.booleans(), max_size=40))
 def test_a_chunk_that_is_put_back_comes_next_and_seek_continues_at_a_position(put_back: list[bool]) -> None:
     stream, plain = (SampleStream(np.arange(7), 1, 0, 3) for _ in range(2))

@@ -40,6 +40,7 @@ def _parts(task: Task) -> tuple[LocalGradientWorker, FlatModel]:
     return LocalGradientWorker(task, model, task.train_data()), model
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS))
 def test_twenty_steps_equal_one_process(name: str) -> None:
     task = load_task("digits")

@@ -85,6 +85,7 @@ class End:
         return float(self.state.params[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("remote", "change"), [(0.25, 0.125), (9.0, 0.25), (-1.0, 0.0), (float("nan"), 0.0)])
 def test_a_neighbor_can_only_lower_the_gain(remote: float, change: float) -> None:
     (end := End()).exchange(remote)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.nightly import nightly_except
 from tests.virtual.gossip.cluster import Fault, Kind, Plan, simulate
 from tests.virtual.gossip.oracles import (
     CLOCK,
@@ -142,7 +143,7 @@ def test_a_script_that_ends_before_its_checkpoint_fails_and_leaves_it_intact(tmp
     torch.testing.assert_close(common_model(simulate(plan), range(2)), expected)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", nightly_except(range(10), 0, 1, 2))
 def test_random_faults(seed: int) -> None:
     check(draw(seed))
 

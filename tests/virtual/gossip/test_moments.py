@@ -33,8 +33,8 @@ SITES: dict[str, Any] = {"algorithm": "dpsgd", "partition": "own", "mixing_order
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ({"closing": "barrier"}, 0.25),
-        ({"algorithm": "matcha", "wire_dtype": "int8"}, 0.6),
+        pytest.param({"closing": "barrier"}, 0.25, marks=pytest.mark.nightly),
+        pytest.param({"algorithm": "matcha", "wire_dtype": "int8"}, 0.6, marks=pytest.mark.nightly),
         ({"mixing_order": "auto"}, 0.25),
     ],
     ids=["barrier", "matcha", "with-gradients"],

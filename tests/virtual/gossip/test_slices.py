@@ -27,10 +27,10 @@ PROBLEM = Problem(torch.ones(D), lambda peer, step, weights: GRADIENTS[peer], LR
     "options",
     [
         {},
-        {"wire_dtype": "fp32"},
+        pytest.param({"wire_dtype": "fp32"}, marks=pytest.mark.nightly),
         {"local_steps": 2, "closing": "first"},
-        {"algorithm": "matcha"},
-        {"correct_drift": True},
+        pytest.param({"algorithm": "matcha"}, marks=pytest.mark.nightly),
+        pytest.param({"correct_drift": True}, marks=pytest.mark.nightly),
     ],
     ids=str,
 )

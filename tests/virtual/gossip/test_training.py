@@ -21,6 +21,8 @@ from tests.virtual.gossip.oracles import CLOCK, FITTED, PROBLEM, TALLY, clock_af
 from tests.virtual.gossip.schedule import ENGINES
 from tests.virtual.gossip.script import BATCH_SIZE, Problem
 
+pytestmark = pytest.mark.slow
+
 Options = dict[str, Any]
 
 
@@ -50,7 +52,6 @@ def test_a_barrier_gives_the_weights_of_a_plain_loop(options: Options) -> None:
     {"algorithm": "noloco", "local_steps": 3},
     {"algorithm": "sync-sgd"},
 )
-@pytest.mark.slow
 def test_a_script_ends_with_the_mean_model_of_a_task(options: Options) -> None:
     options = {**options, "closing": "barrier", "seed": 3}
     config = validated({**options, "peers": 4, "chunks": 1, "max_rounds": 7, "partition": "shards"})
@@ -81,7 +82,6 @@ def test_a_script_ends_with_the_mean_model_of_a_task(options: Options) -> None:
     {"algorithm": "noloco", "local_steps": 3},
     *({"algorithm": each} for each in ("matcha", "choco-sgd", "al-dsgd", "sync-sgd", "ad-psgd", "relay")),
 )
-@pytest.mark.slow
 def test_each_algorithm_trains_on_shards(options: Options) -> None:
     result = simulate(Plan(PROBLEM, options))
     weights = common_model(result, range(3))
@@ -97,7 +97,6 @@ def test_each_algorithm_trains_on_shards(options: Options) -> None:
     {"algorithm": "matcha", "mix_gradients": True, "wire_dtype": "int8"},
     {"algorithm": "matcha", "local_steps": 2, "wire_dtype": "bf16"},
 )
-@pytest.mark.slow
 def test_scripts_finish_although_one_link_delivers_no_vector(options: Options, monkeypatch: pytest.MonkeyPatch) -> None:
     write = Link._write_frames
 
@@ -110,7 +109,6 @@ def test_scripts_finish_although_one_link_delivers_no_vector(options: Options, m
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
-@pytest.mark.slow
 def test_a_slow_peer_gets_a_smaller_shard(algorithm: str) -> None:
     result = simulate(Plan(PROBLEM, {"algorithm": algorithm}, peers=2, steps=40, slowness={1: 3}))
     common_model(result, range(2))
@@ -118,7 +116,6 @@ def test_a_slow_peer_gets_a_smaller_shard(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("engine", ["models", "mixed", "ring"])
-@pytest.mark.slow
 def test_a_straggler_with_whole_batches_skips_its_last_steps(engine: str) -> None:
     result = simulate(Plan(PROBLEM, {**ENGINES[engine], "whole_batches": True}, peers=2, steps=16, slowness={1: 10}))
     assert common_model(result, range(2))[CLOCK] > clock_after(16) / 2
@@ -132,7 +129,6 @@ def test_a_straggler_with_whole_batches_skips_its_last_steps(engine: str) -> Non
     {"closing": "first"},
     {"closing": "first", "wire_dtype": "int8"},
 )
-@pytest.mark.slow
 def test_no_site_gets_far_ahead(options: Options) -> None:
     plan = Plan(PROBLEM, {**options, "partition": "own"}, [stall := Fault("stall", 1, 4, 4.0)], peers=2, steps=10)
     result = simulate(plan)
@@ -144,7 +140,6 @@ def test_no_site_gets_far_ahead(options: Options) -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["ring-all-reduce", "dpsgd", "relay"])
-@pytest.mark.slow
 def test_the_others_do_not_train_on_after_a_site_has_ended(algorithm: str) -> None:
     result = simulate(Plan(PROBLEM, {"algorithm": algorithm, "partition": "own"}, [Fault("break", 1, 6)], peers=2))
     one, other = common_model(result, range(2))[TALLY][:2].tolist()
@@ -154,7 +149,6 @@ def test_the_others_do_not_train_on_after_a_site_has_ended(algorithm: str) -> No
 
 
 @pytest.mark.parametrize("step", [4, 8])
-@pytest.mark.slow
 def test_an_option_allows_the_steps_after_the_end_of_a_site(step: int) -> None:
     plan = Plan(PROBLEM, {"partition": "own", "keep_training": True}, [Fault("break", 0, step)], peers=2, steps=10)
     assert float(common_model(simulate(plan), range(2))[CLOCK]) == pytest.approx(clock_after(10))

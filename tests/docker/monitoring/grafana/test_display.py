@@ -164,6 +164,7 @@ def test_a_panel_displays_its_texts_and_colours(screens: Screens, panel: str) ->
     assert summary(screens.running, panel) == EXPECTED[panel]
 
 
+@pytest.mark.slow
 @needs_grafana
 def test_the_columns_of_the_matrix_are_in_the_order_of_its_rows(screens: Screens) -> None:
     assert list(summary(screens.running, "cluster table: Waiting time"))[1:] == ["0", "1"]

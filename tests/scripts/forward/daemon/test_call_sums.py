@@ -143,6 +143,7 @@ async def test_each_host_sends_one_vector_of_the_type_of_the_gradients_and_adds_
     assert sent == pytest.approx(2 * SIZE * dtype.itemsize, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [(0, 0, 0), (0, 0, 1), (0, 1, 2)])
 @pytest.mark.parametrize("fault", ["gives up", "is late", "goes on"])
 async def test_a_sum_fails_for_all_if_a_script_does_not_complete_its_vector(hosts: tuple[int, ...], fault: str) -> None:

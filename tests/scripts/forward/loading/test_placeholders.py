@@ -59,6 +59,7 @@ def test_other_values_have_no_outline(value: object) -> None:
         BatchOutline([value]).encode()
 
 
+@pytest.mark.slow
 def test_a_damaged_outline_raises_only_value_error() -> None:
     outline, chance, num_decoded = BatchOutline(SMALL), random.Random(0), 0
     for _ in range(2000):

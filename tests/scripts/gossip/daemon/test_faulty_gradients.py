@@ -124,6 +124,7 @@ def configured(rate: float, checksum: int = 0, **more: float) -> dict[str, Any]:
     return {"base": BaseSettings(0, rate, checksum), "rate": rate, **more}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stride", [1, 2])
 @pytest.mark.parametrize(
     ("wrong", "reason"),
@@ -154,6 +155,7 @@ def test_of_two_sites_both_are_named_and_none_is_excluded() -> None:
     assert [each and (each.opponents, each.is_outvoted) for each in verdicts] == [((1,), False), ((0,), False)]
 
 
+@pytest.mark.slow
 def test_a_late_site_with_new_classes_inherits_the_early_sizes() -> None:
     first, _, late = sites = [*map(Site, range(3))]
     for number in range(WINDOW + 2):

@@ -116,7 +116,9 @@ def test_a_round_with_large_batches_of_small_sites_makes_a_bounded_step() -> Non
     torch.testing.assert_close(common(sites, 1).mean.values, 4 * values)
 
 
-@pytest.mark.parametrize("count", [2, 3, 5])
+@pytest.mark.parametrize(
+    "count", [pytest.param(2, marks=pytest.mark.nightly), 3, pytest.param(5, marks=pytest.mark.nightly)]
+)
 @pytest.mark.slow
 def test_compressed_means_add_up_to_the_exact_ones(count: int) -> None:
     sites, values, total = [Site(peer, 32.0) for peer in range(count)], gradients(count), 0
@@ -149,6 +151,7 @@ def test_steps_allocate_no_gradient_and_overwrite_none_that_a_straggler_needs(la
     assert not any(counts[lag + 1 :])
 
 
+@pytest.mark.slow
 def test_a_script_that_is_too_far_behind_must_copy_a_state() -> None:
     ahead, behind = sites = [Site(0), Site(1)]
     for step in range(1, MAX_SUMS + 2):

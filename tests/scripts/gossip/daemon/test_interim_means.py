@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
+import pytest
 import torch
 
 from grapevine.daemon.piece_streams import PIECE, WINDOW
@@ -73,6 +74,7 @@ async def test_a_straggler_delays_no_mean_and_later_gets_a_new_one() -> None:
         torch.testing.assert_close(await peers[0].get(100, 10), network.models.mean(0))
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_mean_that_times_out_frees_its_slow_link() -> None:
     async with running(network := Network("star", 3, 4 * WINDOW * PIECE), 5, 5, 5) as (peers, _):

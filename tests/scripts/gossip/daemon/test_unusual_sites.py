@@ -14,6 +14,8 @@ from torch.optim import SGD, Adam
 from tests.scripts.gossip.daemon.test_faulty_gradients import VALUES, step
 from tests.scripts.gossip.daemon.test_gradient_ring import Site
 
+pytestmark = pytest.mark.slow
+
 DIM, STEPS = 8, 40
 
 

@@ -45,6 +45,7 @@ def test_the_option_and_the_file_have_the_same_forms(text: str, hosts: list[Host
     assert parse_hosts(text) == read_hostfile(path) == hosts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "sentence"),
     [
