@@ -1,5 +1,5 @@
 # make run    train with D-PSGD on eight local peers, of which one is a straggler: with Non-blocking SGD, then with a barrier
-# make test   ruff, mypy, import contracts and the quick tests, with a real run of each engine; nine minutes on two cores
+# make test   ruff, mypy, import contracts and the quick tests, with a real run of each engine; three minutes on two cores
 # make test-fast   the same without the real runs
 # make test-all    all tests that this host can run; some need root, a Docker engine, or the programs of .ci/install
 # make test-docker   test the image and the compose cluster; needs a running Docker engine
@@ -7,7 +7,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast test-rest test-processes test-all lint types contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study bench-scripts clean
+.PHONY: run test test-fast test-rest test-processes test-all lint types types-all contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study bench-scripts clean
 
 DEMO := $(BIN)/grapevine up --config examples/straggler.toml
 run: $(VENV)/run-ready
@@ -18,21 +18,27 @@ run: $(VENV)/run-ready
 	@$(BIN)/python -c 'import json; a, b = (json.load(open(f"build/{run}.json"))["seconds_to_target"] for run in ("non-blocking", "barrier")); \
 	  print(f"\nTime to the target loss: {a:.1f} s with Non-blocking SGD, {b:.1f} s with a barrier (speedup {b / a:.1f})")'
 
-test: lint types contracts unit
+# The static checks run beside the tests. On its first run, mypy alone takes a minute.
+SIDE_BY_SIDE := --no-print-directory --keep-going --jobs 2
+test: $(VENV)/test-ready
+	$(MAKE) $(SIDE_BY_SIDE) unit lint types contracts
 
-test-fast: lint types contracts unit-fast
+test-fast: $(VENV)/test-ready
+	$(MAKE) $(SIDE_BY_SIDE) unit-fast lint types contracts
 
 # The trackers are installed last, because the frameworks import those that they find.
 test-all:
-	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test test-rest test-processes test-scripts test-clusters test-versions test-trackers
+	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test types-all test-rest test-processes test-scripts test-clusters test-versions test-trackers
 
 lint: $(VENV)/test-ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
 # The `type: ignore` comments fit the torch of constraints.txt, which does not exist for Python 3.15.
-types: $(VENV)/test-ready
-	$(BIN)/mypy $$($(BIN)/python -c 'import sys; print("--no-warn-unused-ignores" * (sys.version_info >= (3, 15)))')
+# `types` checks the source, and `types-all` also the tests, benchmarks and examples.
+types: TYPED := peer/grapevine topology/grapevine_topology
+types types-all: $(VENV)/test-ready
+	$(BIN)/mypy $(TYPED) $$($(BIN)/python -c 'import sys; print("--no-warn-unused-ignores" * (sys.version_info >= (3, 15)))')
 
 contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
@@ -41,10 +47,10 @@ contracts: $(VENV)/test-ready
 unit unit-fast test-rest test-processes test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
 QUICK := not (slow or processes or docker or scripts)
 unit: $(VENV)/test-ready
-	$(BIN)/pytest -m "$(QUICK) or smoke"
+	$(BIN)/pytest -n 3 -m "$(QUICK) or smoke"
 
 unit-fast: $(VENV)/test-ready
-	$(BIN)/pytest -m "$(QUICK)"
+	$(BIN)/pytest -n 3 -m "$(QUICK)"
 
 # The slow tests that start no peer as a process
 test-rest: $(VENV)/test-ready
@@ -183,7 +189,7 @@ test-gpu: $(VENV)/scripts-ready
 
 # The tests that depend on versions, in two environments: Python 3.11 with the lowest versions that pyproject.toml allows, and the newest
 # Python with the newest torch that is tested. uv installs them, and downloads a Python that is not on the PATH.
-# VERSIONS=newest selects one. SHORT=1 runs only the tests that CI runs. UV_TORCH_BACKEND=cpu avoids the several GB of the CUDA build
+# VERSIONS=newest selects one. SHORT=1 runs only those of `.ci/run --all`. UV_TORCH_BACKEND=cpu avoids the several GB of the CUDA build
 VERSIONS ?= oldest newest
 # frames, bytecode, reference counts, pathlib, start methods, private names of torch, and one script that resumes
 SHORT_TESTS := test_python_versions or test_counters or test_loop_end or test_reads or test_folders or pruned_by or test_seeds \

@@ -18,12 +18,21 @@ SOURCES = [
 DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "bench" / "README.md"]
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda p: str(p.relative_to(ROOT)))
 @pytest.mark.slow
-def test_functions_have_at_most_80_lines(path: Path) -> None:
-    for node in ast.walk(ast.parse(path.read_text())):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            assert (node.end_lineno or node.lineno) - node.lineno <= 80, node.name
+def test_functions_have_at_most_80_lines() -> None:
+    for path in SOURCES:
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                assert (node.end_lineno or node.lineno) - node.lineno <= 80, f"{path}: {node.name}"
+
+
+def test_the_daemon_never_asks_whether_it_trains_a_script() -> None:
+    """The import contracts keep the classes of tasks and scripts out, but the options could tell it too."""
+    paths = [*(ROOT / "peer/grapevine/daemon").rglob("*.py")]
+    assert paths
+    assert [
+        path.name for path in paths if re.search(r"\bSCRIPT\b|\.has_script\b|\.is_script\b", path.read_text())
+    ] == []
 
 
 def test_file_names_describe_their_content() -> None:
@@ -84,7 +93,8 @@ def test_every_exit_code_is_documented() -> None:
 
 
 def test_each_make_target_in_the_documentation_exists() -> None:
-    targets = set(re.findall(r"^([a-z-]+)(?: [a-z-]+)*:(?!=)", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    rules = re.findall(r"^([a-z-]+(?: [a-z-]+)*):(?!=)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    targets = set(" ".join(rules).split())
     named = {"test", "test-fast"}
     for document in DOCUMENTS:
         named |= set(re.findall(r"(?:^|`)make ([a-z-]+)", document.read_text(), re.MULTILINE))
@@ -121,8 +131,8 @@ def test_make_test_fast_omits_only_slow_tests_and_covers_every_folder() -> None:
         done = subprocess.run(
             ["make", "-n", target], cwd=ROOT, env=own, capture_output=True, text=True, timeout=30, check=True
         )
-        lines[target] = [line for line in done.stdout.splitlines() if not re.search(r"python|touch", line)]
-    assert lines["test"][:-1] == lines["test-fast"][:-1], "lint, types and contracts"
-    assert lines["test-fast"][-1] == lines["test"][-1].replace(" or smoke", "")
+        lines[target] = [line for line in done.stdout.splitlines() if not re.search(r"python|touch|--jobs", line)]
+    assert sorted(lines["test-fast"]) == sorted(line.replace(" or smoke", "") for line in lines["test"])
+    assert all(any(tool in line for line in lines["test"]) for tool in ("ruff", "lint-imports", "pytest"))
     for folder in {path.parent for path in (ROOT / "tests").rglob("test_*.py")}:
         assert any(map(has_fast_test, folder.glob("test_*.py"))), folder
