@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine import Task
+from grapevine.algorithms import GossipAlgorithm, PeerState, RoundGenerator, RoundPlan, gossip_round
 from grapevine.compare.baseline import train_alone
 from grapevine.monitoring.terminal.progress import RunProgress
 from grapevine.sim.simulate import simulate
@@ -285,3 +286,23 @@ async def test_the_time_left_is_that_of_the_first_limit(limits: dict[str, Any]) 
         await ended(cluster)
         done = seconds / 4.4 if limits.get("max_seconds") == 4.4 else 0.5
         assert seen == pytest.approx((1.0, done, peer.seconds() - seconds), rel=0.06)
+
+
+class ReadsTheTime(GossipAlgorithm):
+    seen: ClassVar[list[float | None]] = []
+
+    def __init__(self, state: PeerState) -> None:
+        super().__init__(state)
+        self.seen.append(state.length.elapsed())
+
+    def round(self, plan: RoundPlan) -> RoundGenerator:
+        return gossip_round(self, plan)
+
+
+@in_virtual_time
+async def test_a_plug_in_may_read_the_time_in_its_constructor() -> None:
+    options = config(algorithm=f"{__name__}:ReadsTheTime", peers=2, max_seconds=1.0, chunk_seconds=0.01)
+    Simulation(options)
+    for peer in Rig(options).build().peers:
+        await peer.close()
+    assert ReadsTheTime.seen == [None] * 4

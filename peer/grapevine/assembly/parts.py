@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, cast
 
 from torch import Tensor
@@ -24,6 +25,7 @@ from grapevine.gossip.core.algorithm import (
     Optimizer,
     PeerState,
     ScheduleOptions,
+    SecondMoment,
 )
 from grapevine.gossip.core.run_length import RunLength, sample_limit
 from grapevine.gossip.interpreter import RoundSettings
@@ -419,31 +421,27 @@ def nominal_chunk_seconds(config: Config, scenario: Scenario) -> float:
 
 
 def make_state(
-    config: Config, peer: int, params: Tensor, optimizer: Optimizer, plan: TrainingPlan | None = None, **fields: Any
+    config: Config,
+    peer: int,
+    params: Tensor,
+    optimizer: Optimizer,
+    plan: TrainingPlan | None = None,
+    *,
+    length: RunLength | None = None,
+    num_elements: int | None = None,
+    num_params: int | None = None,
+    tensor_sizes: Sequence[int] = (),
+    second_moments: Callable[[], Iterable[SecondMoment]] | None = None,
+    moment_part: Callable[[], tuple[int, int]] | None = None,
 ) -> PeerState:
-    """Return the state with which a peer's algorithm begins.
+    """Return the state with which a peer's algorithm begins. `PeerState` describes the arguments.
 
-    Args:
-        params: The initial parameters [d], which are equal on all peers. The algorithm updates them in place.
-        optimizer: Applies gradients to `params`.
-        plan: The plan of a script. That of a task follows from `optimizer` and `params`.
-        fields: Further attributes of the state, such as `num_params` of a script.
+    Only a script needs `plan` and the last four. Those of a task follow from `optimizer` and `params`.
     """
-    is_adam = isinstance(optimizer, MasterOptimizer) and optimizer.rule.is_adam
-    plan = plan or plan_of(config, Workload(is_adam=is_adam, fits_device=not params.is_cpu))
-    length = fields.setdefault("length", RunLength(config.max_samples, config.max_epochs))
-    if isinstance(optimizer, MasterOptimizer):
-        length.has_schedule = optimizer.schedule.follows_length
-        fields.update(
-            num_params=optimizer.num_params,
-            tensor_sizes=optimizer.tensor_sizes,
-            base_learning_rate=optimizer.rule.peak_rate,
-            learning_rate_factor=optimizer.learning_rate_factor,
-            relative_rate=optimizer.relative_rate,
-            prepare_gradient=optimizer.prepare_gradient,
-            second_moments=optimizer.rule.second_moments if plan.mix_moments else None,
-        )
-    return PeerState(
+    task = optimizer if isinstance(optimizer, MasterOptimizer) else None
+    plan = plan or plan_of(config, Workload(is_adam=bool(task and task.rule.is_adam), fits_device=not params.is_cpu))
+    length = length or RunLength(config.max_samples, config.max_epochs)
+    state = PeerState(
         peer=peer,
         num_peers=config.peers,
         params=params,
@@ -463,7 +461,25 @@ def make_state(
         may_quantize=config.wire_dtype is None,
         plan=plan,
         staging=None if params.is_cpu else host_vector(params.numel(), params.device),
-        **fields,
+        length=length,
+        num_elements=num_elements,
+        num_params=num_params,
+        tensor_sizes=tuple(tensor_sizes),
+        second_moments=second_moments,
+        moment_part=moment_part or (lambda: (0, 1)),
+    )
+    if task is None:
+        return state
+    length.has_schedule = task.schedule.follows_length
+    return replace(
+        state,
+        num_params=task.num_params,
+        tensor_sizes=task.tensor_sizes,
+        base_learning_rate=task.rule.peak_rate,
+        learning_rate_factor=task.learning_rate_factor,
+        relative_rate=task.relative_rate,
+        prepare_gradient=task.prepare_gradient,
+        second_moments=task.rule.second_moments if plan.mix_moments else None,
     )
 
 

@@ -70,7 +70,7 @@ def initialize(config: Config, replica: Replica, shares: Sequence[DataShare]) ->
 def optimizer_of(
     config: Config, replica: Replica, params: Tensor, clock: ScheduleClock | None = None
 ) -> MasterOptimizer:
-    """Return a replica's optimizer for a vector [d]. Raises TaskError and ConfigError."""
+    """Return a replica's optimizer for a vector [d]. Only that of the training steps has a `clock`. Raises TaskError and ConfigError."""
     has_server = parameter_server_of(config) is not None and not steps_locally(config) and config.peers > 1
     why = f"with {config.algorithm}, the parameter server and its workers do not share that change; register it as a buffer"
     guard = UnchangedEntries(replica.local_state, why, allowed=replica.moving_frozen)
@@ -79,7 +79,7 @@ def optimizer_of(
         optimizer = make_optimizer(
             *(config, replica.task, replica.model, params, epoch),
             clock=clock,
-            calls_hook=not configured_class(config).prepares_gradients,
+            calls_hook=clock is None or not configured_class(config).prepares_gradients,
             after_step=guard.check if has_server else lambda: None,
         )
     replica.lr = optimizer.rule.lr

@@ -100,7 +100,7 @@ class Checkpointing:
     """Finds, reads and writes the checkpoints of one peer. The constructor raises ConfigError.
 
     Args:
-        by_folder: Whether only the folder selects the checkpoints, because the run has no fixed name and no `--resume PATH`.
+        by_folder: Whether the folder alone selects the checkpoints. The name of the run is then ignored, and no advice names `--resume`.
 
     Attributes:
         are_used: Whether the run continues from checkpoints, if there are any.

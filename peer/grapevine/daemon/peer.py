@@ -118,9 +118,12 @@ class Peer(BasePeer):
     async def _before_training(self) -> None:
         """Run after the peer has its start state, and before it announces its training."""
 
-    @abstractmethod
     async def _after_round(self) -> None:
-        """Run after each finished round. This must call `Snapshots.between_rounds`."""
+        """Run after each finished round, before the limits are checked."""
+
+    @abstractmethod
+    async def _between_rounds(self, *, is_last: bool) -> None:
+        """Call `Snapshots.between_rounds`, which may write a checkpoint. Then catch up with the other peers if that is necessary."""
 
     async def _after_training(self) -> None:
         """Run after the last round, also after an error. This must stop the trainer."""
@@ -179,6 +182,8 @@ class Peer(BasePeer):
             if (report := await self.runner.run_round()) is not None:
                 self._record(report)
                 await self._after_round()
+                self._check_limits()
+                await self._between_rounds(is_last=control.round == limit or bool(self.stop_reason))
         if control.round == limit:
             self._reach_limit(f"{control.round} rounds are done", "max_rounds")
 
@@ -202,13 +207,12 @@ class Peer(BasePeer):
         self._log_behind(report.round)
         self.partitions.add(report)
 
-    def _check_limits(self) -> bool:
-        """Compare the progress with the limits after a round, and before its checkpoint. Return whether it was the last round."""
+    def _check_limits(self) -> None:
+        """Compare the progress with the limits after a round, and before its checkpoint."""
         self._estimate.add(self.seconds(), (self.control.round, self.parts.algorithm.state.samples_clock))
         self._check_samples()
         if self._checkpoints.are_written:
             self.fault_watch.check()  # before a new checkpoint replaces one that must be kept
-        return self.control.round == max_rounds(self.config, self.peer) or bool(self.stop_reason)
 
     @property
     def _needs_common_round(self) -> bool:

@@ -188,7 +188,9 @@ class Simulation:
 
     def _elapsed(self, peer: int) -> float | None:
         now, limit = self.event_queue.now, self.config.max_seconds
-        return self.peers[peer].device.step_time(now, self.config.local_steps) / limit if limit else None
+        if not limit or peer >= len(self.peers):  # a plug-in may read the time in its constructor
+            return None
+        return self.peers[peer].device.step_time(now, self.config.local_steps) / limit
 
     def _without_model(self) -> Iterator[_Training]:
         self._planner.is_equal = True

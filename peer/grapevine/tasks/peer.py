@@ -16,6 +16,7 @@ from grapevine.daemon.base_peer import AddressBook
 from grapevine.daemon.control_links import Progress
 from grapevine.daemon.joining import StartRules
 from grapevine.daemon.peer import LAST_ROUND_SECONDS, TRAINER_SECONDS, Peer
+from grapevine.daemon.run_clock import RunClock
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.gossip.actions import Action, Stopped
 from grapevine.gossip.core.algorithm import RoundBroken
@@ -98,8 +99,9 @@ class TaskPeer(Peer):
         self._num_passes = 0  # only the trainer's thread writes it
         self._stopped_at = math.inf
         self._position: int | None = None  # in the data, after the last round
+        self._clock: RunClock | None = None  # a plug-in may read the time in its constructor
         # The parts come first, because they may fork.
-        parts = assemble(config, peer, self._on_trainer_event, lambda: self.snapshots.clock.elapsed())
+        parts = assemble(config, peer, self._on_trainer_event, lambda: self._clock and self._clock.elapsed())
         self.replica = parts.replica
         rules = StartRules(begins, is_patient="start_timeout" not in config.model_fields_set)
         super().__init__(config, parts, make_transport, rules)
@@ -109,7 +111,7 @@ class TaskPeer(Peer):
 
     def _build(self) -> Validator:
         config, parts, control, runner = self.config, self.parts, self.control, self.runner
-        state, master = parts.algorithm.state, runner.master
+        state, master, self._clock = parts.algorithm.state, runner.master, self.snapshots.clock
         self._steps = (
             TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
         )
@@ -227,7 +229,9 @@ class TaskPeer(Peer):
         self.validator.round_ended()
         if self._steps is not None:
             await self._steps.round_ended()
-        is_last, self._position = self._check_limits(), self.parts.trainer.position
+
+    async def _between_rounds(self, *, is_last: bool) -> None:
+        self._position = self.parts.trainer.position
         await self.snapshots.between_rounds(is_last=is_last)
         await self.snapshots.copy_if_behind()
 

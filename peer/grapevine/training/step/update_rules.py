@@ -51,7 +51,7 @@ class UpdateRule:
         """Prepare a step that runs code of the task, before its hook."""
 
     def step(self, gradient: Tensor, unused: set[str], factor: float, scale: float) -> None:
-        """Update all but the unused parameters, with `factor` times the rate. Only plain SGD accepts a `scale` of the gradient but 1."""
+        """Update all but the unused parameters, with `factor` times the rate. Only plain SGD accepts a `scale` other than 1."""
         self._whole.add_(gradient, alpha=-self.lr * factor * scale)
 
     def make_room(self) -> bool:
@@ -100,11 +100,12 @@ class _TorchRule(UpdateRule, ABC):
 
     def step(self, gradient: Tensor, unused: set[str], factor: float, scale: float) -> None:
         self._view.attach(gradient, unused)
-        self._step(factor)
+        self._step(factor, scale)
         for param in self._view.parameters.values():
             param.grad = None  # the memory of the gradient is used again elsewhere
 
-    def _step(self, factor: float) -> None:
+    def _step(self, factor: float, scale: float) -> None:
+        assert scale == 1.0
         if factor == 1.0 or None not in rates_of(self._optimizer):
             self._run(factor)
         else:  # without a rate, the factor applies to the change of the parameters
@@ -197,7 +198,7 @@ class BuiltInRule(_TorchRule):
             super().step(gradient, unused, factor, scale)
         elif not unused:
             self._whole.grad = gradient
-            self._step(factor)
+            self._step(factor, scale)
             self._whole.grad = None
         elif len(self._view.parameters) > 1:
             self._separate()

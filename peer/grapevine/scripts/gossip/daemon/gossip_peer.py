@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from torch import Tensor
 
@@ -166,12 +166,18 @@ class GossipPeer(ScriptPeer, Peer):
         trainer.reuses_at_open = config.algorithm in ("dpsgd", "matcha")
         schedule = schedule_of_peer(config, make_schedule(config), peer)
         moments = trainer.moments = SharedMoments(model) if model.moments_path else None
-        fields: dict[str, Any] = {"num_params": model.num_params, "tensor_sizes": tuple(model.sizes)}
-        if moments is not None:
-            fields.update(second_moments=moments.second_moments, moment_part=moments.part)
-        algorithm = make_algorithm(
-            config, make_state(config, peer, vector.clone(), trainer.local_optimizer, plan, **fields)
+        state = make_state(
+            config,
+            peer,
+            vector.clone(),
+            trainer.local_optimizer,
+            plan,
+            num_params=model.num_params,
+            tensor_sizes=model.sizes,
+            second_moments=None if moments is None else moments.second_moments,
+            moment_part=None if moments is None else moments.part,
         )
+        algorithm = make_algorithm(config, state)
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
         if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
@@ -217,8 +223,7 @@ class GossipPeer(ScriptPeer, Peer):
             await asyncio.sleep(SAVED_SECONDS)
         await self._checkpoints.finish()
 
-    async def _after_round(self) -> None:
-        is_last = self._check_limits()
+    async def _between_rounds(self, *, is_last: bool) -> None:
         # After a stop, a later checkpoint would lack the state of the script, which has ended.
         is_forced = is_last if self._num_to_save is None else self._num_to_save > 0
         self._link_to_script.is_state_needed = is_requested = bool(self._num_to_save)
