@@ -12,7 +12,8 @@ same way (`HeldDigits` in tasks/launch/tasks.py).
   processes, load does not make the planner stop sharding a forward pass of 30 ms or more (scripts/steady_planner.py).
 - CI has one test with real processes for each engine and kind of fault, and variants are `nightly`. Combinations of faults belong in
   virtual time (virtual/). `make explore EXPLORE=--scripts` and `EXPLORE=--gossip-scripts` explore those of scripts.
-- CI runs few seeds and graphs of a costly test, but always those that have found a fault. The others are `nightly` (nightly.py).
+- CI runs few seeds and graphs of a costly test, but all those that are known to have found a fault. The others are `nightly`
+  (nightly.py). If the seed selects an engine or a kind of fault, keep a seed for each.
 - A test that lacks a program fails in CI; add the program to .ci/install.
 - Hypothesis draws the same examples in each run, except with `.ci/run --all` or `TEST_RANDOM=1`. `TEST_ROUNDS=16` runs each layer of
   scripts/forward/test_properties.py in all gradient modes.

@@ -51,6 +51,7 @@ def test_a_gradient_of_low_rank_arrives_whole(rank: int) -> None:
     torch.testing.assert_close(step(machines(), [gradient]), gradient, rtol=0, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_the_result_does_not_depend_on_the_shards() -> None:
     one, three = machines(), machines(3)
     for a, b in torch.randn(4, 2, *SHAPE):

@@ -112,6 +112,7 @@ def test_the_labels_of_plots_are_text_elements(written: list[Path]) -> None:
     assert "dpsgd barrier" in next(path for path in written if path.name == "time-to-target.svg").read_text()
 
 
+@pytest.mark.slow
 def test_a_simulated_comparison_shows_the_speed_up_with_a_straggler(
     written: list[Path], simulated: list[CellResult]
 ) -> None:

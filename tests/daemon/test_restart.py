@@ -66,7 +66,7 @@ class Restarts:
     [
         ("dpsgd", "first", True),
         ("dpsgd", "barrier", False),
-        pytest.param("ad-psgd", "none", True, marks=pytest.mark.nightly),
+        ("ad-psgd", "none", True),
         pytest.param("async-sgd", "none", True, marks=pytest.mark.nightly),
     ],
 )

@@ -231,7 +231,9 @@ def test_a_machine_that_joins_late_makes_the_same_steps() -> None:
 @pytest.mark.parametrize(
     ("seed", "stragglers"),
     [
-        pytest.param(seed, get_args(Stragglers)[seed // 4], marks=[pytest.mark.nightly] if seed % 4 else [])
+        pytest.param(
+            seed, get_args(Stragglers)[seed // 4], marks=[] if seed in (0, 5, 7, 10) else [pytest.mark.nightly]
+        )
         for seed in range(12)
     ],
 )

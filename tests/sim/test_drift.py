@@ -107,11 +107,11 @@ def test_a_ring_follows_the_recursion() -> None:
         pytest.param(0.0, {"optimizer": "momentum", "lr": 0.01}, marks=pytest.mark.nightly),
         (0.0, {"optimizer": "adam", "lr": 0.02, "mix_gradients": True}),
         pytest.param(0.0, {"wire_dtype": "bf16"}, marks=pytest.mark.nightly),
-        pytest.param(0.0, {"wire_dtype": "int8"}, marks=pytest.mark.nightly),
+        (0.0, {"wire_dtype": "int8"}),
         pytest.param(0.0, {"local_steps": 3, "lr": 0.03}, marks=pytest.mark.nightly),
         (0.5, {"topology": "base"}),
         pytest.param(2.0, {"wire_dtype": "fp32"}, marks=pytest.mark.nightly),
-        pytest.param(8.0, {}, marks=pytest.mark.nightly),
+        (8.0, {}),
     ],
     ids=str,
 )
@@ -129,7 +129,7 @@ GRAPHS: list[dict[str, Any]] = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", nightly_except(range(32), 0))
+@pytest.mark.parametrize("seed", nightly_except(range(32), 0, 1))
 def test_late_edges_and_slices_keep_the_mean_and_stay_stable(seed: int) -> None:
     """Without gradients, nothing but the mixing damps the correction. A late exchange moves the mean until its share of m has decayed."""
     rng = random.Random(seed)
@@ -179,7 +179,7 @@ class Faulty(Links):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", nightly_except(range(16), 0))
+@pytest.mark.parametrize("seed", nightly_except(range(16), 0, 1))
 def test_the_survivors_of_a_crash_and_a_partition_find_their_optimum(seed: int) -> None:
     """The decay removes the share of the lost peer."""
     options = {**OPTIONS, **GRAPHS[seed % len(GRAPHS)], "seed": seed, "max_rounds": 220}

@@ -33,7 +33,7 @@ def edges(run: Simulation) -> set[tuple[int, int]]:
     return {(i, j) for i in run.alive() for j in run.peers[i].schedule.plan(0, i).neighbors if i < j}
 
 
-@pytest.mark.parametrize("seed", nightly_except(range(22), *range(3)))
+@pytest.mark.parametrize("seed", nightly_except(range(22), *range(5)))
 @pytest.mark.slow
 def test_the_survivors_of_random_faults_agree_on_the_members(seed: int) -> None:
     draw = Random(seed)

@@ -112,7 +112,7 @@ def test_on_slow_links_simulated_peers_send_8_bits_by_default(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", nightly_except(range(40), *range(8)))
+@pytest.mark.parametrize("seed", range(40))
 def test_a_large_model_is_trained_to_the_end_after_a_partition_and_a_crash(seed: int, tmp_path: Path) -> None:
     draw, file = random.Random(seed), tmp_path / "scenario.toml"
     num_peers, at = draw.randint(3, 5), draw.uniform(0.1, 1.5)

@@ -131,7 +131,7 @@ async def test_the_target_ends_all_peers_and_is_true_of_the_final_model(algorith
     ("options", "victims"),
     [
         ({"topology": "ring"}, [0]),
-        pytest.param({"topology": None}, [0], marks=pytest.mark.nightly),
+        ({"topology": None}, [0]),
         ({"topology": "ring"}, [1, 3]),
         ({"topology": "star"}, [0]),
         pytest.param({"algorithm": "noloco"}, [0], marks=pytest.mark.nightly),

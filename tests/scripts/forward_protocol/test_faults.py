@@ -32,7 +32,7 @@ def outcomes(simulation: Simulation) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", nightly_except([*range(20), 33, 85], 0, 1, 33, 85))
+@pytest.mark.parametrize("seed", nightly_except([*range(20), 33, 85], *range(4), 33, 85))
 def test_random_faults_leave_the_weights_and_figures_of_one_machine(seed: int) -> None:
     simulate(draw(seed))
 

@@ -143,7 +143,7 @@ def test_a_script_that_ends_before_its_checkpoint_fails_and_leaves_it_intact(tmp
     torch.testing.assert_close(common_model(simulate(plan), range(2)), expected)
 
 
-@pytest.mark.parametrize("seed", nightly_except(range(10), 0, 1, 2))
+@pytest.mark.parametrize("seed", nightly_except(range(10), 0, 1, 4, 7, 8))  # each engine, and each kind of fault
 def test_random_faults(seed: int) -> None:
     check(draw(seed))
 

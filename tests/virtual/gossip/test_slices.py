@@ -30,7 +30,7 @@ PROBLEM = Problem(torch.ones(D), lambda peer, step, weights: GRADIENTS[peer], LR
         pytest.param({"wire_dtype": "fp32"}, marks=pytest.mark.nightly),
         {"local_steps": 2, "closing": "first"},
         pytest.param({"algorithm": "matcha"}, marks=pytest.mark.nightly),
-        pytest.param({"correct_drift": True}, marks=pytest.mark.nightly),
+        {"correct_drift": True},
     ],
     ids=str,
 )
