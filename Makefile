@@ -46,10 +46,10 @@ contracts: $(VENV)/test-ready
 # Always cache bytecode. Otherwise every process that the tests start recompiles all modules.
 unit unit-fast test-rest test-processes test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
 QUICK := not (slow or processes or docker or scripts)
-unit: $(VENV)/test-ready
+unit: $(VENV)/compiled
 	$(BIN)/pytest -n 3 -m "$(QUICK) or smoke"
 
-unit-fast: $(VENV)/test-ready
+unit-fast: $(VENV)/compiled
 	$(BIN)/pytest -n 3 -m "$(QUICK)"
 
 # The slow tests that start no peer as a process
@@ -165,6 +165,12 @@ $(VENV)/test-ready: pyproject.toml constraints.txt | $(VENV)/made
 	$(PIP) -c constraints.txt -e '.[dev]'
 	touch $(VENV)/run-ready $@
 
+# Compile the tests and their imports once. Otherwise each worker of pytest would do that in its first run, which also reports the errors.
+$(VENV)/compiled: export PYTHONDONTWRITEBYTECODE =
+$(VENV)/compiled: $(VENV)/test-ready
+	-$(BIN)/python -c 'import pytest, torch._dynamo; pytest.main(["-n", "0", "--collect-only"])' >/dev/null
+	touch $@
+
 # PyPI's torchvision can't register its compiled operators with a CPU build of torch. The datasets and timm use none of them, so the
 # registration is removed. Both packages get their own folder, because transformers imports them if it finds them.
 $(VENV)/scripts-ready: $(VENV)/test-ready
@@ -195,8 +201,8 @@ VERSIONS ?= oldest newest
 SHORT_TESTS := test_python_versions or test_counters or test_loop_end or test_reads or test_folders or pruned_by or test_seeds \
   or without_the_function_of_torch or resumed_script_decides or test_patching or test_inventory or (a_resumed_run and ring) \
   or weights_are_copied_only
-# all quick tests, and each engine with real processes
-MORE_TESTS := not (slow or processes) or files_of_a_late_machine or local_processes_share or run_resumes_with_more \
+# all tests that start no peer as a process, and each engine with real processes
+MORE_TESTS := not processes or files_of_a_late_machine or local_processes_share or run_resumes_with_more \
   or two_training_loops or two_copies_share_the_batches or trains_alone_with_one or traceback_of_python or test_divided
 VERSIONED := $(if $(SHORT),,$(addprefix tests/,channel checkpoints options security topology training transport)) tests/scripts tests/system \
   -k '$(SHORT_TESTS)$(if $(SHORT),, or $(MORE_TESTS))'
