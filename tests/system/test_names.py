@@ -148,6 +148,12 @@ for former, present in json.loads(sys.argv[1]).items():
     python(tmp_path, "-c", program, json.dumps({name: present_name(name) for name in names}))
 
 
+def test_the_package_training_data_has_the_names_of_the_former_module() -> None:
+    data, sampling = map(import_module, ("grapevine.training.data", "grapevine.training.data.sampling"))
+    assert data.partition_dataset is sampling.partition_dataset
+    assert not hasattr(data, "absent")
+
+
 def test_no_row_of_the_table_hides_a_present_module() -> None:
     for home in (ROOT / "peer", ROOT / "topology"):
         for path in home.glob("grapevine*/**/*.py"):
