@@ -91,7 +91,7 @@ async def test_a_ring_names_its_slow_link_and_starves_nobody(
 ) -> None:
     monkeypatch.setattr(RingAlgorithm, "whole_bytes", whole_bytes)
     async with training(4, **RING) as cluster:
-        monkeypatch.setattr(cluster.current[2].peer.control.ring_watch, "_is_script", True)
+        monkeypatch.setattr(cluster.current[2].peer.control.ring_watch, "_prints", True)
         cluster.wiring._network(1, 2).bandwidth = 2 * HEADER_BYTES
         await asyncio.sleep(50)
         (warning,) = warnings(caplog)
