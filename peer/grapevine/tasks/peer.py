@@ -101,7 +101,9 @@ class TaskPeer(Peer):
         self._position: int | None = None  # in the data, after the last round
         self._clock: RunClock | None = None  # a plug-in may read the time in its constructor
         # The parts come first, because they may fork.
-        parts = assemble(config, peer, self._on_trainer_event, lambda: self._clock and self._clock.elapsed())
+        parts = assemble(
+            config, peer, self._on_trainer_event, lambda: None if self._clock is None else self._clock.elapsed()
+        )
         self.replica = parts.replica
         rules = StartRules(begins, is_patient="start_timeout" not in config.model_fields_set)
         super().__init__(config, parts, make_transport, rules)
