@@ -39,6 +39,7 @@ def test_the_two_newest_checkpoints_stay(tmp_path: Path) -> None:
     assert (found.header.position, bytes(found.log), bytes(found.state)) == ((200, 2), MESSAGES, b"state 200")
 
 
+@pytest.mark.slow
 def test_any_damage_leads_to_the_older_checkpoint(tmp_path: Path) -> None:
     write(tmp_path, 1)
     content, chance = (path := write(tmp_path, 2)).read_bytes(), random.Random(0)
@@ -110,6 +111,7 @@ def test_the_modules_in_a_config_map_have_the_same_path_in_each_pod(
     assert {*sources.digests} == {"train.py", "helper.py"}
 
 
+@pytest.mark.slow
 def test_a_configuration_outside_the_folder_is_a_source(tmp_path: Path) -> None:
     (path := tmp_path / "run.yaml").touch()
     (sources := SourceDigests(["absent.py", f"--config={path}"])).update()

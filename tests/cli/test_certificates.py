@@ -26,6 +26,7 @@ def test_a_site_gets_only_its_own_key() -> None:
     assert not Path("ca/peer-2/tls.key").stat().st_mode & 0o077
 
 
+@pytest.mark.slow
 def test_revocations_accumulate(grapevine: Grapevine) -> None:
     for peer in "13":
         assert grapevine("certificates", "revoke", "ca", peer).code == 0

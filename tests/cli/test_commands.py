@@ -42,6 +42,7 @@ def test_plan_json_matches_reference_values(grapevine: Grapevine, tmp_path: Path
     assert (facts["num_peers"], facts["num_edges"]) == (8, 12)
 
 
+@pytest.mark.slow
 def test_plan_prints_a_table_and_a_drawing(grapevine: Grapevine) -> None:
     done = grapevine("plan", "--topology", "torus", "--peers", "16", "--rounds", "10")
     assert done.code == 0, done.err
@@ -49,12 +50,14 @@ def test_plan_prints_a_table_and_a_drawing(grapevine: Grapevine) -> None:
         assert word in done.out
 
 
+@pytest.mark.slow
 def test_plan_shows_that_the_matchings_take_turns(grapevine: Grapevine) -> None:
     done = grapevine("plan", "--topology", "ring", "--peers", "8", "--rounds", "6")
     for word in ("0.500000  mean Metropolis weight", "█·█·█·", "·█·█·█", "111111"):
         assert word in done.out
 
 
+@pytest.mark.slow
 def test_plan_of_a_topology_that_changes_in_each_round(grapevine: Grapevine) -> None:
     done = grapevine("plan", "--topology", "base", "--peers", "5")
     assert done.code == 0, done.err
@@ -295,6 +298,7 @@ def test_an_unexpected_exception_is_one_json_line(grapevine: Grapevine, monkeypa
     assert entry["traceback"].endswith("ZeroDivisionError: a bug")
 
 
+@pytest.mark.slow
 def test_init_writes_a_config_that_up_accepts(grapevine: Grapevine) -> None:
     assert grapevine("init").code == 0
     again = grapevine("init")

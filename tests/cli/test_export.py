@@ -116,6 +116,7 @@ def test_a_quarantined_or_old_model_is_not_in_the_mean(tmp_path: Path, faulty: i
     torch.testing.assert_close(exported, ((models[1 - faulty] + models[2]) / 2)[: exported.numel()])
 
 
+@pytest.mark.slow
 def test_if_all_checkpoints_are_damaged_the_error_has_their_number(tmp_path: Path) -> None:
     train(**settings(tmp_path, max_rounds=1))
     for peer in range(3):

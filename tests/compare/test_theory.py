@@ -17,6 +17,7 @@ def test_expected_speed_ups_match_known_values() -> None:
     assert [one_slow(8, 8, k, "carry") for k in (2, 4, 10)] == pytest.approx([1.875, 3.625, 8.875])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "rate"),
     [

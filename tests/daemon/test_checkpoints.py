@@ -254,6 +254,7 @@ def test_a_run_does_not_begin_anew_if_all_its_checkpoints_are_damaged(tmp_path: 
         check_checkpoints(chosen, "fingerprint")
 
 
+@pytest.mark.slow
 def test_a_full_disk_does_not_end_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -397,6 +398,7 @@ def test_the_last_checkpoints_are_kept(tmp_path: Path) -> None:
     assert [int(file.stem) for file in files_of(tmp_path, 3)] == [200, 1000, 30_000][-KEPT:]
 
 
+@pytest.mark.slow
 def test_peers_of_different_speed_write_the_same_rounds() -> None:
     written = [
         {round for round in range(1, 40_000) if is_due(round, seconds, round * seconds, 30.0)}

@@ -236,6 +236,7 @@ async def test_a_page_shows_the_current_random_graph() -> None:
         await until(is_drawn)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_under_a_barrier_a_page_shows_the_straggler_that_the_others_waited_for() -> None:
     chosen = config(

@@ -28,6 +28,7 @@ async def fails(rig: Rig) -> Fatal:
     return fatal.value
 
 
+@pytest.mark.slow
 async def test_peers_that_train_another_model_refuse_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """All options are equal, also --task. One peer has another version of the task's file."""
     rig = Rig(config(start_timeout=10.0)).build()
@@ -62,6 +63,7 @@ async def test_peers_with_different_options_refuse_each_other_and_name_the_optio
     assert "0.2" in fatal.message
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_peer_that_never_appears_is_named() -> None:
     rig = Rig(config(start_timeout=0.3, chunk_seconds=0.004))
@@ -108,6 +110,7 @@ async def test_an_address_of_another_machine_is_reported_as_such(listen: str, wh
         await peer.run(rig.address_book)
 
 
+@pytest.mark.slow
 async def test_too_many_nan_chunks_in_a_row_end_the_peer_with_the_reason() -> None:
     rig = Rig(config(task="tests.daemon.tasks:Hopeless", chunks=2, closing="first", max_rounds=50))
     fatal = await fails(rig)

@@ -61,6 +61,7 @@ async def until_peer_0_leaves(rig: Rig, is_over: asyncio.Event) -> None:
         await asyncio.sleep(0.005)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_slow_reader_finishes_all_rounds_with_the_same_model() -> None:
     """The sender has finished its rounds while its last vector is still on the way. It must not exit before the slow peer has read this
@@ -82,6 +83,7 @@ async def test_a_slow_reader_finishes_all_rounds_with_the_same_model() -> None:
     assert torch.equal(rig.peers[0].runner.master.params, rig.peers[1].runner.master.params)
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_after_a_request_to_stop_a_peer_does_not_wait_for_a_slow_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(base, "READ_SECONDS", 0.1)

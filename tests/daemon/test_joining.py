@@ -104,6 +104,7 @@ def test_a_run_begins_without_a_machine_that_is_off_and_it_joins_later() -> None
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_run_begins_as_soon_as_min_peers_are_there() -> None:
     async def scene() -> None:
         machines = Machines(min_peers=2)
@@ -150,6 +151,7 @@ def test_a_late_peer_names_the_neighbor_that_sends_no_model(caplog: pytest.LogCa
     run_in_virtual_time(scene())
 
 
+@pytest.mark.slow
 def test_a_run_does_not_start_with_half_of_the_peers() -> None:
     """Only two of four peers start. They must not begin to train, because the other two could also begin alone. Then there would be two
     models."""

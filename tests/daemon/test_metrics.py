@@ -300,6 +300,7 @@ def test_an_evaluation_is_loss_and_accuracy_on_the_test_set() -> None:
     assert without.loss == pytest.approx(linear.loss(torch.zeros(7)), rel=1e-6)
 
 
+@pytest.mark.slow
 async def test_a_peer_evaluates_its_own_model_if_it_is_configured_to() -> None:
     rig = Rig(
         config(task="tests.daemon.tasks:Graded", peers=2, chunks=1, max_rounds=None, chunk_seconds=0.025, eval_steps=0)
@@ -315,6 +316,7 @@ async def test_a_peer_evaluates_its_own_model_if_it_is_configured_to() -> None:
     assert not any(name.startswith("grapevine_eval_") for name in scrape(rig.peers[1].metrics))
 
 
+@pytest.mark.slow
 async def test_training_continues_if_the_evaluation_fails(caplog: pytest.LogCaptureFixture) -> None:
     rig = Rig(config(task="tests.daemon.tasks:NotEvaluable", peers=2, max_rounds=None, metrics_eval_every=0.001))
     later_rounds: set[float] = set()

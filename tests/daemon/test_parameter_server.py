@@ -200,6 +200,7 @@ async def test_ad_psgd_continues_without_a_dead_peer() -> None:
         assert sum(after) > 0.3 * len(after) > 5, "the peer averages with the running peers"
 
 
+@pytest.mark.slow
 def test_an_sgd_optimizer_of_the_task_supports_the_staleness_aware_learning_rate() -> None:
     options = config(algorithm="async-sgd", task="tests.gossip.tasks:OwnOptimizer", staleness_aware_lr=True)
     task = load_task(options.task)

@@ -120,6 +120,7 @@ def test_a_peer_without_a_reachable_neighbor_logs_it_and_trains_alone(caplog: py
     assert log_lines.count("peer 0 trains alone until it can reach a neighbour again") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "default", "other_value"), [("lr", 0.02, 0.5), ("optimizer", "sgd", "adamw")])
 def test_peers_with_different_learning_rates_or_optimizers_are_rejected(
     option: str, default: object, other_value: object

@@ -144,6 +144,7 @@ def test_slices_fill_the_link_and_continue_after_a_restart(options: dict[str, An
     run_peers(main)
 
 
+@pytest.mark.slow
 def test_a_peer_that_stops_behind_a_long_queue_has_left_and_is_not_lost() -> None:
     chosen = config(peers=2, chunks=1, chunk_seconds=1.0, max_rounds=None)
 

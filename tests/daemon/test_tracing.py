@@ -147,6 +147,7 @@ def test_span_ids_do_not_depend_on_the_seed_of_python() -> None:
     assert len(ids) == 4
 
 
+@pytest.mark.slow
 async def test_a_peer_with_tracing_trains_with_one_without() -> None:
     exporter = InMemorySpanExporter()
     rig = build_traced(Rig(config(peers=2, max_rounds=ROUNDS, max_staleness=0), over="grpc"), {0: provider(exporter)})

@@ -25,6 +25,7 @@ def example(name: str) -> str:
     return textwrap.dedent(code)
 
 
+@pytest.mark.slow
 def test_the_reference_is_current() -> None:
     assert GENERATOR["PAGE"].read_text() == GENERATOR["reference"](), "run `make api`"
 

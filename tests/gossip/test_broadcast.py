@@ -119,6 +119,7 @@ def test_states_are_equal_after_random_faults(seed: int) -> None:
     assert network.duplicates == before
 
 
+@pytest.mark.slow
 def test_a_process_that_was_disconnected_for_too_long_copies_a_state() -> None:
     """Process 3 is disconnected for so long that the others do not have all messages any more that it has missed. So it must copy the state
     of another process. The message that it has published itself in this time must not be lost."""

@@ -224,6 +224,7 @@ def test_an_algorithm_tolerates_exactly_the_losses_that_it_declares(algorithm: t
     assert_mixed_only(host, loses=True)
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_the_sample_clock_counts_samples(algorithm: type[Algorithm]) -> None:
     host = LockstepHost(algorithm, schedule_of(algorithm), params())
@@ -239,6 +240,7 @@ def test_the_sample_clock_counts_samples(algorithm: type[Algorithm]) -> None:
         assert peer.state.optimizer.clock == steps  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @every_algorithm
 def test_the_sample_clock_is_equal_on_all_peers_although_they_finish_different_numbers_of_samples(
     algorithm: type[Algorithm],
@@ -255,6 +257,7 @@ def test_the_sample_clock_is_equal_on_all_peers_although_they_finish_different_n
         assert last == 10 * 4 * N
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [a for a, with_displacements in GRADIENTS_OR_DISPLACEMENTS if with_displacements])
 def test_with_displacements_the_algorithm_uses_no_optimizer(algorithm: type[Algorithm]) -> None:
     host = LockstepHost(algorithm, schedule_of(algorithm), params(), with_displacements=True)

@@ -24,6 +24,7 @@ def test_the_deadline_of_a_neighbor_is_median_plus_mads_within_bounds() -> None:
     assert deadlines.seconds(2, 0.01) == 0.5
 
 
+@pytest.mark.slow
 @given(st.sets(st.integers(0, 7)), st.sampled_from(["ring", "complete", "star", "exponential"]))
 def test_both_ends_of_a_lost_edge_add_its_weight_to_their_own(lost: set[int], name: str) -> None:
     schedule = FixedSchedule(build(name, 8))

@@ -27,6 +27,7 @@ def settle(costs: list[tuple[float, float]]) -> list[ShardRange]:
     return parts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_the_parts_cover_the_batch_and_take_equally_long(seed: int) -> None:
     chance = random.Random(seed)

@@ -64,6 +64,7 @@ def test_with_a_constant_learning_rate_it_reaches_the_optimum_and_dpsgd_does_not
     assert dpsgd[-1] == pytest.approx(dpsgd[rounds // 2], rel=1e-3), "D-PSGD does not get nearer to the optimum"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "equidyn"])
 def test_lost_exchanges_do_not_change_the_sum_of_the_trackers(topology: str) -> None:
     rng = random.Random(2)
@@ -123,6 +124,7 @@ def test_the_nan_of_one_peer_does_not_reach_the_others(value: float) -> None:
     assert broken_law(host, others) < 1e-4
 
 
+@pytest.mark.slow
 def test_float_buffers_are_mixed_as_in_dpsgd() -> None:
     """The last two elements of each vector are float buffers of the model. The peers average them, but track no gradients for them."""
     ends = []

@@ -122,6 +122,7 @@ def test_the_first_exchange_mixes_the_small_changes_of_fine_tuning(bits: int) ->
     assert peers.spread() < {2: 0.45, 4: 0.12}[bits] * before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by", [2e-6, 2e-5, 2e-4])
 def test_an_old_reference_does_no_damage_and_catches_up(bits: int, by: float) -> None:
     peers = drifted(by=by)
@@ -195,6 +196,7 @@ def test_both_ends_refuse_a_broken_model(index: int, value: float, why: str) -> 
     assert not peers.exchange()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [ReferenceMixing, PlainMixing])
 def test_slices_refuse_a_diverged_model_but_no_healthy_one(kind: Format) -> None:
     peers = drifted(kind=kind)

@@ -85,6 +85,7 @@ def test_unsupported_formats_and_topologies_are_refused(algorithm: str) -> None:
             make_schedule(config(algorithm=algorithm, topology=topology))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", CHOICE_OPTIONS)
 def test_an_option_is_refused_with_each_choice_that_does_not_have_it(option: str) -> None:
     """Some options belong to one choice of another option, for instance --budget to --algorithm matcha. With other choices, the option is

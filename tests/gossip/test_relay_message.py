@@ -54,6 +54,7 @@ def test_omitted_values_are_sent_later() -> None:
     assert float((received - total).norm()) < 0.05 * float(total.norm())
 
 
+@pytest.mark.slow
 def test_a_message_has_a_quarter_percent_of_the_bytes_of_a_large_model() -> None:
     size = 10_000_000
     data, _ = encode_largest(torch.randn(size, generator=torch.Generator().manual_seed(3)))

@@ -139,6 +139,7 @@ def test_sample_counts_stay_exact(algorithm: type[Algorithm], wire: str) -> None
 # ring all-reduce
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wire", ["bf16", "fp16", "int8"])
 @pytest.mark.parametrize(("n", "d"), [(2, 7), (3, 1), (8, 3000)])
 def test_all_peers_of_a_ring_get_the_same_bits_close_to_the_exact_step(wire: str, n: int, d: int) -> None:
@@ -223,6 +224,7 @@ def test_an_invalid_count_breaks_the_sum(count: float, wire: str) -> None:
 # bf16, fp16
 
 
+@pytest.mark.slow
 @rounding
 def test_rounded_gossip_equals_the_matrix_recursion_with_rounded_vectors(algorithm: type[Algorithm], wire: str) -> None:
     """The test computes X <- X + (W(k) - I) Q(X) in float64 and compares the models. W(k) is the mixing matrix, and Q(X) the rounded
@@ -238,6 +240,7 @@ def test_rounded_gossip_equals_the_matrix_recursion_with_rounded_vectors(algorit
         )
 
 
+@pytest.mark.slow
 @gossip
 def test_the_nan_of_one_peer_does_not_reach_the_others(algorithm: type[Algorithm], wire: str) -> None:
     schedule = schedule_of(algorithm)
@@ -341,6 +344,7 @@ def test_an_exchange_that_counted_on_one_end_only_resets_the_edge(algorithm: typ
     assert spread(host) < 0.5 * before
 
 
+@pytest.mark.slow
 def test_a_restarted_process_resets_its_edges_and_converges_again() -> None:
     start = params(d=D)[0].expand(N, D)
     host = LockstepHost(DPSGD, schedule_of(DPSGD), start, wire="int8")

@@ -77,6 +77,7 @@ def test_a_machine_announces_an_address_that_other_machines_reach(monkeypatch: p
     assert own_host("v6:7000", "other:7000") == "[fd00::1]"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reserve a port")
 def test_a_free_port_is_kept_for_its_server() -> None:
     """Without a reservation, about 14 of these other servers would get one of the ports."""

@@ -86,6 +86,7 @@ class Timed(Cluster):
         return all({j: m.address for j, (m, _) in peer.members.held.items()} == addresses for peer in self.peers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [12, 48])
 def test_a_heartbeat_costs_one_record_per_link(size: int) -> None:
     cluster = Timed(size)
@@ -102,6 +103,7 @@ def test_changes_in_a_small_or_quiet_cluster_are_not_delayed(size: int, changes:
         assert cluster.has_agreed()
 
 
+@pytest.mark.slow
 def test_a_storm_of_changes_stays_within_the_budget() -> None:
     cluster = Timed(24)
     for number in range(240):
@@ -201,6 +203,7 @@ def test_a_distant_peer_does_not_stay_a_suspect() -> None:
     assert cluster.peers[0].is_alive(6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("closing", "most"), [("quorum", 4), ("deadline", 12)])
 def test_closed_messages_reach_the_neighbours_without_a_flood(closing: str, most: int) -> None:
     cluster = Timed(40, closing=closing)

@@ -191,6 +191,7 @@ def test_the_template_has_every_option_at_its_default(tmp_path: Path) -> None:
     assert max(map(len, template().splitlines())) <= 80
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "line"),
     [*((name, "peers = 8") for name in ALGORITHMS), ("sync-sgd", "backup_workers = 1"), ("diloco", "outer_lr = 0.5")],

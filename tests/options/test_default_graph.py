@@ -41,6 +41,7 @@ def test_the_number_of_peers_decides(peers: int, graph: str) -> None:
         assert validated(request.options).topology == graph
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peers", "graph"), [(4, "ring"), (5, "random-regular"), (8, "random-regular")])
 def test_non_iid_data_get_no_graph_of_pairs(peers: int, graph: str, grapevine: Grapevine) -> None:
     assert make_schedule(dpsgd(peers=peers, partition="sorted")).control_graph(0).name == graph
@@ -49,6 +50,7 @@ def test_non_iid_data_get_no_graph_of_pairs(peers: int, graph: str, grapevine: G
     assert graph in grapevine("plan", "--algorithm", "dpsgd", "--peers", str(peers), "--partition", "own").out
 
 
+@pytest.mark.slow
 def test_the_plan_of_dpsgd_has_all_edges_and_nothing_of_matcha(grapevine: Grapevine) -> None:
     words = "plan", "--algorithm", "dpsgd", "--peers", "4"
     shown = grapevine(*words).out

@@ -45,6 +45,7 @@ def test_the_rate_and_its_origin_reach_all_peers(
         assert (each.model_dump()["lr"], each.is_lr_given) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", BUILT_IN)
 @pytest.mark.parametrize("name", ["Adam", "AdamW"])
 def test_a_built_in_task_uses_the_default_rate_of_torch(task: str, name: str) -> None:

@@ -71,6 +71,7 @@ def test_times_and_rates_with_units(tmp_path: Path) -> None:
     assert (scenario.partition[0].at, scenario.partition[0].until) == (20.0, 40.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wrong", "instead", "sentence"),
     [

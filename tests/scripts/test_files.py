@@ -48,6 +48,7 @@ def names(folder: Path) -> list[str]:
     return sorted(path.name for path in folder.iterdir())
 
 
+@pytest.mark.slow
 def test_a_late_copy_does_not_delete_the_results_of_the_first_one(training: Training, tmp_path: Path) -> None:
     """Scripts often begin by deleting the checkpoints of an earlier run."""
     os.utime("best.pt")

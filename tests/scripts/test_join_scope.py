@@ -39,6 +39,7 @@ def packed(state: Any) -> bytes:
     return pack_tree(state).numpy().tobytes()
 
 
+@pytest.mark.slow
 def test_no_state_contains_unrelated_tensors() -> None:
     model, other = network(), network(SECRET)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -63,6 +64,7 @@ def test_no_state_contains_unrelated_tensors() -> None:
             assert torch.tensor(SECRET).numpy().tobytes() not in packed(state)
 
 
+@pytest.mark.slow
 def test_a_state_restores_followers_but_no_unrelated_model() -> None:
     model, another = network(), network(1.0)
     ema, optimizer = copy.deepcopy(model), torch.optim.SGD(model.parameters(), 0.1)

@@ -62,6 +62,7 @@ def shake_hands(folder: Path, server: list[str], client: list[str], name: str) -
     return received[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [peer_name(1), ANY_MEMBER])
 @pytest.mark.parametrize(
     ("server", "client"),

@@ -137,6 +137,7 @@ def test_a_machine_that_is_sent_away_does_not_change_the_format_of_the_others() 
     assert (list(leader.roster.resting.too_far), leader.planner.wire.format(SIZE)) == ([2], "fp32")
 
 
+@pytest.mark.slow
 def test_the_others_go_on_if_the_machine_that_should_take_over_is_lost() -> None:
     for milliseconds in range(10, 400, 30):
         cluster = Cluster(

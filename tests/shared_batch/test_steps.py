@@ -573,6 +573,7 @@ def test_a_script_that_is_too_slow_for_one_sample_loses_no_samples_and_returns_w
     assert sum(cluster.weights.values()) == 1200 * BATCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slowness", "is_secondary"), [((1, 3), False), ((10, 1), True)])
 def test_no_machine_rests_for_an_attempt_that_can_not_be_faster(slowness: tuple[int, int], is_secondary: bool) -> None:
     cluster = Cluster([SECONDS * factor for factor in slowness], num_steps=100, num_elements=3)

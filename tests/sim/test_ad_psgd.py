@@ -67,6 +67,7 @@ def test_no_peer_waits_for_a_slow_one() -> None:
         assert rounds[1][i] == pytest.approx(rounds[0][i], rel=0.1)
 
 
+@pytest.mark.slow
 def test_peers_average_with_others_after_a_crash(tmp_path: Path) -> None:
     file = tmp_path / "crash.toml"
     file.write_text("[[crash]]\npeer = 3\nat = 0.5\n")
@@ -89,6 +90,7 @@ def test_the_loss_decreases() -> None:
     assert run.curve[-1].consensus_distance < 0.5
 
 
+@pytest.mark.slow
 def test_no_peer_waits_for_one_that_has_finished() -> None:
     """Peers finish their rounds at different times. So a request can still be on its way to a peer that has just finished. Its sender must
     not wait for a reply."""

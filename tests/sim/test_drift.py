@@ -210,6 +210,7 @@ def test_the_correction_falls_with_the_learning_rate(name: str) -> None:
     assert max(sizes) < 0.025
 
 
+@pytest.mark.slow
 def test_the_mixed_models_keep_a_constraint_of_the_optimizer() -> None:
     assert run(name="Constrained", max_rounds=9).after.min() >= 0
 

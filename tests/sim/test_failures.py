@@ -178,6 +178,7 @@ def test_both_sides_of_a_partition_continue_and_exchange_again_afterwards(tmp_pa
     assert not run.peers[4].totals.lost_by_neighbor
 
 
+@pytest.mark.slow
 def test_a_short_cut_delays_exchanges_and_drops_none(tmp_path: Path) -> None:
     run = play(tmp_path, "[[partition]]\npeers = [0, 1, 2]\nat = 5\nuntil = 6\n")
     assert all(not peer.totals.edges_lost for peer in run.peers)

@@ -59,6 +59,7 @@ def test_a_graph_from_a_file_gets_no_new_edges(tmp_path: Path) -> None:
     assert [run.linked_peers(i) for i in (1, 2, 3)] == [{2}, {1, 3}, {2}]
 
 
+@pytest.mark.slow
 def test_a_bridge_joins_the_halves_of_a_ring_with_two_blocked_links() -> None:
     run = ring()
     before = edges(run)

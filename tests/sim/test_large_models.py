@@ -67,6 +67,7 @@ def test_a_barrier_does_not_wait_for_a_peer_that_hangs(tmp_path: Path) -> None:
     assert max(peer.ended_at for peer in simulation.peers) < ROUNDS * 400
 
 
+@pytest.mark.slow
 def test_a_pass_that_is_longer_than_the_timeout_is_cut_only_until_one_has_ended(tmp_path: Path) -> None:
     simulation = play(tmp_path, "", algorithm="dpsgd", chunks=1, chunk_seconds=1000.0, max_rounds=10)
     assert timeouts(simulation) == [3] * PEERS

@@ -261,6 +261,7 @@ def test_staleness_is_the_number_of_other_workers_plus_the_simulated_staleness(p
     assert all(row["staleness"] == {} for row in report["peers"][1:])
 
 
+@pytest.mark.slow
 def test_no_worker_waits_for_a_slow_one() -> None:
     """One of four workers is ten times slower. So all four together must compute 3.1 times as many gradients as one fast worker."""
     settings = {"algorithm": "async-sgd", "task": "timing", "peers": 5, "chunk_seconds": 0.01}

@@ -106,6 +106,7 @@ def test_a_neighbor_that_lags_costs_neither_exchanges_nor_time(straggler: str, s
     assert reports[40].timing.began - reports[25].timing.began < 15.2
 
 
+@pytest.mark.slow
 def test_a_slice_has_the_full_weight() -> None:
     """With two peers, that is a half, so one pass through the model makes the models equal."""
     run = Links(lambda i, j: 4.0, peers=2, max_rounds=15, wire_dtype="fp32")

@@ -16,6 +16,7 @@ from grapevine_topology import RANDOM_TOPOLOGIES, TOPOLOGIES, Edge, Matching, To
 GRAPH_0 = [[(1, 5), (6, 7), (0, 4), (2, 3)], [(1, 7), (3, 6)], [(1, 0), (3, 7), (5, 6)], [(1, 2), (7, 0)], [(3, 1)]]
 
 
+@pytest.mark.slow
 @settings(max_examples=50, deadline=None)
 @given(st.sampled_from(sorted(TOPOLOGIES)), st.integers(2, 80), st.integers(0, 5))
 def test_all_topologies_are_simple_and_connected(name: str, n: int, seed: int) -> None:

@@ -23,6 +23,7 @@ def growth(schedule: Schedule, members: list[int], gain: float, rounds: int) -> 
     return float(np.abs(np.linalg.eigvals(product)).max())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 5, 7, 8, 12, 32])
 def test_the_gain_of_a_periodic_graph_is_near_its_limit(peers: int) -> None:
     schedule, members = build_varying("base", peers), [*range(peers)]

@@ -109,6 +109,7 @@ def test_equidyn_contraction_equals_the_second_eigenvalue(n: int) -> None:
     assert second <= 1 - (1 - basis_rho(n, schedule.basis)) / 3 + 1e-9
 
 
+@pytest.mark.slow
 def test_equidyn_contraction_hardly_depends_on_the_number_of_peers() -> None:
     """With many peers, the models must become equal nearly as fast as with few. Song et al. 2022 prove that the factor of a round is O(1)
     with O(log n) shifts. For comparison, it is 1 - O(1 / n^2) for a ring, and 1 - O(1 / log n) for the one-peer exponential graph."""

@@ -5,11 +5,14 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
 import grapevine.training
 
 FORBIDDEN = ("asyncio", "grpc", "grapevine.transport", "grapevine.daemon", "grapevine.sim", "grapevine.wire", "sklearn")
 
 
+@pytest.mark.slow
 def test_training_imports_no_network_code() -> None:
     for path in Path(grapevine.training.__path__[0]).rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):

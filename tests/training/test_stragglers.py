@@ -63,6 +63,7 @@ def test_pause() -> None:
     assert [slow.finish(*work) for work in ((0, 20), (19, 2), (25, 1), (19, 12), (60.5, 1))] == [20, 51, 51, 61.5, 61.5]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 20)), max_size=4), st.integers(0, 60), st.integers(1, 60))
 def test_a_computation_is_interrupted_exactly_during_pauses(
     pauses: list[tuple[int, int]], begin: int, seconds: int
@@ -74,6 +75,7 @@ def test_a_computation_is_interrupted_exactly_during_pauses(
     assert int(end) - 1 not in paused
 
 
+@pytest.mark.slow
 @given(st.integers(0, 9), st.integers(1, 5), st.integers(6, 12), st.integers(0, 60), st.integers(1, 60))
 def test_a_pause_can_repeat(first: int, length: int, period: int, begin: int, seconds: int) -> None:
     slow = parse([f"0=pause:{length}s@{first}s/{period}s"], 1)[0]

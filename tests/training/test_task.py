@@ -25,6 +25,7 @@ def test_valid_tasks_can_be_loaded(spec: str) -> None:
     assert task.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "expected"),
     [

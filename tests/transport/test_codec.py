@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ U64 = st.integers(0, 2**64 - 1)
 KEYS = st.builds(ExchangeKey, U64, st.integers(0, 2**32 - 1))
 
 
+@pytest.mark.slow
 @given(KEYS, U64, st.binary(min_size=1, max_size=200))
 def test_a_decoded_frame_equals_the_encoded_one(key: ExchangeKey, tag: int, payload: bytes) -> None:
     (message,) = encode_frames(key, tag, memoryview(payload))

@@ -93,6 +93,7 @@ def test_the_error_for_any_hello_is_short_and_printable(remote: Identity) -> Non
     assert refusal is None or (refusal.message.isprintable() and len(refusal.message) < 400)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 async def test_a_random_first_message_is_refused(noise: bytes) -> None:
     parse_control(noise)  # does not raise

@@ -42,6 +42,7 @@ async def test_both_peers_receive_the_vector_of_the_other_one(rig: Rig, size: in
     assert a.transport.traffic()[1].bytes_received > 4 * size
 
 
+@pytest.mark.slow
 async def test_vectors_of_bytes_can_have_any_size(rig: Rig) -> None:
     a, b = await rig.pair()
     sizes = 2_100_001, 13
@@ -69,6 +70,7 @@ async def test_an_invalid_message_closes_the_link(rig: Rig) -> None:
     assert b.recorder.dropped == ["message"]
 
 
+@pytest.mark.slow
 async def test_an_exchange_ignores_a_vote_for_a_vector_that_was_not_sent(rig: Rig) -> None:
     a, b = await rig.pair()
     y, inbox, is_received = torch.ones(9), torch.zeros(9), asyncio.Event()
@@ -84,6 +86,7 @@ async def test_an_exchange_ignores_a_vote_for_a_vector_that_was_not_sent(rig: Ri
     assert await loss_reasons(at_a, at_b) == [None, None]
 
 
+@pytest.mark.slow
 async def test_an_incomplete_vector_is_released_and_does_not_delay_stop(rig: Rig) -> None:
     a, b = await rig.pair()
     gc.freeze()  # makes `gc.collect` fast, because it then checks only the objects of this test
@@ -259,6 +262,7 @@ async def test_cancelling_before_the_vote_ends_the_exchange_at_both_peers(rig: R
     assert await loss_reasons(a.open(1, K(1, 0), x, at_b), b.open(0, K(1, 0), x, torch.empty(BIG))) == [None, None]
 
 
+@pytest.mark.slow
 async def test_an_exchange_can_be_cancelled_after_its_vector_is_announced(rig: Rig) -> None:
     a, b = await rig.pair()
     x = torch.ones(BIG)
@@ -420,6 +424,7 @@ async def test_a_peer_connects_to_one_that_starts_later(rig: Rig) -> None:
     await asyncio.gather(a.linked_to(1), b.linked_to(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [0, 1])
 async def test_a_restarted_peer_replaces_its_link(rig: Rig, restarted: int) -> None:
     members = list(await rig.pair())

@@ -124,6 +124,7 @@ async def test_a_peer_returns_without_the_moments_of_its_faulty_gradients() -> N
         assert (returned.model - healthy.model).norm() < 0.1 * healthy.model.norm()
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_fast_faulty_peer_does_no_harm_before_the_first_batch_of_the_others() -> None:
     async with running(algorithm="ring-all-reduce", peers=3, straggler=("0=60x", "2=60x")) as peers:

@@ -220,6 +220,7 @@ async def test_a_peer_that_is_cut_off_during_the_end_reports_it() -> None:
         assert (await ended(cluster, [0]))[0].split
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_workers_fail_if_their_server_is_lost_during_the_end() -> None:
     async with running(algorithm="async-sgd", peers=3) as cluster:

@@ -47,6 +47,7 @@ def test_the_local_steps_of_scripts_are_not_cut(monkeypatch: pytest.MonkeyPatch)
     assert "timeout" not in reasons
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("appears", [True, False])
 @in_virtual_time
 async def test_a_peer_that_was_slow_to_load_waits_longer_for_the_others(appears: bool) -> None:

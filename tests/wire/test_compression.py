@@ -118,6 +118,7 @@ def test_the_bytes_agree_with_the_documentation() -> None:
     assert [int(n) << 16 for n in np.frombuffer(raw[6:], "<u2")] == [0x3F800000, 0xC37E0000, 0x3F000000]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSY)
 @pytest.mark.parametrize(
     ("bad", "at"), [(torch.nan, 0), (torch.inf, 65_535), (-torch.inf, 65_536), (torch.nan, 70_000)]
@@ -128,6 +129,7 @@ def test_the_payload_of_a_vector_that_is_not_finite_is_invalid(name: str, bad: f
     assert not wire.is_valid(wire.encode(x, wire.new_payload(x.numel())), x.numel())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOSSY)
 @pytest.mark.parametrize("scale", [0.0, 1e-44, 1e-38, 1e-30, 1e30])
 def test_extreme_magnitudes_do_not_overflow(name: str, scale: float) -> None:
@@ -141,6 +143,7 @@ def test_extreme_magnitudes_do_not_overflow(name: str, scale: float) -> None:
         torch.testing.assert_close(result[kept], x[kept], rtol=0.01, atol=0.02 * scale)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(LOSSY), st.integers(1, 3000), st.data())
 def test_random_bytes_are_refused_or_decode_to_finite_numbers(name: str, d: int, data: st.DataObject) -> None:
     wire = make_format(name)

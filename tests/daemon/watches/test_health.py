@@ -132,6 +132,7 @@ async def test_a_wait_for_a_hung_evaluation_ends() -> None:
     await until(lambda: background.current_work() is None)
 
 
+@pytest.mark.slow
 async def test_a_hung_optimizer_is_reported_until_it_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health_watch, "CHECK_SECONDS", 0.02)
     monkeypatch.setattr(health_watch, "HangDetector", lambda _, make=health_watch.HangDetector: make(0.2))  # type: ignore[attr-defined]

@@ -130,6 +130,7 @@ def test_the_parameter_server_is_marked_and_shows_its_steps() -> None:
     assert "server" not in "".join(lines_of(without_server, 110))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", [None, 101])
 @pytest.mark.parametrize("width", [40, 45, 52, 58, 79, 80, 109, 110, 140])
 def test_the_table_fits_the_terminal(width: int, head: int | None) -> None:

@@ -170,9 +170,7 @@ def test_a_late_site(machine: Start, expected: Results, tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    "engine", ["default", "ring", *(pytest.param(each, marks=pytest.mark.smoke) for each in ("loader", "dpsgd"))]
-)
+@pytest.mark.parametrize("engine", ["default", "loader", "ring", "dpsgd"])
 def test_a_late_peer(engine: str, machine: Start, expected: Results, tmp_path: Path) -> None:
     """Files are not sent between hosts. So the late peer may lack those of the epochs that it skipped, but must have no wrong ones."""
     options = f"{ENGINES[engine]} --join {free_address()}" + " --peers 2 --min-peers 1" * (engine == "dpsgd")

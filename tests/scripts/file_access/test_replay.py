@@ -349,6 +349,7 @@ def test_the_loss_of_the_copy_deletes_nothing(tmp_path: Path) -> None:
     assert contents(tmp_path) == {"last.pt": b"\0valid"}
 
 
+@pytest.mark.slow
 def test_a_child_that_trains_continues_the_replay_of_its_parent(tmp_path: Path) -> None:
     def save(step: int) -> None:
         save_natively(f"{step}.pt", "stale" if peer.is_replaying else "valid")
@@ -365,6 +366,7 @@ def test_a_child_that_trains_continues_the_replay_of_its_parent(tmp_path: Path) 
     assert contents(tmp_path) == {f"{name}.pt": b"\0valid" for name in (*"123456", "after")}
 
 
+@pytest.mark.slow
 def test_a_journal_of_version_0_3_is_read() -> None:
     os.makedirs(".journal/first/relative")
     for name, text in {".journal/first/relative/last.pt": "start", "last.pt": "4", "best.pt": "valid"}.items():

@@ -263,6 +263,7 @@ def test_files_from_a_takeover_are_rewound(
     assert resume() == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed_at", [3, 6])
 def test_a_restarted_peer_saves_again_after_its_newest_checkpoint(killed_at: int) -> None:
     with Peer() as peer:

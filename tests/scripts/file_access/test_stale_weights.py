@@ -107,6 +107,7 @@ def test_a_file_is_right_or_absent(way: str, script: Peer, capsys: pytest.Captur
     assert "and so still the older file: older;" in older
 
 
+@pytest.mark.slow
 def test_every_outdated_file_is_named_relative_to_the_start_folder(
     script: Peer, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -159,6 +160,7 @@ def test_logs_are_written_and_older_checkpoints_are_moved_and_deleted_as_usual(
     assert capsys.readouterr().err == ""
 
 
+@pytest.mark.slow
 def test_a_folder_is_renamed_and_deleted_with_its_unsaved_files(
     script: Peer, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -77,6 +77,7 @@ def test_a_native_file_at_an_absolute_path_is_kept(
     assert "best.~1~" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_large_database_is_named(
     out: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -123,6 +124,7 @@ def test_a_log_that_may_repeat_rows_is_named(capsys: pytest.CaptureFixture[str])
     assert "log may repeat" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_shared_log_keeps_identical_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "SLACK", 0)
     with Peer() as peer:

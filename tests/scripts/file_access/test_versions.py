@@ -70,12 +70,14 @@ def test_a_second_kill_before_the_next_row(monkeypatch: pytest.MonkeyPatch) -> N
     assert pickle.loads(HISTORY.read_bytes()) == [*range(2, 15, 2)]
 
 
+@pytest.mark.slow
 def test_a_small_history_also_fits_the_checkpoint_of_another_peer() -> None:
     run("overwrite", 0, 1, 10)
     run("overwrite", 5, 0, 12)
     assert pickle.loads(HISTORY.read_bytes()) == [*range(2, 13, 2)]
 
 
+@pytest.mark.slow
 def test_a_missing_version_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     run("overwrite", 0, 5, 10)
     shutil.rmtree(next(Path(".journal").glob("*/versions")))

@@ -118,6 +118,7 @@ def caching(self: Any, x: Tensor) -> Any:
     return self.net(x)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("forward", "obstacles"), [(logging, [side_effect("changes `Around.count`"), ""]), (caching, ["", UNCHECKED])]
 )

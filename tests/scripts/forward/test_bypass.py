@@ -138,6 +138,7 @@ def test_a_prediction_after_the_training_is_not_a_step(has_optimizer: bool) -> N
     assert communicator.profiler.steps == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_passes", [1, 3])
 def test_steps_count_if_the_first_forward_pass_runs_in_a_closure(num_passes: int) -> None:
     with imagined() as exchanges:

@@ -78,6 +78,7 @@ def test_dropout_has_the_result_of_one_machine_with_the_same_masks(is_reentrant:
     torch.testing.assert_close(model.state_dict(), alone.state_dict())
 
 
+@pytest.mark.slow
 def test_batch_norm_has_the_result_of_one_machine_that_normalizes_each_shard() -> None:
     """The number of the step is the seed that deals the rows. The running statistics are the mean of those of the shards."""
     torch.manual_seed(0)

@@ -104,6 +104,7 @@ def test_the_guards_make_as_many_calls_for_a_large_model_as_for_a_small_one() ->
     assert min(count(60) for _ in range(3)) < count(2) + 30
 
 
+@pytest.mark.slow
 def test_the_inventory_keeps_no_module_alive() -> None:
     model = Block()
     ModuleInventory(model)

@@ -121,6 +121,7 @@ class Classifier(nn.Linear):
         return shares * x, -shares[:, 0].log().mean() if self.is_mean else shares.mean(0).square().sum()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_mean", [False, True])
 def test_a_returned_loss_that_is_constant_at_first_stays_sharded_only_if_it_is_a_mean(is_mean: bool) -> None:
     def train() -> Tensor:
@@ -235,6 +236,7 @@ def test_the_weights_are_copied_only_if_a_large_output_outlives_the_step(
     assert (found[0].data_ptr() in cloned) == copies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("further_steps", [0, 2])
 @pytest.mark.parametrize("has_room", [True, False])
 def test_an_output_is_never_recomputed_with_newer_weights(

@@ -77,6 +77,7 @@ def test_results_that_depend_on_each_other_stay_divided() -> None:
     assert (cluster.num_divided, cluster.num_sums) == (3, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("second", [nullcontext, torch.no_grad])
 @pytest.mark.parametrize("first", [nullcontext, torch.no_grad])
 def test_a_restored_generator_repeats_the_dropout(first: Any, second: Any) -> None:
@@ -120,6 +121,7 @@ def test_a_call_changes_the_state_of_the_generator_but_not_its_numbers(drawn: in
     assert torch.equal(torch.rand(2000), expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [3, 2000])
 @pytest.mark.parametrize("kinds", [torch.arange(64) // 32, torch.arange(64) % 2], ids=["halves", "alternating"])
 def test_batch_norm_gets_a_random_subset_of_an_ordered_batch(kinds: Tensor, width: int) -> None:

@@ -70,6 +70,7 @@ def test_a_larger_batch_gets_a_trial() -> None:
         torch.testing.assert_close(model(x), expected)
 
 
+@pytest.mark.slow
 def test_a_routine_trial_that_fails_names_the_step(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

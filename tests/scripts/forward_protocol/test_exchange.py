@@ -144,6 +144,7 @@ def test_fingerprints_name_their_first_difference(other: Fingerprint, difference
     assert own.difference(other) == other.difference(own) == difference
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats()).map(tuple), st.floats())
 def test_a_fingerprint_agrees_with_its_copy(values: tuple[float, ...], tolerance: float) -> None:
     copy = tuple(float(repr(each)) for each in values)

@@ -78,6 +78,7 @@ def test_a_machine_that_is_still_behind_at_the_end_gets_the_final_state() -> Non
     assert not simulation.processes[1].script.shared_at
 
 
+@pytest.mark.slow
 def test_a_fast_forward_ends_with_an_error_if_the_weights_are_lost() -> None:
     simulation = simulate(Schedule(replace(JOB, loading=0.05), (1.0,), (Fault(6, "join", 1), Fault(7.5, "kill", 0))))
     assert outcomes(simulation) == ["killed", str(WeightsLost())]
@@ -106,6 +107,7 @@ def test_a_full_log_does_not_slow_the_cluster() -> None:
     assert simulate(Schedule(job, THREE, log_bytes=40_000)).now < 1.05 * simulate(Schedule(job, THREE)).now
 
 
+@pytest.mark.slow
 def test_a_machine_that_comes_too_late_for_the_log_trains_alone() -> None:
     simulation = simulate(Schedule(JOB, (1.0,), (Fault(6.0, "join", 1),), log_bytes=20_000))
     assert outcomes(simulation) == ["right"] * 2

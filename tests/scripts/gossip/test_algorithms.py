@@ -41,6 +41,7 @@ torch.save(torch.nn.utils.parameters_to_vector(model.parameters()).detach(), "mo
 """
 
 
+@pytest.mark.smoke
 def test_a_script_ends_with_the_mean_model_of_a_task(machine: Start, tmp_path: Path) -> None:
     options = {"algorithm": "dpsgd", "closing": "barrier", "seed": 3}
     config = validated({**options, "peers": 4, "chunks": 1, "max_rounds": 12, "partition": "shards"})

@@ -92,6 +92,7 @@ def test_a_gradient_of_few_samples_gets_a_warning(machine: Start, tmp_path: Path
     assert [re.findall(r"an update from only (\d+)", each) for each in outputs] == [["2"], ["3"], []]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in torch.optim.__all__ if name[0].isupper() and name != "Optimizer"])
 def test_the_optimizers_of_torch_are_known_even_if_they_exist_already(name: str) -> None:
     table = torch.nn.Embedding(4, 4, sparse=name == "SparseAdam")

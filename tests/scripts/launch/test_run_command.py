@@ -27,6 +27,7 @@ sys.exit(3)
 """
 
 
+@pytest.mark.slow
 async def test_if_the_first_copy_fails_the_others_end_and_leave_no_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

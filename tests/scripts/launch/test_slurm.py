@@ -129,6 +129,7 @@ def test_the_peer_of_a_task_gets_its_place_from_the_step(grapevine: Grapevine, p
     assert "SLURM_PROCID" not in os.environ
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["--peer 1 --peers 2", "--peers 1"])
 def test_a_peer_that_has_its_place_ignores_slurm(words: str, grapevine: Grapevine, peers: list[Config]) -> None:
     assert grapevine("peer", *words.split()).code == 0

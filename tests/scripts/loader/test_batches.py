@@ -126,6 +126,7 @@ def test_a_stream_of_whole_batches_is_the_same_on_all_machines() -> None:
     assert {step.weight for step in other} == {1.0}
 
 
+@pytest.mark.slow
 def test_accumulated_batches_can_be_received_in_advance() -> None:
     """As in the Trainer of Hugging Face with gradient_accumulation_steps."""
     make = accelerated(use_seedable_sampler=True)

@@ -238,6 +238,7 @@ def test_accumulated_means_over_tokens_are_reported() -> None:
     assert (error > 0.01, warnings) == (True, {DENOMINATORS})
 
 
+@pytest.mark.slow
 def test_without_a_full_batch_only_unproven_losses_are_reported() -> None:
     assert compare(lambda b: errors(b).sum() / BATCH, EVEN[2:])[1] == {AS_MEAN}
     assert compare(EXACT["loop"], EVEN[2:])[1] == {AS_MEAN}

@@ -153,7 +153,10 @@ print("result", [min(seen), model.weight.item()])
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("options", ["--split loader", "--algorithm ring-all-reduce --closing barrier"])
+@pytest.mark.parametrize(
+    "options",
+    [pytest.param("--split loader", marks=pytest.mark.smoke), "--algorithm ring-all-reduce --closing barrier"],
+)
 def test_the_option_gives_the_result_of_full_batches(machine: Start, tmp_path: Path, options: str) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     words = "run", "--local", "2", "--min-peers", "2", *options.split(), "--loss-reduction", "sum", "train.py"

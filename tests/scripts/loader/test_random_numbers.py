@@ -74,6 +74,7 @@ def test_all_epochs_have_the_order_of_a_script_without_grapevine(options: dict[s
     assert loop.begun
 
 
+@pytest.mark.slow
 def test_scripts_without_a_seed_draw_the_same_numbers() -> None:
     def draw() -> tuple[float, float]:
         with Batches(7, lambda: None).active():

@@ -109,6 +109,7 @@ class EndlessLoader(DataLoader[Any]):
         return (next(self.endless) for _ in range(len(self)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [14, 20, 21, 33])
 def test_a_loader_with_an_endless_iterator_continues_after_a_position(steps: int) -> None:
     whole = train(EndlessLoader().__iter__)

@@ -149,12 +149,14 @@ def test_values_per_sample_are_restored_but_another_peer_keeps_its_batch(shard: 
     torch.testing.assert_close(found, (expected, batch if shard == 4 else torch.zeros(3, 3)))
 
 
+@pytest.mark.slow
 def test_arrays_per_sample_are_restored_but_another_peer_keeps_its_batch() -> None:
     script = "joined = numpy.zeros(0)", "y = out.numpy() + 1; joined = numpy.append(joined, y)", "joined, y.shape"
     (expected, _), saved = execute(*script, shard=4)
     torch.testing.assert_close(execute(*script, saved, shard=3), (expected, (3, 3)))
 
 
+@pytest.mark.slow
 def test_a_large_list_with_one_array_per_sample_gets_its_length_back() -> None:
     script = "rows = []", "rows += [numpy.full(20_000, float(each[0])) for each in out]", "[each[0] for each in rows]"
     expected, saved = execute(*script, shard=4)
@@ -181,6 +183,7 @@ def test_a_state_scans_the_heap_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert spy.call_count == 1
 
 
+@pytest.mark.slow
 def test_scores_by_file_name_are_restored_and_keep_the_names_of_the_new_folder() -> None:
     script = "scores = {}", "scores[f'version_{is_replay:d}/{step}.ckpt'] = out.mean()", "scores"
     found = execute(*script, execute(*script, shard=4)[1], shard=4)
@@ -353,6 +356,7 @@ def test_a_walk_inside_a_trace_function_leaves_the_variables_bound() -> None:
         sys.settrace(before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("collected", ["[out + k for k in used]", "{k: out + k for k in used}"])
 def test_values_for_the_placeholder_gradients_of_unused_parameters_are_removed(collected: str) -> None:
     script = "", f"used = (1, 2) if out.any() else (0, 1, 2); norms = {collected}", "str(norms)"

@@ -26,6 +26,7 @@ def evaluate(reads: StepReads, size: int) -> list[Any]:
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 2000])
 def test_a_full_log_warns_and_keeps_small_values(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
     warnings, reasons = list[str](), list[str]()

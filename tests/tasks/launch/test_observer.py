@@ -134,6 +134,7 @@ async def test_with_shared_batches_the_newest_model_and_the_state_of_its_peer_co
         assert local_run(launcher)._rank(observer, 1) > local_run(launcher)._rank(observer, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_hung", "mean"), [(False, 2.0), (True, 1.0), (None, 1.0)])
 async def test_a_long_step_is_awaited_unless_its_peer_hangs_or_is_silent(is_hung: bool | None, mean: float) -> None:
     peers = constant(1.0, 3.0)
@@ -147,6 +148,7 @@ async def test_a_long_step_is_awaited_unless_its_peer_hangs_or_is_silent(is_hung
     assert value_of(observer) == mean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_hung", [False, True, None])
 async def test_a_long_stop_is_awaited_unless_its_peer_hangs_or_is_silent(is_hung: bool | None) -> None:
     (peer,) = constant(1.0)
@@ -160,6 +162,7 @@ async def test_a_long_stop_is_awaited_unless_its_peer_hangs_or_is_silent(is_hung
         assert bool(launcher.lost()) == (is_hung is not False)
 
 
+@pytest.mark.slow
 async def test_a_run_outlasts_the_silence_of_all_its_peers_until_the_round_timeout() -> None:
     peers = constant(1.0, 3.0)
     for peer in peers:
@@ -219,6 +222,7 @@ async def test_another_peer_writes_the_whole_file_if_the_first_one_dies_in_the_m
     assert saved["first.weight"].eq(7).all()
 
 
+@pytest.mark.slow
 async def test_the_model_of_a_peer_is_evaluated_in_its_process() -> None:
     peers = [with_replica(1), with_replica(2)]
     async with launcher_of(*peers) as launcher:

@@ -231,6 +231,7 @@ async def test_every_host_gets_the_best_model(limit: dict[str, Any], tmp_path: P
     assert len(os.listdir(tmp_path)) == 5
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_host_refuses_a_best_model_that_is_too_large(tmp_path: Path) -> None:
     with mock.patch("grapevine.tasks.validation.best_model.FILE_BYTES", 0):
@@ -263,6 +264,7 @@ class Odd(Linear):
         return {"loss": 1.0, "ratio": float("nan")}
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_a_monitored_metric_that_is_ambiguous_or_not_finite_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     with pytest.raises(Fatal, match="built-in name; rename it"):
@@ -271,6 +273,7 @@ async def test_a_monitored_metric_that_is_ambiguous_or_not_finite_is_reported(ca
     assert caplog.text.count("ratio is nan in round") == 1
 
 
+@pytest.mark.slow
 @in_virtual_time
 async def test_an_unknown_metric_is_an_error() -> None:
     with pytest.raises(Fatal, match=r"--monitor: the validation has no metric 'fitt'.*'fit'") as raised:

@@ -230,6 +230,7 @@ def _on_one_machine(model: FlatModel, name: str, stream: SampleStream, steps: in
         optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_thread_is_left")
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_a_single_peer_equals_torch_on_one_machine(name: str) -> None:

@@ -42,6 +42,7 @@ def test_the_check_accepts_only_means_over_independent_samples(task: type[Task])
     assert (result.is_equal, bool(result.cause)) == (task in EQUAL, task in DIFFERENT)
 
 
+@pytest.mark.slow
 def test_the_check_leaves_the_state_of_the_task_unchanged() -> None:
     worker_of(task := Annealed()).check_split(CheckSplit(16, 2))
     assert task.steps == 0
@@ -50,6 +51,7 @@ def test_the_check_leaves_the_state_of_the_task_unchanged() -> None:
     assert not model.vector.any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "chunks_per_round", "last_passes"), [(Plain, 2, 4), (Plain, 7, 16), (ClassWeights, 2, 16)]
 )
@@ -166,6 +168,7 @@ def test_a_forced_split_warns_if_it_changes_the_gradient(
     assert warning in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Plain, ClassWeights])
 def test_a_batch_that_does_not_fit_into_memory_is_computed_in_chunks(
     caplog: pytest.LogCaptureFixture, kind: type[Task]

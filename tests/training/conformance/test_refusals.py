@@ -82,6 +82,7 @@ async def test_a_hook_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     await assert_refused(r"before_optimizer_step\(\).*KeyError")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [idioms.TeacherInForward, idioms.TeacherInHook])
 async def test_a_teacher_that_a_parameter_server_would_not_share(task: type[Task]) -> None:
     await assert_refused("'1.teacher.weight'.*sync-sgd", task, 2, algorithm="sync-sgd", head_computes=False)
@@ -97,6 +98,7 @@ OPTIMIZERS: dict[str, Callable[[list[Tensor]], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message", OPTIMIZERS)
 async def test_an_optimizer_that_can_not_work(monkeypatch: pytest.MonkeyPatch, message: str) -> None:
     monkeypatch.setattr(idioms.WithoutRate, "optimizer", lambda _, params, *__: OPTIMIZERS[message]([*params.values()]))

@@ -113,6 +113,7 @@ async def test_all_idioms_together(algorithm: str, tmp_path: Path) -> None:
     await check(idioms.Everything, tmp_path, algorithm=algorithm, closing=None)
 
 
+@pytest.mark.slow
 async def test_all_idioms_with_relay() -> None:
     """Its checkpoints lack the changes that it has not sent yet, so a resume is not exact."""
     settings = settings_of(idioms.Everything, 1, algorithm="relay", closing=None)
@@ -159,6 +160,7 @@ async def test_evaluations_between_the_steps_leave_no_trace(task: type[Task]) ->
     assert_same(simulated_file(settings_of(task, 1, chunk_seconds=0.1, eval_every=0.1)), expected)
 
 
+@pytest.mark.slow
 async def test_a_checkpoint_of_format_1_resumes_with_written_parameters(tmp_path: Path) -> None:
     options: dict[str, Any] = {"checkpoint": tmp_path, "optimizer": "momentum"}
     (peer,) = await train(settings := settings_of(idioms.ConstrainedWeights, 1, max_rounds=3, **options))
@@ -228,6 +230,7 @@ class RemembersItsStart(idioms.Layers):
         return optimizer
 
 
+@pytest.mark.slow
 async def test_the_optimizer_is_built_with_the_initial_weights(tmp_path: Path) -> None:
     await check(RemembersItsStart, tmp_path)
 

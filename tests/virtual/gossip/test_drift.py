@@ -92,6 +92,7 @@ def test_a_neighbor_can_only_lower_the_gain(remote: float, change: float) -> Non
     assert end.step() == change
 
 
+@pytest.mark.slow
 def test_the_distance_to_a_peer_that_is_behind_does_not_count() -> None:
     (end := End()).outliers.exempt.add(1)
     end.exchange(0.5)

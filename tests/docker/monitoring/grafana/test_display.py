@@ -170,6 +170,7 @@ def test_the_columns_of_the_matrix_are_in_the_order_of_its_rows(screens: Screens
     assert list(summary(screens.running, "cluster table: Waiting time"))[1:] == ["0", "1"]
 
 
+@pytest.mark.slow
 @needs_grafana
 def test_the_lines_of_a_panel_have_names_and_different_colours(screens: Screens) -> None:
     assert set(summary(screens.running, "cluster timeseries: Why rounds close")) == set(CLOSE_REASONS.values())

@@ -75,6 +75,7 @@ def common(sites: list[Site], step: int) -> Any:
     return first
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost_at", [-1, 0, 3])
 @pytest.mark.parametrize("weighting", ["samples", "peers"])
 def test_a_straggler_contributes_what_it_has_finished(weighting: str, lost_at: int) -> None:
@@ -132,6 +133,7 @@ def test_compressed_means_add_up_to_the_exact_ones(count: int) -> None:
     assert sites[0].num_bytes / 60 < values[0].nbytes * 2 * (count - 1) / count / 9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lag", [0, 3])
 def test_steps_allocate_no_gradient_and_overwrite_none_that_a_straggler_needs(lag: int) -> None:
     sites, values, counts = [Site(0), Site(1)], gradients(12), []

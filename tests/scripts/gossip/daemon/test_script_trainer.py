@@ -20,6 +20,7 @@ from grapevine.scripts.gossip.hooks.model_vector import ModelVector
 STEP = StepsReport(has_update=True, num_steps=1, samples=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reuses_at_open", [False, True])
 @pytest.mark.parametrize("seed", range(10))
 def test_no_step_is_lost_or_counted_twice(seed: int, reuses_at_open: bool) -> None:
