@@ -150,11 +150,13 @@ class StepDriver:
         """Submit the loop's gradient for the all-reduce.
 
         Args:
-            vector: Must not change before the event `Result`.
+            vector: Must not change before the event `Result`. One on an accelerator is copied only if another peer needs it. Otherwise
+                it is itself the vector of the result.
         """
         self._vector, self.num_elements = vector, max(self.num_elements, vector.numel())
         self._asked = self.now, gradient, gradient.step - self.steps.next_step
-        is_small = vector.nbytes <= self.small_bytes and not (gradient.about.shapes and self._factors.project)
+        is_small = vector.is_cpu and vector.nbytes <= self.small_bytes
+        is_small &= not (gradient.about.shapes and self._factors.project)
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
         self._handle()
 
@@ -333,9 +335,15 @@ class StepDriver:
     async def _sum(self, close: AllReducePlan) -> None:
         """All-reduce a large gradient with the other peers, and report the outcome to the leader."""
         async with self._summing:
-            peers = {*close.weights, *close.receivers}
+            peers, vector = {*close.weights, *close.receivers}, self._vector
+            if vector is not None and not vector.is_cpu and self.steps.slot in close.owners:
+                if len(peers) == 1:
+                    self.steps.transferred(close, vector, None, self.now)
+                    self._handle()
+                    return
+                vector = await asyncio.to_thread(vector.cpu)
             if close.shapes and self.steps.ratio and len(peers) > 1:
-                total, lost = await self._factors.all_reduce(close, self._vector)
+                total, lost = await self._factors.all_reduce(close, vector)
             elif self._neighbors.keys() >= peers:
                 lost = None
                 # A peer that leaves must not cancel the all-reduce for the others.
@@ -343,7 +351,7 @@ class StepDriver:
                 total = await asyncio.shield(shared)
             else:
                 self.has_quantized |= close.wire != "fp32"
-                total, lost = await self._vectors.all_reduce(close, self._vector)
+                total, lost = await self._vectors.all_reduce(close, vector)
             self.steps.transferred(close, total, lost, self.now)
             self._handle()
 

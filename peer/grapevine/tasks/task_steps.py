@@ -1,12 +1,14 @@
 """Runs the steps of a task together with the other peers. Each of them computes a shard of every batch (shared_batch).
 
 `TaskSteps` connects the round of the algorithm `shared-batch` with the protocol. It does for a task what `LoopLink` does for a script.
+
+All peers step with the same bits of the mean gradient. Different processors may round the step differently, but all optimizers
+keep getting the same gradients, so that difference is not amplified. At the end, all peers copy the model of one (task_end.py).
 """
 
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 from typing import Final
 
 from torch import Tensor
@@ -28,6 +30,7 @@ from grapevine.shared_batch.messages import Done, Origin
 from grapevine.shared_batch.steps import Steps
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.parts import TaskParts
+from grapevine.training.devices import host_vector
 
 #: The state of all peers that begin the training together. They have the same model, so none of them has to copy it.
 START: Final = Origin()
@@ -60,6 +63,7 @@ class TaskSteps:
         self._driver.num_elements = runner.master.params.numel()
         if is_local(config.listen) and parts.scenario.network is None:
             self._driver.small_bytes = LOCAL_BYTES
+        self._on_host: Tensor | None = None  # the memory for a gradient from an accelerator
         self._done: Done | More | None = None  # the answer for which the round waits
         self._memory: SnapshotBuffer | None = None  # receives another peer's state
         self._state: SnapshotBuffer | None = None  # a received state that is yet to be loaded
@@ -105,12 +109,14 @@ class TaskSteps:
         """
         part, seconds = self._runner.interpreter.gradients, self._runner.interpreter.accumulating
         assert part is not None
-        vector, self._done = effect.gradient, None
+        vector = effect.gradient
+        sent = await self._to_send(vector)
+        self._done = None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
         gradient = self._steps.task_gradient(
             effect.weight, part.num_samples, seconds, vector.numel(), num_exact, ticks=effect.ticks
         )
-        self._driver.add(gradient._replace(about=gradient.about._replace(shapes=self._shapes)), vector)
+        self._driver.add(gradient._replace(about=gradient.about._replace(shapes=self._shapes)), sent)
         while self._done is None:
             await self._wait()
             if self._state is not None:
@@ -119,9 +125,25 @@ class TaskSteps:
         done: Done | More = self._done
         if isinstance(done, More):
             return ExtraSamples(done.keeps)
-        if done.vector is not None:  # other peers may still receive this vector, and the optimizer may change it
-            await self._runner.off_loop(partial(vector.copy_, done.vector))
+        if done.vector is not None and done.vector is not vector:
+            await self._copy(vector, done.vector)  # other peers may still receive it, and the optimizer may change it
         return BatchGradient(vector, done.sum.weight, self._steps.has_used(done), Steps.ticks_of(done))
+
+    async def _to_send(self, gradient: Tensor) -> Tensor:
+        """Return the gradient [d] in host memory, unless this peer expects to make the step alone."""
+        plan = self._steps.plan
+        if gradient.is_cpu or plan is None or plan.parts.keys() <= {self._steps.slot}:
+            return gradient
+        if self._on_host is None:
+            self._on_host = host_vector(len(gradient), gradient.device)
+        return await self._copy(self._on_host, gradient)
+
+    async def _copy(self, target: Tensor, source: Tensor) -> Tensor:
+        def copy() -> Tensor:
+            with self._runner.master.lock:  # its stream does not wait for an evaluation
+                return target.copy_(source)
+
+        return await self._runner.off_loop(copy)
 
     async def round_ended(self) -> None:
         """Send the state of this peer to others that join after this step."""

@@ -7,10 +7,18 @@ of one machine.
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor
 
-from grapevine.gossip.core.algorithm import Algorithm, Delivery, PeerState, RoundGenerator, ScheduleOptions, Update
+from grapevine.gossip.core.algorithm import (
+    Algorithm,
+    Delivery,
+    PeerState,
+    RoundGenerator,
+    ScheduleOptions,
+    Update,
+    add_across,
+    zeros,
+)
 from grapevine.gossip.core.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, build
 
@@ -51,10 +59,10 @@ class SharedBatch(Algorithm):
             batch := (yield AllReduceGradient(gradient, self._weight(done.num_samples), ticks)), ExtraSamples
         ):
             done = done if batch.keeps else done.without_samples()
-            total = gradient * done.num_samples  # in new memory, because the trainer reuses its own
+            total = gradient.to("cpu", copy=True).mul_(done.num_samples)  # the trainer reuses its memory
             more: Accumulated = yield ComputeShard(self.position, state.batch_size)
             if more.num_samples:
-                total.add_(more.grad_sum)
+                add_across(total, more.grad_sum)
                 done = more._replace(
                     num_samples=done.num_samples + more.num_samples, loss_sum=done.loss_sum + more.loss_sum
                 )
@@ -78,7 +86,7 @@ class SharedBatch(Algorithm):
         return num_samples
 
     def _mean_gradient(self, done: Accumulated) -> Tensor:
-        return done.grad_sum.div_(done.num_samples) if done.num_samples else torch.zeros_like(self.state.params)
+        return done.grad_sum.div_(done.num_samples) if done.num_samples else zeros(len(self.state.params))
 
     def _divisor(self, done: Accumulated, weight: float, total: float) -> float:
         """Return the divisor that converts this peer's reported weight to its fraction of the step."""

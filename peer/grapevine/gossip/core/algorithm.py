@@ -639,6 +639,12 @@ def blocks_beside(target: Tensor, source: Tensor) -> Iterator[tuple[Tensor, Tens
         yield mine, theirs.to(target.device)
 
 
+def add_across(target: Tensor, source: Tensor, alpha: float = 1.0) -> None:
+    """Add a multiple of a vector to `target`, which may be on another device."""
+    for mine, theirs in blocks_beside(target, source):
+        mine.add_(theirs, alpha=alpha)
+
+
 def is_finite(vector: Tensor) -> bool:
     """Return whether all elements of a vector are finite. The sum shows this in one pass, and without memory for booleans."""
     return not vector.numel() or math.isfinite(float(vector.sum()))

@@ -88,7 +88,13 @@ class MasterOptimizer:
 
     @torch.no_grad()
     def step(self, gradient: Tensor, samples_clock: int, scale: float = 1.0, weight: float = 1.0) -> None:
-        """Make one step with the mean gradient, scale * `gradient` [d], which it may change in place. `weight` scales the learning rate."""
+        """Make one step with the mean gradient, scale * `gradient` [d], which it may change in place. `weight` scales the learning rate.
+
+        A gradient on the host needs one more vector on the device of x during the step.
+        """
+        if gradient.is_cpu and not self._x.is_cpu:
+            with self.lock or nullcontext(), self.rule.making_room():
+                gradient = gradient.to(self._x.device)
         factor = self.schedule.factor(samples_clock, self.schedule.clock.step_ticks()) * weight
         view, num_params = self._view, self.num_params
         if num_params < len(self._x):
