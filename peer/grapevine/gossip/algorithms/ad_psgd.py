@@ -42,6 +42,7 @@ from grapevine.gossip.core.algorithm import (
     RoundGenerator,
     ScheduleOptions,
     Update,
+    add_across,
     apply_own,
     zeros,
 )
@@ -113,12 +114,13 @@ class ADPSGD(Algorithm):
         Both ends have both messages, so both make the same decision."""
         x = self.state.params
         is_valid = self._has_valid_counts(self._message) and self._has_valid_counts(neighbor_message)
-        mine, theirs = self._message[: x.numel()], neighbor_message[: x.numel()]
-        refusal = self.outliers.refusal(peer, mine, theirs) if is_valid else CORRUPT
+        theirs = neighbor_message[: x.numel()]
+        refusal = self.outliers.refusal(peer, x, theirs) if is_valid else CORRUPT
         if refusal is not None:
             lost[peer] = refusal
             return False
-        x.add_(theirs).mul_(0.5)
+        add_across(x, theirs)
+        x.mul_(0.5)
         torch.maximum(self._gradients, neighbor_message[x.numel() :], out=self._gradients)
         self._averagings += 1
         return True

@@ -86,7 +86,7 @@ class ALDSGD(Algorithm):
         self._sent_model.copy_(self.state.params)
         self._header[0], self._header[1] = self.loss, len(plan.neighbors)
         inbox: Inbox = yield Exchange.swap(plan.neighbors, self._payload)
-        vectors, lost = self.outliers.filter_inbox(self._sent_model, self._valid_models(inbox))
+        vectors, lost = self.outliers.filter_inbox(self.state.params, self._valid_models(inbox))
         weights = self.weights(plan, {j: inbox.vectors[j] for j in vectors})
         mix_(self.state.params, weights.pop(plan.peer), weights, vectors)
         return Update(done, lost, len(vectors), self.outliers.distance())

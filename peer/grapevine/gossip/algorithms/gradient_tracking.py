@@ -21,7 +21,8 @@ subtracted from y_i and starts again at 0. Then the law is true again for the re
 
 Only parameters have trackers. Float buffers are mixed and change as in D-PSGD. Each peer sends [x_i | y_i | counts], d + p + n float32
 values, to each neighbour per round. Memory in addition to D-PSGD: this vector, g_i [p], z_ij [p] for each edge, and received vectors of
-twice the length. d is the number of parameters and buffers, p the number of parameters, and n the number of peers.
+twice the length. d is the number of parameters and buffers, p the number of parameters, and n the number of peers. All of these
+are on the host, also if the model is on an accelerator.
 """
 
 from __future__ import annotations
@@ -135,7 +136,7 @@ class GradientTracking(Algorithm):
             payload = inbox.vectors[j]
             reason = (
                 ("restarted" if payload[d + p + self.state.peer] != self._counts[j] else None)
-                or self.outliers.refusal(j, self._x, payload[:d])
+                or self.outliers.refusal(j, self.state.params, payload[:d])
                 or self.outliers.refusal(j, self.tracker, payload[d : d + p], CHANGES)
             )
             if reason is None:
@@ -166,13 +167,14 @@ class GradientTracking(Algorithm):
         """Compute y_i <- y_i + g_i(k) - g_i(k-1), and make an optimizer step with y_i."""
         state, tracker = self.state, self.tracker
         state.end_round(plan.round)
-        direction = scaled(done.grad_sum, self.contribution_scale(done))
+        direction = scaled(done.grad_sum, self.contribution_scale(done)) if len(done.grad_sum) else zeros(len(self._x))
         if done.num_samples:
             state.prepare_gradient(direction)
         g = direction[: tracker.numel()]
         if done.num_samples or state.is_withholding:
-            tracker.add_(g).sub_(self.gradient)
-            self.gradient.copy_(g)
+            on_host = g.cpu()
+            tracker.add_(on_host).sub_(self.gradient)
+            self.gradient.copy_(on_host)
         g.copy_(tracker)
         if not state.is_withholding and (done.num_samples or tracker.any()):  # its learning rate may be the fault
             state.optimizer.step(direction, state.samples_clock)

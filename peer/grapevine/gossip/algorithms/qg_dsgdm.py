@@ -20,7 +20,7 @@ Memory in addition to D-PSGD: m_i [p].
 
 from __future__ import annotations
 
-from grapevine.gossip.core.algorithm import PeerState, RoundGenerator, scaled, zeros
+from grapevine.gossip.core.algorithm import PeerState, RoundGenerator, scaled
 from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.core.effects import Accumulate, Accumulated
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, mix_with_neighbors
@@ -41,7 +41,7 @@ class QGDSGDm(GossipAlgorithm):
 
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
-        self.momentum = zeros(state.num_parameters)
+        self.momentum = state.params.new_zeros(state.num_parameters)
 
     def catch_up_rate(self) -> float:
         return mixing_rate(self.state)

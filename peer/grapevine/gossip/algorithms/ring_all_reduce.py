@@ -1,6 +1,6 @@
 """Ring all-reduce of gradients, blocking or non-blocking (He & Dube 2022, arXiv 2211.00889). The ring is that of Patarasu & Yuan 2009.
 
-Every peer makes the same step x <- x - lr * g, with the same bits. The peers compute the mean gradient g as a sum along the ring
+Every peer makes the same step x <- x - lr * g, with the same bits of g. The peers compute this mean gradient as a sum along the ring
 (gossip/allreduce/ring.py). G_i is the sum of the gradients of peer i, and n_i the number of its samples. With the weighting `peers`, g is
 the mean of G_i / n_i over the peers that finished any samples; a peer with two batches counts twice. With `samples`, g is
 sum G / sum n over all peers.
@@ -13,7 +13,7 @@ of gradients. With the weighting `samples`, x <- x + sum D / N, because a peer t
 from __future__ import annotations
 
 from grapevine.gossip.allreduce.ring import RingAlgorithm
-from grapevine.gossip.core.algorithm import RoundGenerator, Update, scaled
+from grapevine.gossip.core.algorithm import RoundGenerator, Update, scaled, zeros
 from grapevine.gossip.core.effects import Accumulate, Accumulated
 from grapevine_topology import RoundPlan
 
@@ -29,7 +29,7 @@ class RingAllReduce(RingAlgorithm):
         sums = done.grad_sum if own_displacement is None else own_displacement
         if own_displacement is None and not by_samples and done.num_samples:
             sums = scaled(sums, self.contribution_scale(done))
-        total, weight = yield from self.sum(sums, done)
+        total, weight = yield from self.sum(sums if len(sums) else zeros(len(state.params)), done)
 
         num_members = len(self.ring.view.members)
         if weight == 0:
@@ -41,5 +41,5 @@ class RingAllReduce(RingAlgorithm):
         else:
             divisor = weight / state.batch_size if by_samples else weight
             if total is not None:
-                state.optimizer.step(total, state.samples_clock, 1.0 / weight)
+                state.optimizer.step(total if sums.is_cpu else sums.copy_(total), state.samples_clock, 1.0 / weight)
         return Update(done, num_received=num_members - 1, divisor=divisor)

@@ -41,6 +41,7 @@ from grapevine.gossip.core.algorithm import (
     RoundBroken,
     RoundGenerator,
     Update,
+    add_across,
     copy_model,
     read_count,
     write_clock,
@@ -193,7 +194,7 @@ class SyncSGD(ParameterServerAlgorithm):
         by_samples, has_displacements = state.weighting == "samples", self._has_displacements
         for j, (vector, count) in selected.items():
             metadata[2 + j] = batches = 1 if has_displacements else state.num_batches(count)
-            total.add_(vector, alpha=1.0 if by_samples or has_displacements else batches / count)
+            add_across(total, vector, 1.0 if by_samples or has_displacements else batches / count)
         num_samples = sum(count for _, count in selected.values())
         state.samples_clock += num_samples
         if selected and has_displacements:

@@ -191,6 +191,7 @@ class Ring:
         self._total = zeros(state.params.numel() + len(self._counts))
         self._position = self._first_phase = 0
         self._rows: list[Tensor] = []
+        self._on_host: Tensor | None = None  # the memory for a vector from an accelerator
         self._make_buffers(state.num_peers)
 
     def _make_buffers(self, num_members: int) -> None:
@@ -219,7 +220,7 @@ class Ring:
         """Return (the sum of the vectors [d] of all peers, the sum of their weights). If a peer is lost, repeat the all-reduce without it.
 
         Return None if this peer has copied a state that already contains the sum. `vector` must not change before the generator ends. The
-        caller may change the result until the next call.
+        caller may change the result until the next call. It is on the host, except that a ring of one returns a vector on an accelerator.
         """
         self._counts[1:] = num_samples
         if self._state.length.has_schedule:
@@ -244,22 +245,30 @@ class Ring:
         """
         self._enter(view)
         self._first_phase = view.epoch * PHASES + 2 * self._num_members * number
-        self._counts[0] = weight
+        self._counts[0], total = weight, self._total[: len(vector)]
         if self._num_members == 1:
-            torch.cat((vector, self._counts), out=self._total)
+            self._total[len(vector) :] = self._counts
+            total = total.copy_(vector) if vector.is_cpu else vector
         elif self._rows:
-            yield from self._collect_rows(vector)
+            yield from self._collect_rows(self._to_host(vector))
             torch.add(self._rows[0], self._rows[1], out=self._total)
             for row in self._rows[2:]:
                 self._total.add_(row)
         else:
-            yield from self._sum_shards(vector)
+            yield from self._sum_shards(self._to_host(vector))
         counts = self._total[len(vector) :].tolist()
         if not all(is_count(count, self._num_members) for count in counts):  # a peer sent an invalid weight
             raise RoundBroken(self._slot(self._position - 1), "corrupt")
         if self._state.length.has_schedule:
             self._state.length.agree(int(counts[1]) // self._num_members)
-        return self._total[: len(vector)], counts[0]
+        return total, counts[0]
+
+    def _to_host(self, vector: Tensor) -> Tensor:
+        if vector.is_cpu:
+            return vector
+        if self._on_host is None:
+            self._on_host = zeros(len(vector))
+        return self._on_host.copy_(vector)
 
     def _slot(self, position: int) -> int:
         return self.view.members[position % self._num_members]

@@ -22,7 +22,7 @@ from torch import Tensor
 from grapevine.gossip.algorithms.relay import message as relay_message
 from grapevine.gossip.algorithms.relay.message import ModelChange
 from grapevine.gossip.algorithms.relay.rule import Arrived, Relay, VectorSizes
-from grapevine.gossip.core.algorithm import Algorithm, PeerState, RoundGenerator, Update, apply_own
+from grapevine.gossip.core.algorithm import Algorithm, PeerState, RoundGenerator, Update, add_across, apply_own, zeros
 from grapevine.gossip.core.broadcast import ORIGIN_BYTES, Broadcast, Data
 from grapevine.gossip.core.effects import Accumulate, Accumulated, Publish
 from grapevine_topology import RoundPlan
@@ -46,12 +46,12 @@ class RelaySGD(Algorithm):
         params = state.params
         layout = VectorSizes(state.num_parameters, params.numel() - state.num_parameters)
         origin = token_bytes(ORIGIN_BYTES)
-        self.relay = Relay(origin, layout, state.num_peers, different_data=state.different_data)
+        self.relay = Relay(origin, layout, state.num_peers, different_data=state.different_data, device=params.device)
         self.broadcast: Broadcast = Broadcast(origin, self._receive, max(params.nbytes, MIN_LOG_BYTES))
         self._arrived: deque[tuple[bytes, int, ModelChange]] = deque()
         self._earlier_samples = 0  # those of another algorithm, from whose checkpoint the run has resumed
         self._before = torch.empty_like(params)  # the model before the last step of the optimizer
-        self._early_changes: Tensor | None = None  # the sum of the changes that are not in the model yet
+        self._early_changes: Tensor | None = None  # the sum of the changes that are not in the model yet, on the host
 
     def _receive(self, message: Data) -> bool:
         """Store a message until the batch has ended, and return whether it is valid. `round` may run on another thread meanwhile."""
@@ -68,7 +68,7 @@ class RelaySGD(Algorithm):
     def free_memory(self) -> None:
         if len(self._arrived) > MAX_WAITING_MESSAGES:
             if self._early_changes is None:
-                self._early_changes = torch.zeros_like(self.state.params)
+                self._early_changes = zeros(len(self.state.params))
             oldest = [self._arrived.popleft() for _ in range(MAX_WAITING_MESSAGES // 2)]
             self.relay.add_early(self._early_changes, oldest)
 
@@ -88,7 +88,8 @@ class RelaySGD(Algorithm):
 
     def model_to_share(self) -> Tensor:
         """Return the model without the unsent changes. It is equal on all peers that have received the same messages."""
-        model = self.state.params - self.relay.pending
+        model = self.state.params.to("cpu", copy=True)
+        add_across(model, self.relay.pending, -1.0)
         return model if self._early_changes is None else model.add_(self._early_changes)
 
     def continue_with(self, model: Tensor) -> None:
@@ -111,9 +112,9 @@ class RelaySGD(Algorithm):
             self._earlier_samples = max(self.state.samples_clock - relay.samples_clock, self._earlier_samples)
         is_complete = self.broadcast.restore(relay.applied, token_bytes(ORIGIN_BYTES))
         if has_stepped and not is_complete:
-            x.sub_(relay.pending).sub_(model).div_(relay.num_active + num_others)
-            relay.pending.add_(x)
-        torch.add(model, relay.pending, out=x)
+            add_across(x.sub_(relay.pending), model, -1.0)
+            relay.pending.add_(x.div_(relay.num_active + num_others))
+        x.copy_(model).add_(relay.pending)
         relay.continue_as(self.broadcast.origin)
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
@@ -127,7 +128,7 @@ class RelaySGD(Algorithm):
         else:
             self.relay.add_early(x, arrived)
         if self._early_changes is not None:
-            x.add_(self._early_changes)
+            add_across(x, self._early_changes)
             self._early_changes = None
         state.samples_clock = self._earlier_samples + self.relay.samples_clock
         if message is not None:

@@ -54,7 +54,7 @@ class SparseChange(NamedTuple):
 
     def add_to(self, vector: Tensor, scale: float = 1.0) -> None:
         if len(self.positions):
-            vector.index_add_(0, self.positions, self.values, alpha=scale)
+            vector.index_add_(0, self.positions.to(vector.device), self.values.to(vector.device), alpha=scale)
 
 
 _EMPTY: Final = SparseChange(torch.zeros(0, dtype=torch.int64), torch.zeros(0))

@@ -31,6 +31,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from grapevine.gossip.algorithms.relay import message as relay_message
@@ -46,6 +47,8 @@ STARTED: Final = 20
 LONGEST_DELAY: Final = 16
 #: `step` processes this many elements at a time. They stay in the processor's cache, and with large models the memory is the bottleneck.
 PIECE: Final = 1 << 17
+#: The same on an accelerator, where the host waits for each piece.
+DEVICE_PIECE: Final = 1 << 24
 #: The number of random elements from which `step` estimates the threshold for the largest changes.
 SAMPLED: Final = 1 << 14
 #: The cap on the weight of a change. With non-IID data, the rare updates of a very slow process could otherwise overshoot the minimum.
@@ -78,11 +81,19 @@ class _Mean:
         self.value += max(NEWEST, 1 / self.count) * (value - self.value)
 
 
+def _large_positions(values: Tensor, least: float) -> NDArray[np.int64]:
+    """Return the positions of the values with at least this magnitude."""
+    if values.is_cpu:
+        return np.flatnonzero(np.abs(values.numpy()) >= least)  # ten times as fast as with torch
+    return (values.abs() >= least).nonzero().view(-1).cpu().numpy()
+
+
 class Relay:
     """The state of one process.
 
     Args:
         num_processes: The number of processes at the start of the run, including this one.
+        device: The device of the model.
 
     Attributes:
         num_active: The number of processes that are training now, including this one.
@@ -91,10 +102,18 @@ class Relay:
         weight: The factor w of the last change of this process.
     """
 
-    def __init__(self, origin: bytes, layout: VectorSizes, num_processes: int, *, different_data: bool = False) -> None:
+    def __init__(
+        self,
+        origin: bytes,
+        layout: VectorSizes,
+        num_processes: int,
+        *,
+        different_data: bool = False,
+        device: torch.device | None = None,
+    ) -> None:
         self.origin = origin
         self.layout = layout
-        self.pending = torch.zeros(sum(layout))
+        self.pending = torch.zeros(sum(layout), device=device)
         self.applied: dict[bytes, int] = {origin: 0}
         self.progress: dict[bytes, float] = {origin: 0.0}
         self.weight = 1.0
@@ -107,7 +126,9 @@ class Relay:
         self._step_seconds = 0.0  # the time between the last two steps
         self._stepped_at: float | None = None
         generator = torch.Generator().manual_seed(0)
-        self._sampled = [torch.randint(max(n, 1), (SAMPLED if n else 0,), generator=generator) for n in layout]
+        self._sampled = [
+            torch.randint(max(n, 1), (SAMPLED if n else 0,), generator=generator).to(device) for n in layout
+        ]
 
     def step(self, model: Tensor, before: Tensor, samples: int, arrived: Arrived, now: float) -> bytes:
         """Handle a finished batch, and the messages that have arrived since the last one. Return the message for the others.
@@ -144,14 +165,14 @@ class Relay:
             return relay_message.NOTHING
         change = model[sampled] - before[sampled]
         least = relay_message.threshold(pending[sampled].add_(change, alpha=weight), len(model))
-        large = []
-        for start in range(0, len(model), PIECE):
-            x, old, unsent = (vector[start : start + PIECE] for vector in (model, before, pending))
+        large, piece = [], PIECE if model.is_cpu else DEVICE_PIECE
+        for start in range(0, len(model), piece):
+            x, old, unsent = (vector[start : start + piece] for vector in (model, before, pending))
             torch.lerp(old, x, weight, out=x)
             unsent.add_(x - old)
-            large.append(np.flatnonzero(np.abs(unsent.numpy()) >= least) + start)  # ten times as fast as with torch
+            large.append(_large_positions(unsent, least) + start)
         positions = torch.from_numpy(relay_message.limit_positions(np.concatenate(large), len(model)))
-        data, part = relay_message.encode_part(positions, pending[positions])
+        data, part = relay_message.encode_part(positions, pending[positions].cpu())
         part.add_to(pending, -1.0)
         return data
 
