@@ -30,7 +30,7 @@ MEANINGS = {
     "correct_drift": "a peer [cancels the drift](../guides/non-blocking-dpsgd.md#drift-correction) of non-IID data",
     "sample_weights": "an update counts in proportion to its samples",
     "spreading": "a straggler's whole batch counts in as many rounds as it took",
-    "mix_on_device": "only the exchanged elements are copied to the host",
+    "mix_on_device": "the optimizer steps on the device, and only what a peer sends is copied to the host",
 }
 
 

@@ -155,9 +155,15 @@ def room(bytes_per_parameter: float) -> Iterator[int]:
 
 
 def train(
-    task: str, device: object = DEVICE, memory: float = math.inf, *, restarts: bool = False, **options: object
+    task: str,
+    device: object = DEVICE,
+    memory: float = math.inf,
+    *,
+    restarts: bool = False,
+    receives: bool = False,
+    **options: object,
 ) -> Run:
-    """Run four rounds of a peer without neighbours."""
+    """Run four rounds of a peer without neighbours. With `receives`, its last gradient comes from the host."""
     usual = {"algorithm": "dpsgd", "peers": 2, "lr": 0.001, "batch_size": 4, "addresses": ("a:1", "b:1")}
     usual |= {} if issubclass(globals()[task], Own) else {"optimizer": "adamw"}
     config = validated({**usual, "task": f"__main__:{task}", "device": str(device), **options})
@@ -174,7 +180,8 @@ def train(
                 assert event.error is None, event.error
             done = parts.trainer.close(round, "test")
             with lock:
-                apply_own(parts.algorithm, done)
+                is_received = receives and round == 3
+                apply_own(parts.algorithm, done._replace(grad_sum=done.grad_sum.cpu()) if is_received else done)
                 if restarts:
                     optimizer: Any = parts.algorithm.state.optimizer
                     optimizer.load_state_dict(optimizer.state_dict())
@@ -195,7 +202,13 @@ def check_a_peer_needs_one_vector_more_than_a_plain_loop() -> None:
         assert (run.place, run.events) == (DEVICE.type, []), task
         assert most - 1 <= run.peak < most, (task, run.peak)
     assert train("Deep", local_steps=2).peak < 21
-    assert train("Deep", algorithm="ring-all-reduce").peak < 9
+    assert train("Deep", algorithm="ring-all-reduce").peak < 21
+
+
+def check_a_received_gradient_that_does_not_fit_moves_the_optimizer() -> None:
+    run = train("Deep", memory=22, algorithm="ring-all-reduce", receives=True)
+    assert (run.place, run.events) == (DEVICE.type, ["optimizer-on-host"]), run
+    assert_equal(run, "Deep", algorithm="ring-all-reduce")
 
 
 def check_bfloat16_parameters_keep_small_updates() -> None:

@@ -9,6 +9,7 @@ from collections import Counter
 import torch
 from torch import Tensor, nn
 
+from grapevine.algorithms import GossipAlgorithm, RoundGenerator, RoundPlan, gossip_round
 from grapevine.options.config import validated
 from grapevine.tasks.parts import assemble
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
@@ -29,6 +30,13 @@ class Wide(Plain):
         return nn.Sequential(nn.Linear(8, 2048), nn.Tanh(), nn.Linear(2048, 8))
 
 
+class PlugIn(GossipAlgorithm):
+    """Like every plug-in, it has its model on the host."""
+
+    def round(self, plan: RoundPlan) -> RoundGenerator:
+        return gossip_round(self, plan)
+
+
 def second_round(device: str, **options: object) -> tuple[Tensor, Counter[str]]:
     """Return the result of a peer's second round, and what the device has counted during it."""
     usual = {"task": "__main__:Wide", "algorithm": "dpsgd", "peers": 2, "optimizer": "momentum", "lr": 0.001}
@@ -47,7 +55,7 @@ def second_round(device: str, **options: object) -> tuple[Tensor, Counter[str]]:
 
 def check_a_model_on_the_host_is_copied_once_in_each_direction() -> None:
     """Besides these two copies and the close, a pass synchronizes once for its loss, and a local step once for its unused parameters."""
-    other = {"algorithm": "ad-psgd"}
+    other = {"algorithm": "__main__:PlugIn"}
     for options, syncs in ((other, 4), ({**other, "chunks": 8}, 11), ({"local_steps": 3}, 10)):
         result, counts = second_round(str(DEVICE), **options)
         expected, _ = second_round("cpu", **options)

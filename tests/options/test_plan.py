@@ -66,9 +66,10 @@ def with_adam(**options: Any) -> TrainingPlan:
             "mix-first",
             "carried_exchanges mix_moments spreading mix_on_device",
         ),
-        ({"algorithm": "choco-sgd"}, "", "carried_exchanges"),
-        ({"algorithm": "qg-dsgdm"}, "", ""),
-        ({"algorithm": "shared-batch"}, "", "quantization"),
+        ({"algorithm": "choco-sgd"}, "", "carried_exchanges mix_on_device"),
+        ({"algorithm": "qg-dsgdm"}, "", "mix_on_device"),
+        ({"algorithm": "diloco", "local_steps": 1}, "", ""),
+        ({"algorithm": "shared-batch"}, "", "quantization mix_on_device"),
     ],
     ids=str,
 )

@@ -32,6 +32,8 @@ OTHER_ALGORITHMS: Final[Mapping[str, tuple[float, float]]] = {
     "async-sgd": (1, 0),
     "ad-psgd": (2, 0),
 }
+#: How many of these vectors are on the device of the peer's model.
+BESIDE_MODEL: Final[Mapping[str, int]] = {"relay": 2, "qg-dsgdm": 1}
 
 
 class Footprint(NamedTuple):
@@ -157,7 +159,7 @@ def _of_task(model: Footprint, plan: TrainingPlan, options: Mapping[str, Any]) -
     device = model.weight_bytes + model.frozen_bytes + model.largest_bytes + gradients
     host = 0 if model.device == "cpu" else vector  # the exchanged elements, or the gradient
     if plan.mix_on_device:
-        return device + vector + model.state_bytes, host
+        return device + vector * (1 + BESIDE_MODEL.get(str(plan.algorithm.value), 0)) + model.state_bytes, host
     if is_local:
         return device + vector + model.state_bytes, host + vector
     return device, host + vector + model.state_bytes
@@ -177,7 +179,7 @@ def _algorithm_vectors(plan: TrainingPlan, degree: int, links: int, *, is_local:
         return 0
     if plan.algorithm.value not in MIXING_GRADIENTS:
         own, of_edge = OTHER_ALGORITHMS.get(str(plan.algorithm.value), (0, 0))
-        return own + of_edge * degree
+        return own + of_edge * degree - bool(plan.mix_on_device) * BESIDE_MODEL.get(str(plan.algorithm.value), 0)
     # A fast edge receives a whole model. A slow one has a float16 reference instead, which begins from the initial model.
     # For a model whose memory matters, a link between hosts is slow.
     num_quantized = min(max(links, degree), MAX_REFERENCES)

@@ -151,6 +151,7 @@ def _script_default_with_iid_data(requirement: Requirement) -> Requirement:
 _DECENTRALIZED = Requirement("`dpsgd` or `matcha`", "algorithm", lambda run: run.algorithm in MIXING_GRADIENTS)
 _TASK = Requirement("a task", "", lambda run: not run.workload.is_script, "a script steps its own optimizer")
 _ONE_STEP = Requirement("no `--local-steps`", "local_steps", lambda run: run.local_steps == 1)
+_NO_OUTER_STEP = Requirement("no outer optimizer", "algorithm", lambda run: not run.traits.steps_locally)
 _NON_IID = Requirement("non-IID data", "partition", lambda run: not run.is_iid)
 # ClippedGossip needs the distances of whole models on the host, and limits nothing else.
 _NO_CLIPPING = Requirement("no `--clipped-gossip`", "clipped_gossip", lambda run: not run.clipped_gossip)
@@ -288,7 +289,7 @@ FEATURES: Final[Mapping[str, Feature]] = {
         "",
         (
             _TASK,
-            Requirement("no outer optimizer", "algorithm", lambda run: not run.traits.steps_locally),
+            _NO_OUTER_STEP,
             _NON_IID,
             Requirement("`--chunks 0`", "chunks", lambda run: not run.chunks),
             Requirement("`--weighting peers`", "weighting", lambda run: run.weighting == "peers"),
@@ -296,10 +297,10 @@ FEATURES: Final[Mapping[str, Feature]] = {
         ),
     ),
     "mix_on_device": Feature(
-        "mixing on the device",
+        "model on the device",
         "",
         (
-            _DECENTRALIZED,
+            Requirement("a built-in algorithm", "algorithm", lambda run: ":" not in run.algorithm),
             _TASK,
             Requirement(
                 "an accelerator with streams, and with room for a copy of the model",
@@ -307,7 +308,8 @@ FEATURES: Final[Mapping[str, Feature]] = {
                 lambda run: run.workload.fits_device,
                 "the peer's model is in host memory",
             ),
-            _ONE_STEP,  # the optimizer is then on the device anyway
+            _ONE_STEP,  # with local steps, the optimizer is on the device anyway
+            _NO_OUTER_STEP,
         ),
     ),
 }
@@ -336,7 +338,7 @@ class TrainingPlan:
         correct_drift: Whether a peer cancels the difference between its steps and the mean step.
         sample_weights: Whether an update counts in proportion to its samples.
         spreading: Whether a straggler's whole batch is spread over as many rounds as it took.
-        mix_on_device: Whether the peer's model is on the accelerator.
+        mix_on_device: Whether the peer's model and its optimizer are on the accelerator.
         sources: The pairs of `Origins.sources`.
         warnings: A message for each typed option that has no effect.
         chosen_graph: The graph of dpsgd, if Grapevine has chosen it.

@@ -47,7 +47,7 @@ from grapevine.tasks.placement import (
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
 from grapevine.training.data.sampling import ShardedStream, with_shards
-from grapevine.training.devices import CPU, device_of_peer
+from grapevine.training.devices import CPU, device_of_peer, synchronize
 from grapevine.training.loading import load_task_class
 from grapevine.training.model.flat import Layout
 from grapevine.training.model.replica import Replica
@@ -133,8 +133,9 @@ def assemble(
             num_threads=num_cores(config, peer) if trainer_kind == "thread" and is_heavy(replica) else 1,
             make_room=(lambda: False) if master is None else master.rule.make_room,
         )
-        if lacks_second_gradient(algorithm.state.params):
+        if lacks_second_gradient(algorithm.state.params) and not algorithm.shares_batches:  # a shard is one pass
             trainer.use_one_gradient()
+        synchronize(place)  # the algorithm uses its vectors on another stream
         return TaskParts(
             replica=replica,
             schedule=schedule,

@@ -25,8 +25,9 @@ from torch.utils.data import Dataset, IterableDataset
 from grapevine.assembly.planning import memory_of, plan_of
 from grapevine.daemon.parts import TrainerKind
 from grapevine.options.config import Config
-from grapevine.options.memory import OPTIMIZER_STATES, MemoryNeed, size_text
+from grapevine.options.memory import BESIDE_MODEL, OPTIMIZER_STATES, MemoryNeed, size_text
 from grapevine.options.plan import TrainingPlan, Workload
+from grapevine.options.request import MIXING_GRADIENTS
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.host_memory import host_bytes
 from grapevine.system.logs import event
@@ -156,7 +157,9 @@ def place_of_model(config: Config, peer: int, replica: Replica, try_pass: Callab
     needs_copy = model.is_held and overrides(replica.task, "before_optimizer_step")  # the hook sees it in the module
     if needs_copy or free >= AMPLE_VECTORS * num_sharing * size:
         return device
-    if free >= (num_sharing - 1) * PEER_VECTORS * size and _fits(model, try_pass):
+    # Other algorithms may step with a received gradient while the peer's own one is in use.
+    extra = BESIDE_MODEL.get(config.algorithm, 0) + (config.algorithm not in MIXING_GRADIENTS)
+    if free >= (num_sharing - 1) * (PEER_VECTORS + extra) * size and _fits(model, 1 + extra, try_pass):
         return device
     log.warning(
         "peer %d: %s has no room for a second copy of the model, so the optimizer runs on the host. Each step copies %s between "
@@ -172,10 +175,10 @@ def lacks_second_gradient(params: torch.Tensor) -> bool:
     return not params.is_cpu and 0 < free_bytes(params.device) < 4 * params.nbytes
 
 
-def _fits(model: FlatModel, try_pass: Callable[[], None]) -> bool:
-    """Return whether a pass has room beside the peer's model."""
+def _fits(model: FlatModel, num_vectors: int, try_pass: Callable[[], None]) -> bool:
+    """Return whether a pass has room beside this many vectors."""
     try:
-        reserved = torch.empty(model.layout.dim, dtype=torch.float32, device=model.device)
+        reserved = torch.empty(num_vectors * model.layout.dim, dtype=torch.float32, device=model.device)
         try_pass()
         del reserved
     except Exception as error:  # the training reports the other errors of a task
