@@ -23,13 +23,14 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.system.logs import event
-from grapevine.system.torch_internals import ORIGINAL_MODULE, tree_leaves, tree_map_only
+from grapevine.system.torch_internals import ORIGINAL_MODULE
 from grapevine.training.data.reading import batch_reader, first_samples
 from grapevine.training.data.sampling import Indices, generator, permutation
-from grapevine.training.devices import is_accelerator, is_out_of_memory, selected
+from grapevine.training.devices import CPU, is_accelerator, is_out_of_memory, selected
 from grapevine.training.host_calls import accepting_host_inputs
 from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import SMALL, Rollback
+from grapevine.training.moving import moved, tensors_of
 from grapevine.training.task import Batch, Task, TaskError, hook, num_samples, overrides
 
 #: The largest default batch size. It is small, because an evaluation can be cancelled only between two batches.
@@ -271,7 +272,7 @@ class Evaluator:
 
     def _accuracy(self, outputs: Any, targets: Any) -> float | None:
         if is_accelerator(self._device) and overrides(self._task, "accuracy"):
-            outputs, targets = tree_map_only(Tensor, Tensor.cpu, (outputs, targets))
+            outputs, targets = moved((outputs, targets), CPU)
         return self._task.accuracy(outputs, targets)
 
     def _next_batch(
@@ -295,7 +296,7 @@ class Evaluator:
         """Return the loss and the accuracy of a batch. The loss is None if it is 0 / 0, because the batch has no labels."""
         loss, outputs = self._loss_and_outputs(self._replica.module, batch)
         if math.isnan(mean := loss.item()):
-            predictions = [each for each in tree_leaves(outputs) if isinstance(each, Tensor) and each.dim()]
+            predictions = [each for each in tensors_of(outputs) if each.dim()]
             mean = None if all(each.isfinite().all() for each in predictions) else mean
         return mean, self._accuracy(outputs, batch.targets) if with_accuracy else None
 

@@ -10,13 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import (
-    CALL_REPLACEMENT,
-    plain_call_of,
-    tree_leaves,
-    tree_map_only,
-    version_of,
-)
+from grapevine.system.torch_internals import CALL_REPLACEMENT, plain_call_of, tree_leaves, version_of
+from grapevine.training.devices import CPU
+from grapevine.training.moving import moved, tensors_of
 
 
 @contextmanager
@@ -58,18 +54,22 @@ class _HostCalls:
             return call(*args, **options)
         self.is_direct = True
         try:
-            tensors = [each for each in tree_leaves((args, options)) if isinstance(each, Tensor)]
+            tensors = tensors_of((args, options))
             if not tensors or not all(each.is_cpu for each in tensors):
                 return call(*args, **options)
             with torch.inference_mode(False):  # inference tensors have no version
-                args, options = tree_map_only(Tensor, lambda each: each.to(self._device), (args, options))
-            leaves = tree_leaves((args, options))
+                args, options = moved((args, options), self._device)
+            leaves = _leaves((args, options))
             before = _versions(leaves)
             outputs = call(*args, **options)
-            self.has_lost_changes |= _versions(tree_leaves((args, options))) != before
-            return tree_map_only(Tensor, Tensor.cpu, outputs)
+            self.has_lost_changes |= _versions(_leaves((args, options))) != before
+            return moved(outputs, CPU)
         finally:
             self.is_direct = False
+
+
+def _leaves(value: object) -> list[Any]:
+    return [*tree_leaves(value), *tensors_of(value)]
 
 
 def _versions(leaves: list[Any]) -> list[tuple[int, int]]:

@@ -24,8 +24,9 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
-from grapevine.training.devices import CPU, has_pinned_memory
+from grapevine.training.devices import CPU
 from grapevine.training.fake_quantizers import observe_weights
+from grapevine.training.moving import moved
 from grapevine.training.seeding import preserved_generators, seed_accelerators, seeded
 from grapevine_topology.suggestion import closest_name
 
@@ -90,24 +91,7 @@ class Batch(NamedTuple):
         return module(**self.arguments) if isinstance(self.arguments, Mapping) else module(*self.arguments)
 
     def to(self, device: torch.device) -> Batch:
-        if device.type == "cpu":
-            return self
-        arguments = _moved(self.arguments, device)
-        return Batch(arguments, arguments if self.targets is self.arguments else _moved(self.targets, device))
-
-
-def _moved(value: Any, device: torch.device) -> Any:
-    """Copy all tensors in a value to a device. The value can be a tensor, or dicts, tuples and lists of tensors. Return the new value."""
-    if isinstance(value, Mapping):
-        return {name: _moved(part, device) for name, part in value.items()}
-    if isinstance(value, tuple | list):
-        return tuple(_moved(part, device) for part in value)
-    if not isinstance(value, Tensor):
-        return value
-    if has_pinned_memory(device) and value.is_cpu and value.layout == torch.strided and not value.is_nested:
-        # A copy from pageable memory would synchronize.
-        return torch.empty_like(value, pin_memory=True).copy_(value).to(device, non_blocking=True)
-    return value.to(device)
+        return Batch(*moved((self.arguments, self.targets), device))
 
 
 class Task(ABC):
@@ -215,7 +199,8 @@ class Task(ABC):
     def loss_and_outputs(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Any]:
         """Run the forward pass and compute the loss, in training and in evaluation.
 
-        Override this method for `torch.autocast`, or for a loss that needs the model. Do not call `backward()`.
+        Override this method for `torch.autocast`, or for a loss that needs the model. Do not call `backward()`, and use no
+        `GradScaler`: Grapevine scales the loss if the model computes in float16.
 
         Args:
             model: The model, on the peer's device. `model.training` is False in an evaluation.
@@ -348,14 +333,14 @@ class Task(ABC):
         if isinstance(dataset, TensorDataset):
             labels = dataset.tensors[-1].numpy(force=True)
         elif hasattr(dataset, "targets"):
-            labels = np.asarray(dataset.targets)
+            labels = np.asarray(moved(dataset.targets, CPU))
         else:
             samples = [dataset[i] for i in range(num_samples(dataset))]
             if samples and isinstance(samples[0], Mapping):
                 raise TaskError(
                     f"the samples of task {self.name!r} are dicts, without labels: use --partition iid or override targets()."
                 )
-            labels = np.asarray([sample[-1] for sample in samples])
+            labels = np.asarray(moved([sample[-1] for sample in samples], CPU))
         if labels.ndim != 1 or not np.issubdtype(labels.dtype, np.integer):
             raise TaskError(
                 f"task {self.name!r} has no integer class labels: use --partition iid or override targets()."

@@ -15,6 +15,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from grapevine.system import torch_internals as internals
 from grapevine.training.fixed_random import replace_draw
+from grapevine.training.moving import tensors_of
 
 #: The value of an operator's argument `reduction` that means "mean".
 MEAN: Final = 1
@@ -43,7 +44,7 @@ class SplitWatch(internals.TorchDispatchMode):
 
     def begin_pass(self, batch: object, num_samples: int) -> None:
         self._num_samples = num_samples
-        self._track(batch)
+        self._track(tensors_of(batch))
 
     def _track(self, values: object) -> None:
         """Record that the tensors in these nested values depend on the samples."""

@@ -20,6 +20,7 @@ from grapevine.system.logs import event
 from grapevine.training.data.loader_workers import Loaded, Prefetched, stream_epochs
 from grapevine.training.data.sampling import Indices, SampleStream, ShardedStream
 from grapevine.training.data.streams import Epochs, has_epochs, peek
+from grapevine.training.moving import moved
 from grapevine.training.task import Batch, TaskError
 
 #: How many of the last samples of a stream are kept in memory, because simulated peers read one stream at different positions.
@@ -107,7 +108,9 @@ def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: Sampl
 
         def read_tensors(indices: Indices, position: int = 0) -> Batch:
             rows = torch.from_numpy(indices)
-            return Batch.of([tensor.index_select(0, rows) for tensor in tensors])
+            return Batch.of(
+                [each.index_select(0, rows if each.is_cpu else moved(rows, each.device)) for each in tensors]
+            )
 
         return read_tensors
 
