@@ -5,6 +5,8 @@ A change of the vector changes the model, because they share their memory. Model
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 import torch
 from torch import Tensor, nn
@@ -52,12 +54,36 @@ def test_a_change_of_the_vector_changes_the_model_and_vice_versa() -> None:
     inputs, reference = torch.randn(4, 3), _Odd()
     reference.load_state_dict(module.state_dict())
     torch.testing.assert_close(module(inputs), reference(inputs))
-    model.vector.copy_(torch.arange(17.0))
+    model.load(torch.arange(17.0))
+    assert (module.skew.tolist(), module.skew.stride()) == ([[0, 1], [2, 3], [4, 5]], (1, 3))
     assert module.tied.weight[0].tolist() == [6, 7, 8]
     assert module.mean.tolist() == [15, 16]
     with torch.no_grad():
         module.skew.zero_()
-    assert model.params[:6].abs().sum() == 0
+        module.first.weight.zero_()
+    assert not model.params[6:].any()
+    model.store()
+    assert not model.params.any()
+
+
+@pytest.mark.parametrize("keeps_masters", [True, False])
+def test_channels_last_stays_in_the_module_and_out_of_the_vector(keeps_masters: bool) -> None:
+    plain = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.Conv2d(2, 3, 3))
+    module = copy.deepcopy(plain).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    strides = [param.stride() for param in module.parameters()]
+    model, reference = FlatModel(module, keeps_masters=keeps_masters), FlatModel(plain)
+    assert model.layout == reference.layout
+    assert torch.equal(model.vector, reference.vector)
+    model.load(torch.rand(model.layout.dim))
+    assert [param.stride() for param in module.parameters()] == strides
+    reference.load(vector := model.vector.clone())
+    torch.testing.assert_close(module.state_dict(), plain.state_dict())
+    with model.trial(None):
+        model.show(vector)
+        assert [param.stride() for param in module.parameters()] == strides
+    _, checksums = model.watch_parameters()
+    module[2].weight.data[1, 1, 0, 2] += 1
+    assert checksums.first_changed() == 4
 
 
 def test_the_vector_has_the_statistics_of_batchnorm_but_not_its_batch_count() -> None:

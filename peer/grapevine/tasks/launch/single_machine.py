@@ -49,7 +49,7 @@ class SingleMachine:
     def __init__(self, config: Config, *, on_cpu: bool = False) -> None:
         device = CPU if on_cpu else device_of_task(config.task, config.device)
         replica = Replica.load(config.task, config.seed, device=device, options=config.task_options).check()
-        task, data, model = replica.task, replica.train_data, replica.model
+        task, data, model = replica.task, replica.train_data, replica.flatten(keeps_masters=False)
         self._losses: list[tuple[int, float]] = []  # (number of batches, loss after them)
         self.speed = 0.0
         self._batch_size = config.batch_size

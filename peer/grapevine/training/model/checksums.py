@@ -18,6 +18,8 @@ COLUMNS: Final = 4093
 
 def checksum(tensor: Tensor) -> Tensor:
     """Return the sum of a dense tensor's 32-bit words, as an int32 scalar on its device."""
+    if not tensor.is_contiguous():  # the order of the memory needs no copy
+        tensor = tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True))
     return _words(tensor).sum(dtype=torch.int32)
 
 

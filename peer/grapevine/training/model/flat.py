@@ -2,10 +2,10 @@
 
     vector [d] = [trainable parameters [d_params] | persistent float buffers, then offsets [d_buffers]]
 
-All values are finite and float32. Parameters and buffers of the module become views of the vector. Those that are bfloat16 or not finite
-are mirrored instead (mirrors.py), so change the vector with `FlatModel.load`. The vector does not contain integer buffers (BatchNorm's
-number of batches) and non-persistent buffers (masks and caches, equal on all peers). A parameter has an offset if the
-forward pass writes to it (`WrittenMirror`).
+All values are finite and float32, in row-major order. Parameters and buffers of the module become views of the vector. Those that are
+bfloat16 or not finite, and parameters with other strides, such as `channels_last`, are mirrored instead (mirrors.py). So change the vector
+with `FlatModel.load`. The vector does not contain integer buffers (BatchNorm's number of batches) and non-persistent buffers (masks and
+caches, equal on all peers). A parameter has an offset if the forward pass writes to it (`WrittenMirror`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import json
 import math
 import weakref
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -28,7 +28,7 @@ from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from grapevine.checkpoints.registered import Registry
 from grapevine.system.torch_internals import non_persistent_buffers
-from grapevine.training.devices import synchronize
+from grapevine.training.devices import is_accelerator, synchronize
 from grapevine.training.fake_quantizers import derive_scale, fake_quantizers
 from grapevine.training.model.checksums import Checksums
 from grapevine.training.model.entries import Entries
@@ -39,6 +39,8 @@ from grapevine.training.task import Task, TaskError
 
 #: The suffix of an offset's name.
 OFFSET: Final = " (offset)"
+#: The fast kernels of an accelerator need addresses that are multiples of 16 bytes, or of this many elements.
+ALIGNMENT: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +117,8 @@ class FlatModel:
             are on the module's device.
         written: The trainable parameters that a forward pass may write to.
         others: See `Entries`.
-        keeps_masters: Whether to store the float32 values of bfloat16 parameters too. A peer has them in its own model.
+        keeps_masters: Whether to store the whole vector. Otherwise the parameters that can't be views of it exist only in the module, which
+            saves memory and keeps all parameters aligned. A peer has their float32 values in its own model.
 
     Attributes:
         integers: The persistent integer buffers by name. They are not in the vector, because batch counters must not be averaged.
@@ -127,6 +130,7 @@ class FlatModel:
         step_parameters: The views of the peer's model that the task gets in place of the module's parameters, with their names.
         shared: See `Rollback`.
         mutable: The ids of the tensors that a forward pass writes to.
+        has_float16: Whether the backward pass has float16 gradients, and so needs loss scaling.
 
     Raises:
         TaskError: If `check_tensors` does.
@@ -164,19 +168,17 @@ class FlatModel:
             written=tuple(written),
         )
         self.device = next(iter(stored.values())).device if memory is None else torch.device("cpu")
-        rounded = {name for name, p in self.named_parameters.items() if p.dtype != torch.float32}
-        self._rounded = set() if keeps_masters else rounded - {*written}
-        self._kept = kept = self.layout.without(self._rounded)
+        self._separate = set() if keeps_masters else _separate(self.named_parameters, written, self.device)
+        self._kept = kept = self.layout.without(self._separate)
         self._vector = memory(kept.dim) if memory else torch.empty(kept.dim, dtype=torch.float32, device=self.device)
-        parts = kept.views(self._vector)
-        for name, view in parts.items():
+        for name, view in kept.views(self._vector).items():
             view.copy_(stored[name])
-        parts |= {name: stored[name].clone() for name in self._rounded}
-        self._parts = [parts[name] for name in stored]
+        separate = {name: stored[name].clone() for name in self._separate}
+        self._parts = _parts(self.layout, self._vector, separate)
         self.entries = Entries(module, self.named_parameters | persistent, others)
         self._working = Binding({name: each.data for name, each in self.entries.tensors.items()}, {})
         self._working = self._bind(kept.views(self._vector), self.device)
-        self._working.places.update({name: parts[name] for name in self._rounded})
+        self._working.places.update(separate)
         for name, each in persistent.items():
             if memory is not None and each.numel() and not each.is_floating_point():
                 shared = memory(2 * each.numel()).view(each.dtype)[: each.numel()]
@@ -194,6 +196,7 @@ class FlatModel:
         self.step_parameters: list[tuple[str, Tensor]] = []
         self.shared = {storage_of(self._vector), *map(storage_of, self._working.places.values())}
         self.mutable: Collection[int] = ()
+        self.has_float16 = False
         self._parked: Tensor | None = None  # see `_park`
         self._trial: Callable[[], Rollback | None] = lambda: None
         self._deferred: deque[Callable[[], None]] = deque(maxlen=1)
@@ -203,15 +206,16 @@ class FlatModel:
     @property
     def vector(self) -> Tensor:
         """The working vector [d]. Without `keeps_masters`, it can be a copy."""
-        if not self._rounded:
+        if not self._separate:
             return self._vector
         return self.read_vector(torch.empty(self.layout.dim, dtype=torch.float32, device=self.device))
 
     def _pairs(self, vector: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
         """Return the parts of the working vector, each with the same part of another vector [d]."""
-        if not self._rounded:
+        if not self._separate:
             return [(self._vector, vector)]
-        return zip(self._parts, self.layout.views(vector).values(), strict=True)
+        others = torch.split(vector, [part.numel() for part in self._parts])
+        return [(part, other.view(part.shape)) for part, other in zip(self._parts, others, strict=True)]
 
     def load(self, vector: Tensor) -> None:
         """Copy these parameters and buffers [d] into the model."""
@@ -254,7 +258,7 @@ class FlatModel:
     def watch_parameters(self) -> tuple[list[str], Checksums]:
         """Return the names and the checksums of the trainable parameters that a pass must not write to."""
         names = [name for name, p in self.named_parameters.items() if p.numel() and name not in self.layout.written]
-        are_views = not self._rounded and self._working.mirrors.keys().isdisjoint(self.named_parameters)
+        are_views = not self._separate and self._working.mirrors.keys().isdisjoint(self.named_parameters)
         return names, Checksums([self._working.places[name] for name in names], self.params if are_views else None)
 
     # other vectors
@@ -267,7 +271,8 @@ class FlatModel:
         binding = Binding({**self._working.places}, {})
         for name in views.keys() & binding.places.keys():
             like, view = binding.places[name], views[name]
-            is_view = like.dtype == torch.float32 and name not in self._non_finite and name + OFFSET not in views
+            fits = _can_be_view(like) if name in self.named_parameters else like.dtype == torch.float32
+            is_view = fits and name not in self._non_finite and name + OFFSET not in views
             if is_view or (as_masters and name in self.named_parameters):
                 binding.places[name] = view
                 continue
@@ -422,6 +427,36 @@ class FlatModel:
         return list(self.named_parameters.values())
 
 
+def _can_be_view(param: Tensor) -> bool:
+    """Return whether a parameter has the dtype and the strides of a view of the vector."""
+    # `is_contiguous` ignores dimensions of size 1, but their strides can select the kernels for `channels_last`.
+    return param.dtype == torch.float32 and param.stride() == torch.empty(param.shape, device="meta").stride()
+
+
+def _separate(parameters: Mapping[str, Tensor], written: Collection[str], device: torch.device) -> set[str]:
+    """Return the parameters that get their own memory. On an accelerator, they include those that would misalign the next one."""
+    names, offset, last = set(), 0, [*parameters][-1]
+    for name, param in parameters.items():
+        misaligns = is_accelerator(device) and (offset % ALIGNMENT or (param.numel() % ALIGNMENT and name != last))
+        if name not in written and (misaligns or not _can_be_view(param)):
+            names.add(name)
+        else:
+            offset += param.numel()
+    return names
+
+
+def _parts(layout: Layout, kept: Tensor, separate: Mapping[str, Tensor]) -> list[Tensor]:
+    """Return the tensors that form a vector [d], in order: the separate parameters, and the slices of `kept` between them."""
+    parts, start, sizes = list[Tensor](), 0, dict(zip(layout.names, layout.sizes, strict=True))
+    for is_separate, names in itertools.groupby(layout.names, separate.__contains__):
+        if is_separate:
+            parts += [separate[name] for name in names]
+        else:
+            parts.append(kept[start : start + sum(sizes[name] for name in names)])
+            start += len(parts[-1])
+    return parts
+
+
 def check_tensors(module: nn.Module) -> None:
     """Raise TaskError if a tensor has an unsupported dtype or is not initialised, or if no parameter is trainable or one is not finite."""
     if not (parameters := {name: p for name, p in module.named_parameters() if p.requires_grad}):
@@ -446,7 +481,6 @@ def _check(name: str, tensor: Tensor) -> None:
     if isinstance(tensor, (UninitializedParameter, UninitializedBuffer)):
         raise TaskError(f"{name!r} is not initialised: send one sample through the lazy modules in model().")
     is_parameter = isinstance(tensor, nn.Parameter)
-    # The gradients of float16 parameters would underflow without loss scaling.
     if tensor.dtype not in (torch.float32, torch.bfloat16) and (is_parameter or tensor.dtype != torch.float16):
         dtype = str(tensor.dtype).removeprefix("torch.")
         raise TaskError(

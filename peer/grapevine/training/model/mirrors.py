@@ -12,7 +12,7 @@ MIN_WEIGHT: Final = 0.01
 
 
 class Mirror:
-    """A tensor of lower precision. The vector has its float32 master copy, in which small updates are not lost to rounding.
+    """A tensor with other strides or lower precision. The vector has its float32 master copy, so small updates are not lost to rounding.
 
     Args:
         tensor: The memory that the model uses.
