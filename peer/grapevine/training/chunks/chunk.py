@@ -23,6 +23,7 @@ from grapevine.training.chunks.split_check import SplitCheck, quick_check
 from grapevine.training.data.reading import batch_reader, first_samples, some_samples
 from grapevine.training.data.sampling import Indices, SampleStream
 from grapevine.training.devices import current_stream, is_out_of_memory, selected
+from grapevine.training.loss_scale import LossScale
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
@@ -109,6 +110,7 @@ class LocalGradientWorker:
         self._module.zero_grad()
         self.integers = model.integers
         self._buffers = model.buffers.clone()
+        self._loss_scale = LossScale(is_enabled=model.has_float16)
         self._device, self._marks = model.device, Marks(model.layout, model.device)
         self._backwards: dict[int, _Backward] = {}  # by the id of a gradient
         self._num_freed = 0  # of the pool's vectors, when `_backwards` was last cleared
@@ -188,7 +190,7 @@ class LocalGradientWorker:
             data = first_samples(data, size)
             indices = np.arange(min(size, num_samples(data)))
             batch = batch_reader(data, self._task.loader)(indices, 0)
-            self._backpropagate(batch.to(self._device), len(indices))
+            self._backpropagate(batch.to(self._device), len(indices), self._loss_scale.attempts[0])
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
@@ -239,15 +241,12 @@ class LocalGradientWorker:
             num_parts = max(math.ceil(len(indices) / min(self._max_samples, self.part_samples)), 1)
             size = 1  # smaller parts would not help if the gradient itself does not fit
             try:
-                with (
-                    self._turn(),
-                    selected(self._device),
-                    nullcontext() if self._task.repeatable else seeded(seed, self._device),
-                ):
+                with self._turn(), selected(self._device):
                     self._pass_memory()
                     size = math.ceil(len(indices) / num_parts)
                     self._model.progress[1] += 1
-                    return self._compute([indices] if num_parts == 1 else np.array_split(indices, num_parts), position)
+                    parts = [indices] if num_parts == 1 else np.array_split(indices, num_parts)
+                    return self._compute(parts, seed, position)
             except Exception as error:
                 if not is_out_of_memory(error) or (size == 1 and not may_make_room):
                     raise
@@ -285,12 +284,21 @@ class LocalGradientWorker:
             extra=event("out-of-memory", samples=half),
         )
 
-    def _compute(self, parts: Sequence[Indices], position: int) -> Chunk:
+    def _compute(self, parts: Sequence[Indices], seed: int, position: int) -> Chunk:
+        loss_sum, is_finite = self._loss_scale.run(partial(self._attempt, parts, seed, position))
+        self._after_pass()
+        if (result := self._result_memory()) is not (gradient := self._pass_memory()):
+            result.copy_(gradient)
+        return Chunk(result, sum(map(len, parts)), loss_sum, is_finite, None if self.pool is None else self._keep)
+
+    def _attempt(self, parts: Sequence[Indices], seed: int, position: int, scale: float) -> tuple[float, float]:
+        """Write the gradient of all parts to `_pass_memory`. Return the sum of the losses, and that of the gradient's elements."""
         gradient, num_samples, losses = self._pass_memory(), 0, []
-        for indices in parts:
-            batch = self._read(indices, position + num_samples).to(self._device)
-            losses.append(self._backpropagate(batch, len(indices), adds=num_samples > 0).detach())
-            num_samples += len(indices)
+        with nullcontext() if self._task.repeatable else seeded(seed, self._device):
+            for indices in parts:
+                batch = self._read(indices, position + num_samples).to(self._device)
+                losses.append(self._backpropagate(batch, len(indices), scale, adds=num_samples > 0).detach())
+                num_samples += len(indices)
         # If any element is infinite or NaN, the sum is too. So one pass over the gradient is enough, without an array of d booleans.
         *means, total, changed = _read_scalars(*losses, gradient.sum(), self._checksums.first_changed())
         if changed >= 0:
@@ -298,25 +306,27 @@ class LocalGradientWorker:
                 f"the forward or backward pass wrote to the trainable parameter {self._watched[int(changed)]!r}, which it did not at the "
                 "start; write to it in every forward pass, or in before_optimizer_step()."
             )
-        self._after_pass()
-        loss_sum = sum(mean * len(indices) for mean, indices in zip(means, parts, strict=True))
-        is_finite = math.isfinite(loss_sum) and math.isfinite(total)
-        if (result := self._result_memory()) is not gradient:
-            result.copy_(gradient)
-        return Chunk(result, num_samples, loss_sum, is_finite, None if self.pool is None else self._keep)
+        return sum(mean * len(indices) for mean, indices in zip(means, parts, strict=True)), total
 
     def _gradient_of(self, batch: Batch, num_samples: int) -> Tensor:
-        self._backpropagate(batch, num_samples)
+        """Return the gradient of a batch for a check, which leaves the loss scale unchanged."""
+        *scales, last = self._loss_scale.attempts
+        for scale in scales:
+            self._backpropagate(batch, num_samples, scale)
+            if self._pass_memory().sum().isfinite():
+                break
+        else:
+            self._backpropagate(batch, num_samples, last)
         return self._pass_memory()
 
-    def _backpropagate(self, batch: Batch, num_samples: int, *, adds: bool = False) -> Tensor:
+    def _backpropagate(self, batch: Batch, num_samples: int, scale: float, *, adds: bool = False) -> Tensor:
         """Write the gradient of a batch to `_pass_memory`, or add it. Return the mean loss."""
         model, gradient = self._model, self._pass_memory()
         if id(gradient) not in self._backwards:
             self._backwards[id(gradient)] = _Backward(model, gradient, self._marks)
         try:
             loss: Tensor = self._loss_and_outputs(self._module, batch)[0]
-            self._backwards[id(gradient)].run(loss, num_samples, adds=adds)
+            self._backwards[id(gradient)].run(loss, num_samples, scale, adds=adds)
             model.store_buffers()
             if model.layout.num_buffers:
                 place = gradient[model.layout.num_params :]
@@ -346,27 +356,28 @@ class _Backward:
         self._large = [(i, param) for i, (param, view) in enumerate(self._parts) if view.numel() >= LARGE]
         self._used: set[int] = set()  # the parts with a gradient
 
-    def run(self, loss: Tensor, num_samples: int, *, adds: bool) -> None:
-        """Write or add the gradient of `num_samples * loss`. The hooks of the task see that of the mean, as in a plain loop."""
+    def run(self, loss: Tensor, num_samples: int, scale: float, *, adds: bool) -> None:
+        """Write or add the gradient of `num_samples * loss`. The hooks of the task see that of `scale * loss`, as in a plain loop."""
+        factor = num_samples / scale
         used = self._used = self._used if adds else set()
         hooks = [
-            param.register_post_accumulate_grad_hook(partial(self._move, used, num_samples, i))  # type: ignore[no-untyped-call]
+            param.register_post_accumulate_grad_hook(partial(self._move, used, factor, i))  # type: ignore[no-untyped-call]
             for i, param in self._large
             if param.requires_grad
         ]
         try:
-            loss.backward()  # type: ignore[no-untyped-call]
+            (loss if scale == 1 else loss.float() * scale).backward()  # type: ignore[no-untyped-call]
         finally:
             for hook in hooks:
                 hook.remove()
             for i, (param, _) in enumerate(self._parts):
-                self._move(used, num_samples, i, param)
+                self._move(used, factor, i, param)
         self._marks.add(self._gradient, num_samples)
         for i, (_, view) in enumerate(self._parts):
             if i not in used:
                 view.zero_()
 
-    def _move(self, used: set[int], factor: int, i: int, param: Tensor) -> None:
+    def _move(self, used: set[int], factor: float, i: int, param: Tensor) -> None:
         if (grad := param.grad) is None:
             return
         param.grad, view = None, self._parts[i][1]

@@ -231,7 +231,7 @@ class Replica:
             keeps_masters=keeps_masters,
         )
         model.is_held = self._is_held or self.findings.keeps_module or bool(model.entries.aliases)
-        model.mutable = self.findings.mutable
+        model.mutable, model.has_float16 = self.findings.mutable, self.findings.has_float16
         self._flat = model, LocalState(self.task, model, self._built)
         if is_single_threaded(self.device):
             self._host_integers = {name: each.cpu() for name, each in model.integers.items()}

@@ -13,6 +13,7 @@ from torch.utils.data import Dataset, default_collate
 
 from grapevine.training.data.reading import copied, first_samples
 from grapevine.training.devices import CPU, is_out_of_memory, selected
+from grapevine.training.loss_scale import has_float16
 from grapevine.training.model.references import reachable
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
@@ -27,12 +28,14 @@ class Findings(NamedTuple):
         written: Those that the second pass has written to.
         mutable: The ids of all tensors that the passes have written to, also outside the module.
         keeps_module: Whether they have stored a part of the module in the task.
+        has_float16: Whether the backward pass has float16 gradients.
     """
 
     initialized: tuple[str, ...] = ()
     written: tuple[str, ...] = ()
     mutable: frozenset[int] = frozenset()
     keeps_module: bool = False
+    has_float16: bool = False
 
 
 def two_samples(task: Task, dataset: Dataset[Any], method: str) -> list[Any]:
@@ -72,6 +75,7 @@ def _two_passes(
     task: Task, module: nn.Module, samples: list[Any], device: torch.device, others: Sequence[object], *, watches: bool
 ) -> Findings:
     saved, roots = module.state_dict().keys(), [task, module, *others]
+    needs_scaling = False
 
     def entries() -> Iterator[tuple[str, Tensor]]:
         return (
@@ -79,8 +83,9 @@ def _two_passes(
         )
 
     def written_by_pass(rollback: Rollback) -> list[str]:
+        nonlocal needs_scaling
         before = [(name, each, each.shape) for name, each in entries()]
-        _check_loss(task, module, samples, device)
+        needs_scaling |= has_float16(_checked_loss(task, module, samples, device))
         after, written = dict(entries()), rollback.written()
         for name, tensor, shape in before:
             is_resized = name in after and after[name].numel() != shape.numel()
@@ -105,6 +110,7 @@ def _two_passes(
             written=tuple(second),
             mutable=frozenset(mutable),
             keeps_module=not parts.isdisjoint(map(id, reachable([task, *others]))),
+            has_float16=needs_scaling,
         )
     if found.initialized:
         with Rollback(roots, watches=watches) as again:
@@ -116,7 +122,7 @@ def _two_passes(
     return found
 
 
-def _check_loss(task: Task, module: nn.Module, samples: list[Any], device: torch.device) -> None:
+def _checked_loss(task: Task, module: nn.Module, samples: list[Any], device: torch.device) -> Tensor:
     with explained(f"two samples of task {task.name!r} do not form a batch"):
         batch = Batch.of(task.loader.get("collate_fn", default_collate)(copied(samples))).to(device)
     method = "loss_and_outputs" if overrides(task, "loss_and_outputs") else "loss"
@@ -130,6 +136,7 @@ def _check_loss(task: Task, module: nn.Module, samples: list[Any], device: torch
         raise TaskError(f"{subject} does not depend on trainable parameters: there is no gradient.")
     if not math.isfinite(loss.item()):
         raise TaskError(f"{subject} is {loss.item()} at the start; check inputs and targets.")
+    return loss
 
 
 def _loss(task: Task, module: nn.Module, batch: Batch) -> object:
