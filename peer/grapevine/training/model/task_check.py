@@ -84,6 +84,7 @@ def _two_passes(
 
     def written_by_pass(rollback: Rollback) -> list[str]:
         nonlocal needs_scaling
+        _disable_flattening(module)
         before = [(name, each, each.shape) for name, each in entries()]
         needs_scaling |= has_float16(_checked_loss(task, module, samples, device))
         after, written = dict(entries()), rollback.written()
@@ -120,6 +121,13 @@ def _two_passes(
                     "keep the flag in the layer, or send a batch through the model in model()."
                 )
     return found
+
+
+def _disable_flattening(module: nn.Module) -> None:
+    """Keep RNNs from moving their weights into one block for cuDNN, which would look like a write. A `Rollback` undoes this."""
+    for layer in module.modules():
+        if isinstance(layer, nn.RNNBase):
+            vars(layer)["flatten_parameters"] = lambda: None
 
 
 def _checked_loss(task: Task, module: nn.Module, samples: list[Any], device: torch.device) -> Tensor:
