@@ -44,6 +44,7 @@ from grapevine.tasks.placement import (
     task_memory,
     warn_about_memory,
 )
+from grapevine.tasks.unused_device import warn_about_unused_device
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
 from grapevine.training.data.sampling import ShardedStream, with_shards
@@ -107,6 +108,7 @@ def assemble(
     # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
     worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order())
     try:
+        warn_about_unused_device(config, peer)
         initialize(config, replica, shares)
         layout = replica.model.layout
         min_samples = 1 + any(isinstance(layer, BatchNorm) for layer in module.modules())

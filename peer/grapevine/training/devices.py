@@ -18,14 +18,17 @@ CPU: Final = torch.device("cpu")
 MAX_PINNED_BYTES: Final = 1 << 27
 
 
+def num_devices(kind: str) -> int:
+    """Return how many devices of this type torch finds. `is_available` would initialize CUDA, and then no forked process could use it."""
+    return getattr(getattr(torch, kind, None), "device_count", int)()
+
+
 def device_of_peer(name: str, peer: int) -> torch.device:
     """Return the device that `--device` means for a peer. Raises ConfigError if torch does not find it."""
     if name == "cpu":
         return torch.device(name)
     kind, _, index = name.partition(":")
-    # `is_available` would initialize CUDA, and then no forked process could use it.
-    count = getattr(getattr(torch, kind, None), "device_count", int)()
-    if not count:
+    if not (count := num_devices(kind)):
         raise ConfigError(
             f"--device: torch {torch.__version__} finds no {kind.upper()} device here; use cpu, or a host with a GPU and a matching "
             "torch build"
