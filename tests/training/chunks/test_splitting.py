@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 import threading
 
 import numpy as np
@@ -14,7 +15,7 @@ from grapevine.channel.gradient_worker import CheckSplit
 from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
-from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
 from grapevine.training.chunks.passes import PassPlanner, Splitting
 from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.data.sampling import SampleStream
@@ -77,6 +78,52 @@ def test_only_a_straggler_with_equal_gradients_splits_its_batch(
         trainer._train(work)
     assert sizes[0] == 16
     assert max(sizes[-4:]) == last_passes
+
+
+class Straggler:
+    """Drives a planner and an accumulator in virtual time. Other peers close a round in each second, and a batch has eight chunks."""
+
+    def __init__(self) -> None:
+        self._planner, self._accumulator = (
+            PassPlanner(Splitting.IF_EQUAL_AND_SLOW, 8),
+            Accumulator(0, 8, InFlight.CARRY),
+        )
+        self._planner.is_equal, self._now = True, 0.0
+        self._accumulator.open(0)
+
+    def run(self, fixed: float, per_chunk: float, num_rounds: int = 600) -> tuple[int, float]:
+        """Return the most frequent size of a pass, and the throughput as a fraction of that of whole batches."""
+        planner, accumulator, sizes, end = self._planner, self._accumulator, list[int](), self._now + num_rounds
+        while self._now < end:
+            sizes.append(size := planner.chunks_within(accumulator.missing_chunks))
+            accumulator.start_chunk(size, size)
+            self._now += (seconds := fixed + per_chunk * size)
+            while (round := accumulator.round) + 1 < self._now:
+                planner.round_closed(accumulator.close(round, "test").num_chunks)
+                accumulator.open(round + 1)
+            planner.pass_finished(size, seconds, is_late=accumulator.staleness > 0)
+            accumulator.finish(Chunk(torch.empty(0), size, 0.0, True))
+        return statistics.mode(sizes), sum(sizes) / num_rounds * (fixed / 8 + per_chunk)
+
+
+@pytest.mark.parametrize(
+    ("fixed", "per_chunk", "size", "throughput"),
+    [(2.5, 0, 8, 0.9), (10, 0, 8, 0.85), (0, 1.25, 1, 0.99), (1.2, 0.8, 3, 0.75), (4, 0.5, 8, 0.9)],
+)
+def test_a_straggler_splits_only_as_far_as_it_keeps_its_throughput(
+    fixed: float, per_chunk: float, size: int, throughput: float
+) -> None:
+    (straggler := Straggler()).run(fixed, per_chunk, 100)
+    usual_size, kept = straggler.run(fixed, per_chunk)
+    assert usual_size == size
+    assert kept >= throughput
+
+
+def test_a_straggler_notices_that_its_costs_have_changed() -> None:
+    straggler = Straggler()
+    for fixed, per_chunk, size in [(0, 1.25, 1), (1.1, 0.2, 8), (0, 1.25, 1), (0, 5, 1)]:
+        straggler.run(fixed, per_chunk)
+        assert straggler.run(fixed, per_chunk, 200)[0] == size
 
 
 def test_a_peer_returns_to_whole_batches_although_its_short_passes_are_inefficient() -> None:

@@ -391,9 +391,8 @@ class Trainer:
 
     def _start_pass(self, begin: float) -> _Work:
         accumulator, number = self._accumulator, self._num_started
-        self._pass_chunks = num_chunks = min(
-            self._planner.chunks, accumulator.chunks_to_step, accumulator.missing_chunks
-        )
+        missing = min(accumulator.chunks_to_step, accumulator.missing_chunks)
+        self._pass_chunks = num_chunks = self._planner.chunks_within(missing)
         seed, position, indices = self._stream.seed, self._stream.position, self._stream.next(num_chunks)
         accumulator.start_chunk(len(indices), num_chunks)
         self._num_started += num_chunks
@@ -463,6 +462,7 @@ class Trainer:
             if self._stopping:
                 return None
             staleness = self._accumulator.staleness
+            self._planner.pass_finished(work.num_chunks, seconds, is_late=staleness > 0)
             verdict = self._accumulator.finish(chunk)
             if self._accumulator.between_batches:
                 self._publish_local_params()
