@@ -5,7 +5,7 @@
     python bench/language_model.py --tune-only     # only the tuning, which does not need an idle host
     python bench/language_model.py --only grapevine --again   # repeat the real runs of one contender
 
-Each peer has its own emulated host and device. Sending the fp32 model to two neighbours takes 50 steps, and a round trip 80 ms. Every run
+Each peer has its own emulated host and device. Sending the fp32 model to two neighbours takes 500 steps, and a round trip 80 ms. Every run
 lasts equally long, and its learning rate falls to 0 with the clock. It runs with healthy peers, with the speeches of one era on each peer,
 and with a straggler and a kill. The peers' snapshots are evaluated after the run.
 
@@ -114,7 +114,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=list(CONTENDERS), default=list(CONTENDERS))
     parser.add_argument("--again", action="store_true", help="replace the stored real runs of these contenders")
     parser.add_argument("--tune-only", action="store_true")
-    parser.add_argument("--seconds", type=float, default=150.0, help="the duration of a run")
+    parser.add_argument("--seconds", type=float, default=300.0, help="the duration of a run")
     parser.add_argument("--seed", type=int, default=1, help="the seed of the real runs")
     parser.add_argument(
         "--cores", type=float, default=1.15, help="real runs that need this many cores in all run at a time"

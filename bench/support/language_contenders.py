@@ -22,7 +22,7 @@ Settings: TypeAlias = Mapping[str, Any]
 
 STEP_SECONDS, ROUND_TRIP_SECONDS = 0.15, 0.08
 #: How many steps it takes to send the fp32 model to both neighbours on a ring.
-TRANSFER_STEPS = 50
+TRANSFER_STEPS = 500
 #: The bandwidth of each host, in each direction.
 MBIT = round(2 * flatten(Transformer(0)).nbytes * 8e-6 / (TRANSFER_STEPS * STEP_SECONDS), 2)
 
@@ -119,14 +119,14 @@ CONTENDERS: dict[str, Contender] = {
         f"torchft {TORCHFT}, Streaming DiLoCo",
         "with_torchft",
         cores=0.35,
-        variants=_streams((6, 8, 0.7, 0.9), (6, 8, 1.0, 0.6), (3, 15, 0.7, 0.9)),
+        variants=_streams((12, 36, 0.7, 0.9), (12, 36, 1.0, 0.6), (6, 71, 0.7, 0.9)),
     ),
     # Its int8 needs a GPU. This is a bound on what that gains.
     "torchft-4x": Script(
         "torchft, four times the bandwidth",
         "with_torchft",
         cores=0.5,
-        variants=_streams((3, 6, 0.7, 0.9), (3, 6, 1.0, 0.6), (1, 12, 1.0, 0.6)),
+        variants=_streams((6, 20, 0.7, 0.9), (6, 20, 1.0, 0.6), (3, 38, 0.7, 0.9)),
         mbit=4 * MBIT,
     ),
     "hivemind": Script(f"hivemind {HIVEMIND}", "with_hivemind", cores=0.55, variants=({"bits": 8}, {"bits": 16})),

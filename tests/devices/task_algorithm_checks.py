@@ -5,13 +5,10 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
-from unittest import mock
 
 import torch
 from torch import Tensor, nn
 
-from grapevine.gossip.core.algorithm import mix_
-from grapevine.gossip.core.outliers import Outliers
 from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
@@ -150,20 +147,7 @@ def check_a_peer_joins_one_that_trains_alone() -> None:
         run_in_virtual_time(scene(algorithm))
 
 
-def _mix_on_one_device(x: Tensor, own: float, weights: Mapping[int, float], vectors: Mapping[int, Tensor]) -> None:
-    mix_(x, own, weights, {j: each.to(x.device) for j, each in vectors.items()})
-
-
-def _refusal_on_one_device(self: Outliers, peer: int, mine: Tensor, theirs: Tensor, *more: Any, **named: Any) -> Any:
-    return _REFUSAL(self, peer, mine, theirs.to(mine.device), *more, **named)
-
-
-_REFUSAL = Outliers.refusal
-
 if __name__ == "__main__":
-    mock.patch.object(Outliers, "refusal", _refusal_on_one_device).start()
-    for module in ("al_dsgd", "gradient_tracking"):
-        mock.patch(f"grapevine.gossip.algorithms.{module}.mix_", _mix_on_one_device).start()
     for name, check in [*globals().items()]:
         if name.startswith("check_"):
             check()

@@ -24,7 +24,7 @@ from workloads.language.model import (
 )
 
 #: The steps from one all-reduce of hivemind to the next in a real run, by the number of bits.
-HIVEMIND_PERIODS = {8: 20, 16: 30}
+HIVEMIND_PERIODS = {8: 125, 16: 235}
 #: Before each all-reduce, torchft waits for its lighthouse. That takes a round trip, which is about this many steps.
 QUORUM_STEPS = 0.55
 

@@ -28,6 +28,7 @@ from grapevine.gossip.core.algorithm import (
     SecondMoment,
 )
 from grapevine.gossip.core.run_length import RunLength, sample_limit
+from grapevine.gossip.core.spare_memory import SpareMemory
 from grapevine.gossip.interpreter import RoundSettings
 from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.mixing.gradient_mixing import TaskGradientMixing
@@ -61,7 +62,7 @@ from grapevine.training.data.sampling import (
     SampleStream,
     partition_dataset,
 )
-from grapevine.training.devices import CPU, host_vector
+from grapevine.training.devices import CPU, free_bytes
 from grapevine.training.loading import task_option_values
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.step.optimizer import MasterOptimizer
@@ -84,6 +85,8 @@ from grapevine_topology.directed import DirectedSchedule
 
 #: The errors that invalid options, topologies, tasks or data sets raise. Their messages are written for the user.
 BAD_INPUT = (ConfigError, TopologyError, TaskError, PartitionError, StragglerError)
+#: An algorithm keeps further vectors on a device only while this many would fit, which leaves room for the optimizer.
+SPARE_VECTORS = 8
 
 
 def check_method(config: Config) -> None:
@@ -460,7 +463,8 @@ def make_state(
         quarantines=config.quarantine,
         may_quantize=config.wire_dtype is None,
         plan=plan,
-        staging=None if params.is_cpu else host_vector(params.numel(), params.device),
+        spare=SpareMemory(lambda: free_bytes(params.device) >= SPARE_VECTORS * params.nbytes),
+        has_free_core=not params.is_cpu,
         length=length,
         num_elements=num_elements,
         num_params=num_params,

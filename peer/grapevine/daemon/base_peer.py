@@ -210,7 +210,7 @@ class BasePeer(ABC):
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
         """Publish the statistics of this peer inside a `with` block, and leave the run at its end."""
-        control, lag = self.control, LoopLag(self.metrics.lag)
+        control, lag = self.control, LoopLag(self._on_loop_lag)
         lag.start()
         try:
             self.monitor.start(control.coordination)
@@ -225,6 +225,10 @@ class BasePeer(ABC):
             await self._leave()
             self.monitor.stop()
             lag.stop()
+
+    def _on_loop_lag(self, seconds: float) -> None:
+        self.metrics.lag(seconds)
+        self.control.loop_lags.append(seconds)
 
     async def _join(
         self,

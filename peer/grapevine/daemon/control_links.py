@@ -8,10 +8,11 @@ import asyncio
 import logging
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from grapevine.daemon.evictions import PREFIX as OF_EVICTION
 from grapevine.daemon.evictions import Evictions
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
 
 log = logging.getLogger("grapevine.conversation")
+
+#: The usual lag of the event loop is the mean of this many samples.
+LOOP_LAGS: Final = 16
 
 
 class RefusedLink(NamedTuple):
@@ -123,6 +127,7 @@ class ControlLinks:
         view_changed: Is set after a change of the records or links, which may change the graph.
         refusals: The latest refused connection to each peer without a link.
         broadcast_links: The broadcast protocol, if the algorithm uses it.
+        loop_lags: By how many seconds the event loop was recently late.
     """
 
     def __init__(self, owner: Owner, parts: Parts | None, spans: PeerSpans | None) -> None:
@@ -133,6 +138,7 @@ class ControlLinks:
         self.spans = spans
         self.state_changed, self.view_changed = Change(), Change()
         self.refusals: dict[int, RefusedLink] = {}
+        self.loop_lags = deque([0.0], LOOP_LAGS)
         self._protocols: dict[bytes, Handlers] = {}
         self.broadcast_links: BroadcastLinks | None = None
         if algorithm is not None and algorithm.broadcast is not None:

@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from statistics import fmean
 
 import torch
 from torch import Tensor
@@ -78,7 +79,7 @@ class LinkCarrier:
         self.totals = Exchanges()
         self.inboxes: dict[int, Tensor] = {}
         self.report_loss = control.report_loss
-        self._transport = control.transport
+        self._transport, self._loop_lags = control.transport, control.loop_lags
         self._ring_watch = control.ring_watch
         self._spans = control.spans
         self._on_change = on_change
@@ -116,6 +117,7 @@ class LinkCarrier:
             traffic = self._transport.traffic()[peer]
             if not math.isnan(seconds := traffic.min_round_trip_seconds or traffic.round_trip_seconds):
                 link.round_trip = seconds
+            link.loop_lag = fmean(self._loop_lags)
             link.is_loopback = not self._transport.uses_network(peer)
 
     def open_request(self, peer: int, round: int, size: int, *, atomic: bool) -> LinkExchange | None:

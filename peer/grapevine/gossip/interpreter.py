@@ -610,7 +610,7 @@ class RoundInterpreter:
         if not effect.only_collects:
             has_waited = effect.keeps_in_step and (yield from self._wait_for_answers())
             # A transfer that begins only now gets the time that it would have had during the computation.
-            yield from self._wait_for_models(extra=has_waited * self.accumulating)
+            yield from self._wait_for_models(extra=has_waited * self.accumulating + effect.extra_seconds)
             yield from self._copy_sent()
             carried.carry(self._plan.round)
         return carried.collect(self._plan.round, self.waits.deadlines.observe)

@@ -179,7 +179,14 @@ class DecentralizedSGD(GradientMixingOptions):
     correct_drift: Alike[bool] = Field(
         default=True,
         description="With non-IID data, each peer learns from the mixing how its steps differ from the mean step, and cancels that "
-        "difference. --no-correct-drift saves 4 bytes of host memory per parameter",
+        "difference. --no-correct-drift saves 4 bytes of memory per parameter",
+    )
+    outer_momentum: Alike[float | None] = Field(
+        default=None,
+        ge=0,
+        lt=1,
+        description="Momentum of the outer optimizer. With dpsgd and matcha, it applies to quantized edges, and 0 turns it off (default "
+        "there: up to 0.85 if the link is slow)",
     )
 
     @classmethod

@@ -15,6 +15,8 @@ from grapevine.options.request import MIXING_GRADIENTS, SHARED_BATCH, ClusterReq
 
 #: The source of an option that the user has typed, and that of an option that nobody has set.
 TYPED, DEFAULT = "command line", "default"
+#: The drift correction is off on an edge that needs more rounds to exchange a model. It would decay between two exchanges.
+MAX_DRIFT_ROUNDS: Final = 50
 
 
 class Choice(NamedTuple):
@@ -94,6 +96,8 @@ class Facts(NamedTuple):
     mix_gradients: bool | None = None
     mix_moments: bool = True
     correct_drift: bool = True
+    outer_momentum: float | None = None
+    random_graph_every: int = 0
     compress: bool = False
     checkpoint: object = None
 
@@ -133,11 +137,13 @@ class Feature(NamedTuple):
 
     Attributes:
         option: The option that asks for it, if there is one.
+        edges: The edges to which it is limited, if the run measures which these are.
     """
 
     title: str
     option: str
     requirements: tuple[Requirement, ...]
+    edges: str = ""
 
 
 def _script_default(requirement: Requirement) -> Requirement:
@@ -153,10 +159,11 @@ _TASK = Requirement("a task", "", lambda run: not run.workload.is_script, "a scr
 _ONE_STEP = Requirement("no `--local-steps`", "local_steps", lambda run: run.local_steps == 1)
 _NO_OUTER_STEP = Requirement("no outer optimizer", "algorithm", lambda run: not run.traits.steps_locally)
 _NON_IID = Requirement("non-IID data", "partition", lambda run: not run.is_iid)
-# ClippedGossip needs the distances of whole models on the host, and limits nothing else.
+# ClippedGossip needs the distances of whole models, and limits nothing else.
 _NO_CLIPPING = Requirement("no `--clipped-gossip`", "clipped_gossip", lambda run: not run.clipped_gossip)
 # Gradients or moments would be many times as large as the model's payload, and the replicas lag too much for a drift correction.
 _DENSE = Requirement("no `--wire-dtype top-k`", "wire_dtype", lambda run: not str(run.wire_dtype).startswith("top-k"))
+_NO_WIRE_DTYPE = Requirement("no `--wire-dtype`", "wire_dtype", lambda run: run.wire_dtype is None)
 _NOT_OPAQUE = Requirement(
     "an optimizer whose gradients may leave the peer",
     "",
@@ -255,7 +262,7 @@ FEATURES: Final[Mapping[str, Feature]] = {
         "",
         (
             *(each.unless(lambda run: run.algorithm == SHARED_BATCH, "except with `shared-batch`") for each in _SLICES),
-            Requirement("no `--wire-dtype`", "wire_dtype", lambda run: run.wire_dtype is None),
+            _NO_WIRE_DTYPE,
         ),
     ),
     "mix_during_computation": Feature(
@@ -263,7 +270,7 @@ FEATURES: Final[Mapping[str, Feature]] = {
         "",
         (*_SLICES, _OWN_GRADIENTS, _ONE_STEP.unless(lambda run: run.workload.is_script, "for a task")),
     ),
-    "mix_gradients": Feature("mixed gradients", "mix_gradients", _GRADIENTS),
+    "mix_gradients": Feature("mixed gradients", "mix_gradients", _GRADIENTS, "fast edges"),
     "mix_moments": Feature("mixed moments", "mix_moments", _MOMENTS),
     "correct_drift": Feature(
         "drift correction",
@@ -275,6 +282,21 @@ FEATURES: Final[Mapping[str, Feature]] = {
             *_SLICES[1:],  # the other options select the papers' algorithms
             _DENSE,
         ),
+        f"edges that exchange a model within {MAX_DRIFT_ROUNDS} rounds",
+    ),
+    "outer_momentum": Feature(
+        "outer momentum",
+        "outer_momentum",
+        (
+            *_SLICES,
+            _NO_WIRE_DTYPE,
+            Requirement("no `--outer-momentum 0`", "outer_momentum", lambda run: run.outer_momentum != 0),
+            # Each new edge would begin its momentum again.
+            Requirement(
+                "no `--random-graph-every`", "random_graph_every", lambda run: not run.random_graph_every
+            ).unless(lambda run: run.outer_momentum, "without `--outer-momentum`"),
+        ),
+        "edges with a very slow link",
     ),
     "sample_weights": Feature(
         "sample weights",
@@ -336,6 +358,7 @@ class TrainingPlan:
         mix_gradients: Whether neighbours average their gradients.
         mix_moments: Whether neighbours average Adam's second moments.
         correct_drift: Whether a peer cancels the difference between its steps and the mean step.
+        outer_momentum: Whether a quantized edge may repeat a part of its last move.
         sample_weights: Whether an update counts in proportion to its samples.
         spreading: Whether a straggler's whole batch is spread over as many rounds as it took.
         mix_on_device: Whether the peer's model and its optimizer are on the accelerator.
@@ -353,6 +376,7 @@ class TrainingPlan:
     mix_gradients: Choice
     mix_moments: Choice
     correct_drift: Choice
+    outer_momentum: Choice
     sample_weights: Choice
     spreading: Choice
     mix_on_device: Choice
@@ -371,8 +395,10 @@ class TrainingPlan:
             parts.append(f"topology {self.chosen_graph}")
         if self.mixing_order:
             parts.append(f"mixing order {self.mixing_order.value}")
-        if on := [title for title, choice in choices.items() if choice]:
-            parts.append(f"enabled: {', '.join(on)}")
+        on = [feature for feature in FEATURES.values() if choices[feature.title]]
+        if everywhere := [feature.title for feature in on if not feature.edges]:
+            parts.append(f"enabled: {', '.join(everywhere)}")
+        parts += [f"only on {feature.edges}: {feature.title}" for feature in on if feature.edges]
         off: dict[str, list[str]] = {}
         for title, choice in choices.items():
             if not choice and choice.source != DEFAULT and choice.reason != stated("algorithm", self.algorithm.value):
@@ -488,6 +514,7 @@ def _without_effect(run: Facts, choices: Mapping[str, Choice]) -> Iterator[tuple
         "slices": run.mixing_order == "auto",
         "mix_moments": run.mix_moments,
         "correct_drift": run.correct_drift,
+        "outer_momentum": run.outer_momentum and _DECENTRALIZED.holds(run),  # other algorithms have an outer optimizer
     }
     for name, is_wanted in wanted.items():
         if is_wanted and not choices[name]:

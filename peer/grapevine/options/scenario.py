@@ -16,6 +16,13 @@ A scenario is a TOML file. The commands `up`, `simulate` and `compare` take the 
     cores = 2                       # all peers run on one host with this number of cores
     message_seconds = "0.8ms"       # processor time of one core for each vector that is sent
 
+    [mixing]                        # nanoseconds per element that gossip needs; the defaults are those of a CPU core (sim/mixing_time.py)
+    encode_fp32 = 0.4
+    mix_fp32 = 2.5
+    encode_quantized = 0.9          # any other format than fp32 counts as quantized
+    mix_quantized = 1.4
+    on_accelerator = true           # the passes leave the CPU to the mixing
+
     [[crash]]                       # the process of a peer is killed
     peer = 3
     at = "20s"
@@ -84,6 +91,7 @@ def rate(value: object) -> object:
 
 Seconds = Annotated[float, BeforeValidator(seconds), Field(ge=0, allow_inf_nan=False)]
 Rate = Annotated[float, BeforeValidator(rate), Field(gt=0)]
+Nanoseconds = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 
 class _Part(BaseModel):
@@ -101,6 +109,16 @@ class Network(_Part):
     matrix_unit: Literal["us", "ms", "s"] | None = None
     cores: Annotated[int, Field(ge=0)] = 0
     message_seconds: Seconds = 0.0
+
+
+class MixingCosts(_Part):
+    """The nanoseconds per element in which a simulated peer encodes and mixes. None stands for the default."""
+
+    encode_fp32: Nanoseconds | None = None
+    mix_fp32: Nanoseconds | None = None
+    encode_quantized: Nanoseconds | None = None
+    mix_quantized: Nanoseconds | None = None
+    on_accelerator: bool = False
 
 
 class Crash(_Part):
@@ -145,6 +163,7 @@ class Scenario(_Part):
     straggler: Annotated[tuple[str, ...], BeforeValidator(split_list)] = ()
     chunk_seconds: Seconds | None = None
     network: Network | None = None
+    mixing: MixingCosts | None = None
     crash: tuple[Crash, ...] = ()
     partition: tuple[Partition, ...] = ()
     fault: tuple[Fault, ...] = ()
@@ -163,6 +182,7 @@ class Scenario(_Part):
             "packet loss": bool(network.loss),
             "a matrix of latencies": network.matrix is not None,
             "a number of cores": bool(network.cores),
+            "costs of the mixing": self.mixing is not None,
         }
         return next((name for name, is_used in simulated.items() if is_used), None)
 
@@ -324,6 +344,12 @@ def _unknown(path: tuple[int | str, ...], value: object) -> str:
         return f"the fields of a scenario must not be in a table; delete the line [{name}]"
     if len(path) == 1 and name in OPTIONS:
         return f"{name!r} is an option of the run; set it in the config file or on the command line"
-    tables: dict[str, type[_Part]] = {"network": Network, "crash": Crash, "partition": Partition, "fault": Fault}
+    tables: dict[str, type[_Part]] = {
+        "network": Network,
+        "mixing": MixingCosts,
+        "crash": Crash,
+        "partition": Partition,
+        "fault": Fault,
+    }
     table = tables.get(str(path[0]), Scenario) if len(path) > 1 else Scenario
     return f"unknown field {name!r}; {suggest(name, table.model_fields)}"

@@ -32,8 +32,10 @@ from grapevine.gossip.partitions import StalledEdges
 from grapevine.gossip.round_closing.policies import ClosingPolicy
 from grapevine.members.records import Closed, Member, State, Tally
 from grapevine.monitoring.report.totals import Totals
+from grapevine.options.scenario import MixingCosts
 from grapevine.sim.carrier import Fabric, SimCarrier
 from grapevine.sim.device import Device
+from grapevine.sim.mixing_time import MixingTime
 from grapevine.sim.witnesses import SimWitnesses
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.step.optimizer import MasterOptimizer
@@ -98,7 +100,9 @@ class SimPeer:
         device: Device,
         closing: ClosingPolicy,
         settings: RoundSettings,
+        mixing_costs: MixingCosts | None = None,
     ) -> None:
+        self._mixing_time = MixingTime(algorithm, mixing_costs)
         self.peer = peer
         self.algorithm = algorithm
         self.device = device
@@ -164,7 +168,10 @@ class SimPeer:
             while True:
                 action = interpreter.resume(now, result)
                 if isinstance(action, Advance):
-                    result = advance(action.generator, action.answer)
+                    result = step = advance(action.generator, action.answer)
+                    if seconds := self._mixing_time.seconds(action.answer, step):
+                        self._events.call_at(now + seconds, self.resume_round, step)
+                        return
                 elif isinstance(action, Compute):
                     result = action.work()
                 elif isinstance(action, RoundReport):

@@ -165,7 +165,7 @@ class Simulation:
         stragglers = make_stragglers(config, self.scenario)
         chunk_seconds = nominal_chunk_seconds(config, self.scenario) or CHUNK_SECONDS
         kind = PartDevice if config.method.shares_batches else Device
-        stands_for = None if self._sized else self._num_parameters
+        stands_for, costs = None if self._sized else self._num_parameters, self.scenario.mixing
         for i, (params, optimizer, gradients) in enumerate(trainings):
             num_params = self.replicas[i].model.layout.num_params if self._sized else 0
             epoch = 0
@@ -184,7 +184,8 @@ class Simulation:
                 elapsed=elapsed,
             )
             device = kind(gradients, accumulator, stragglers[i], chunk_seconds, self._planner.chunks)
-            self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings))
+            algorithm.state.has_free_core = costs is not None and costs.on_accelerator
+            self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings, costs))
 
     def _elapsed(self, peer: int) -> float | None:
         now, limit = self.event_queue.now, self.config.max_seconds

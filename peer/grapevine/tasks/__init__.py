@@ -16,8 +16,8 @@ algorithm runs on the math thread. With a small model, the loop does that work i
 6. Math thread: the algorithm continues with the sum, and training/step/optimizer.py applies it to the peer's model.
 7. gossip/mixing/slice_mixing.py encodes the model, and yields the exchange. A slow edge instead sends a slice during the next computation.
 8. Event loop: daemon/exchanging.py opens the exchange, and transport/link.py sends the payload and receives that of the neighbour.
-9. Math thread: gossip/mixing/formats.py mixes the two models, or gossip/mixing/references.py if the slice is quantized. On an accelerator,
-   gossip/mixing/device_mixing.py copies the elements to the host and back.
+9. Math thread: gossip/mixing/formats.py mixes the two models, or gossip/mixing/references.py if the slice is quantized. Both compute on
+   the model's device, so only payloads and references cross to the host.
 
 With the default algorithm, task_steps.py gives the trainer a shard of the batch in step 1. An all-reduce of the sum replaces step 5, and
 steps 7 to 9 do not exist.

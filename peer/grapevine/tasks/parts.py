@@ -134,6 +134,7 @@ def assemble(
             planner=make_planner(config, is_emulated=bool(chunk_seconds or slowness.trace or slowness.draws)),
             num_threads=num_cores(config, peer) if trainer_kind == "thread" and is_heavy(replica) else 1,
             make_room=(lambda: False) if master is None else master.rule.make_room,
+            release_spare=algorithm.state.spare.release,
         )
         if lacks_second_gradient(algorithm.state.params) and not algorithm.shares_batches:  # a shard is one pass
             trainer.use_one_gradient()

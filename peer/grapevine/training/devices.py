@@ -145,7 +145,7 @@ class SideStream:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._backend: Any = torch.get_device_module(device) if has_streams(device) else None
-        self._stream = self._backend and self._backend.Stream(device)
+        self._stream = self._backend and self._backend.Stream(device, priority=-1)  # the higher one
         self._ready: Any = None
         self._exit = ExitStack()
 

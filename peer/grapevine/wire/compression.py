@@ -26,6 +26,8 @@ All numbers are little-endian. Rounding is to nearest even, so equal vectors hav
 broken or hostile. It refuses numbers that are NaN or infinite (in all formats but fp32), and scales that are NaN, negative or greater than
 2^111. It also refuses indices that are not in ascending order or are outside of the piece. An accepted payload decodes to finite numbers.
 If the vector of the sender is not finite, its payload is not valid.
+
+Payloads are in host memory. Encoding and decoding run on the device of the vector.
 """
 
 from __future__ import annotations
@@ -39,13 +41,15 @@ from typing import ClassVar, Final
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
+from grapevine.wire.devices import Segments, beside
 from grapevine.wire.slice_header import Span
 from grapevine.wire.wire_dtype import WireDtype
 
 PIECE: Final = 1 << 16
+#: An accelerator processes a sixteenth of a vector at a time, but at most this many elements.
+MAX_DEVICE_PIECE: Final = 1 << 21
 BLOCK: Final = 1024
 LARGEST_SCALE: Final = 2.0**111
 SMALLEST_INT8: Final = 2.0**-118
@@ -86,10 +90,20 @@ class WireFormat(ABC):
 
     def encode(self, vector: Tensor, payload: Tensor, minus: Tensor | None = None) -> Tensor:
         """Encode a vector [d], or its difference to `minus`, into `payload` [num_bytes(d)]. Return the payload."""
-        for start, stop in pieces(vector.numel()):
-            values = vector[start:stop] if minus is None else vector[start:stop] - minus[start:stop]
-            self._encode(values, self._code(payload, start, stop))
+        for first, last in pieces(vector.numel(), piece_size(vector)):
+            target = self._code(payload, first, last)
+            code, at = target if vector.is_cpu else torch.empty_like(target, device=vector.device), 0
+            for start in range(first, last, PIECE):
+                values = vector[start : (stop := min(start + PIECE, last))]
+                values = values if minus is None else values - beside(minus[start:stop], values)
+                size = self.num_bytes(stop) - self.num_bytes(start)
+                self._encode_at(start, values, code[at : (at := at + size)])
+            if code is not target:
+                target.copy_(code)
         return payload
+
+    def _encode_at(self, start: int, values: Tensor, code: Tensor) -> None:
+        self._encode(values, code)
 
     def is_valid(self, payload: Tensor, d: int) -> bool:
         """Return whether a received payload decodes to a vector [d] of finite numbers. The payload must have num_bytes(d) bytes."""
@@ -101,7 +115,7 @@ class WireFormat(ABC):
         Args:
             start: A multiple of PIECE.
         """
-        self._decode(self._code(payload, start, start + out.numel()), out)
+        self._decode(beside(self._code(payload, start, start + out.numel()), out), out)
         return out
 
     def decode(self, payload: Tensor, out: Tensor) -> Tensor:
@@ -111,14 +125,18 @@ class WireFormat(ABC):
         return out
 
     def _code(self, payload: Tensor, start: int, stop: int) -> Tensor:
-        at = start // PIECE * self.piece_bytes(PIECE)
-        return payload[at : at + self.piece_bytes(stop - start)]
+        return payload[self.num_bytes(start) : self.num_bytes(stop)]
 
 
-def pieces(d: int) -> Iterator[tuple[int, int]]:
-    """Split a vector of d elements into pieces of PIECE elements. Yield the (start, stop) of each piece."""
-    for start in range(0, d, PIECE):
-        yield start, min(start + PIECE, d)
+def pieces(d: int, size: int = PIECE) -> Iterator[tuple[int, int]]:
+    """Split a vector of d elements into pieces of this size. Yield the (start, stop) of each piece."""
+    for start in range(0, d, size):
+        yield start, min(start + size, d)
+
+
+def piece_size(vector: Tensor) -> int:
+    """Return how many elements of a vector to process at a time: a multiple of PIECE. An accelerator pays for each kernel launch."""
+    return PIECE if vector.is_cpu else min(max(len(vector) // (16 * PIECE), 1) * PIECE, MAX_DEVICE_PIECE)
 
 
 class _Plain(WireFormat):
@@ -243,36 +261,28 @@ class _CutInt8(Int8):
     def num_bytes(self, d: int) -> int:
         return super().num_bytes(d) + 4 * bisect_left(self._cuts, d)
 
-    def _code(self, payload: Tensor, start: int, stop: int) -> Tensor:
-        return payload[self.num_bytes(start) : self.num_bytes(stop)]
-
     def _parts(self, code: Tensor, p: int) -> tuple[Tensor, Tensor]:
         return code[:-p].view(torch.float32), code[-p:].view(self.number)
 
-    def _block_bounds(self, start: int, stop: int) -> NDArray[np.int64] | None:
-        """Return the bounds of the blocks within a piece, or None if it has no cut."""
+    def _blocks(self, start: int, values: Tensor) -> Segments | None:
+        """Return the blocks of the piece that begins at this element, or None if it has no cut."""
+        stop = start + len(values)
         cuts = self._cuts[bisect_left(self._cuts, start) : bisect_left(self._cuts, stop)]
-        return np.sort([*range(start, stop, BLOCK), *cuts, stop]) - start if cuts else None
+        return Segments(np.sort([*range(start, stop, BLOCK), *cuts, stop]) - start, values) if cuts else None
 
-    def encode(self, vector: Tensor, payload: Tensor, minus: Tensor | None = None) -> Tensor:
-        for start, stop in pieces(vector.numel()):
-            values = vector[start:stop] if minus is None else vector[start:stop] - minus[start:stop]
-            code = self._code(payload, start, stop)
-            if (bounds := self._block_bounds(start, stop)) is None:
-                self._encode(values, code)
-                continue
-            scales, numbers = self._parts(code, stop - start)
-            scales.copy_(self._scales(torch.from_numpy(np.maximum.reduceat(values.abs().numpy(), bounds[:-1]))))
-            inverse = torch.where(scales > 0, scales.reciprocal(), 0.0).numpy().repeat(np.diff(bounds))
-            numbers.copy_(self._round_(torch.from_numpy(inverse).mul_(values)))
-        return payload
+    def _encode_at(self, start: int, values: Tensor, code: Tensor) -> None:
+        if (blocks := self._blocks(start, values)) is None:
+            self._encode(values, code)
+            return
+        scales, numbers = self._parts(code, len(values))
+        scales.copy_(self._scales(blocks.largest(values.abs())))
+        numbers.copy_(self._round_(blocks.spread(torch.where(scales > 0, scales.reciprocal(), 0.0)).mul_(values)))
 
     def decode_piece(self, payload: Tensor, start: int, out: Tensor) -> Tensor:
-        stop = start + out.numel()
-        if (bounds := self._block_bounds(start, stop)) is None:
+        if (blocks := self._blocks(start, out)) is None:
             return super().decode_piece(payload, start, out)
-        scales, numbers = self._parts(self._code(payload, start, stop), stop - start)
-        return out.copy_(numbers).mul_(torch.from_numpy(scales.numpy().repeat(np.diff(bounds))))
+        scales, numbers = self._parts(beside(self._code(payload, start, start + len(out)), out), len(out))
+        return out.copy_(numbers).mul_(blocks.spread(scales))
 
 
 class TopK(WireFormat):
@@ -293,6 +303,11 @@ class TopK(WireFormat):
         # `np.argpartition` is ten times as fast as `torch.topk`. It sorts NaN as the largest value, so a NaN is sent and then refused.
         p, kept = values.numel(), self.kept(values.numel())
         where, numbers = self._parts(code, p)
+        if not values.is_cpu:
+            chosen = values.abs().topk(kept, sorted=False).indices.sort().values
+            where.view(torch.uint16).copy_(chosen)
+            numbers.view(torch.bfloat16).copy_(values[chosen])
+            return
         indices = where.numpy().view("<u2")
         if kept < p:
             indices[:] = np.argpartition(values.abs().numpy(), p - kept)[p - kept :]
@@ -303,8 +318,8 @@ class TopK(WireFormat):
 
     def _decode(self, code: Tensor, out: Tensor) -> None:
         where, numbers = self._parts(code, out.numel())
-        indices = torch.from_numpy(where.numpy().view("<u2").astype(np.int64))
-        out.zero_()[indices] = numbers.view(torch.bfloat16).float()
+        indices = where.view(torch.uint16).long()
+        out.zero_().scatter_(0, indices, numbers.view(torch.bfloat16).float())
 
     def _is_valid(self, code: Tensor, p: int) -> bool:
         where, numbers = self._parts(code, p)

@@ -541,6 +541,9 @@ class Slice(_message.Message):
     IS_SHORT_FIELD_NUMBER: _builtins.int
     ALLOWS_WHOLE_FIELD_NUMBER: _builtins.int
     DRIFT_GAIN_FIELD_NUMBER: _builtins.int
+    CAN_MIX_WHOLE_FIELD_NUMBER: _builtins.int
+    IS_UNSTABLE_FIELD_NUMBER: _builtins.int
+    OUTER_MOMENTUM_FIELD_NUMBER: _builtins.int
     start: _builtins.int
     """Index of the first element."""
     stop: _builtins.int
@@ -554,7 +557,7 @@ class Slice(_message.Message):
     link_size: _builtins.int
     """Number of elements that the link can carry in the next exchange, in the format of --wire-dtype."""
     cpu_size: _builtins.int
-    """Number of elements that the sender's CPU can mix, likewise. It can be greater than the model."""
+    """Number of elements that the sender can mix, likewise. It can be greater than the model."""
     allows_quantized: _builtins.bool
     """Whether the next exchange may be quantized."""
     is_short: _builtins.bool
@@ -563,6 +566,12 @@ class Slice(_message.Message):
     """Whether the next exchange may have the whole model, although the round does not wait for it."""
     drift_gain: _builtins.float
     """The gain that the sender proposes for the drift correction of this exchange. See peer/grapevine/gossip/mixing/drift.py."""
+    can_mix_whole: _builtins.bool
+    """Whether the sender mixes the whole model fast enough for the round to wait for it."""
+    is_unstable: _builtins.bool
+    """Whether the sender's mixing is about to diverge. See peer/grapevine/gossip/exchange/instability.py."""
+    outer_momentum: _builtins.float
+    """The outer momentum that the sender proposes for this exchange. See peer/grapevine/gossip/mixing/outer_momentum.py."""
     def __init__(
         self,
         *,
@@ -577,10 +586,13 @@ class Slice(_message.Message):
         is_short: _builtins.bool = ...,
         allows_whole: _builtins.bool = ...,
         drift_gain: _builtins.float = ...,
+        can_mix_whole: _builtins.bool = ...,
+        is_unstable: _builtins.bool = ...,
+        outer_momentum: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_quantized", b"allows_quantized", "allows_whole", b"allows_whole", "cpu_size", b"cpu_size", "drift_gain", b"drift_gain", "is_quantized", b"is_quantized", "is_short", b"is_short", "link_size", b"link_size", "max_bytes", b"max_bytes", "num_bytes", b"num_bytes", "start", b"start", "stop", b"stop"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allows_quantized", b"allows_quantized", "allows_whole", b"allows_whole", "can_mix_whole", b"can_mix_whole", "cpu_size", b"cpu_size", "drift_gain", b"drift_gain", "is_quantized", b"is_quantized", "is_short", b"is_short", "is_unstable", b"is_unstable", "link_size", b"link_size", "max_bytes", b"max_bytes", "num_bytes", b"num_bytes", "outer_momentum", b"outer_momentum", "start", b"start", "stop", b"stop"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

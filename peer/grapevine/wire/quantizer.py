@@ -4,8 +4,8 @@ Each tensor is padded to whole blocks of 64 elements. With b bits, an element de
 -2^(b-1) to 2^(b-1) - 1. A block's signed bfloat16 scale maps its largest element to the lowest level. Zero is a level, so no error is
 larger than its element. That protects the unused rows of an embedding.
 
-The code of n blocks has their scales, and then m = 8 b n bytes. Byte k has the levels of the elements k, k + m, ..., from its lowest bits
-on. So packing needs only vectorized shifts. Decoding is exact in float32, and gives the same bits on every host.
+The code of n blocks has their scales, and 8 b n bytes. A byte has the levels of consecutive elements, from its lowest bits on. Decoding is
+exact in float32, and gives the same bits on every device.
 
 Small buffers are not quantized. BatchNorm's variances can differ by many orders of magnitude within one tensor, and must stay positive.
 """
@@ -14,23 +14,38 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from itertools import pairwise
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
+from torch import Tensor
 
 from grapevine.wire.slice_header import Span
-
-Floats: TypeAlias = NDArray[np.float32]
-Bytes: TypeAlias = NDArray[np.uint8]
 
 BLOCK: Final = 64
 #: A buffer of up to this many elements is sent in float32.
 SMALL_BUFFER: Final = 8192
 #: Scales stay in this range, so that decoded values are neither subnormal nor infinite. Larger values, as in a mask, saturate.
 MIN_SCALE, MAX_SCALE = 2.0**-100, 2.0**100
+
+
+class Piece(NamedTuple):
+    """A part of a span: its places in a `Packing`, its blocks counted from the span's first one, and the slice of these that it fills."""
+
+    places: range
+    blocks: range
+    used: slice
+
+
+class Code(NamedTuple):
+    """The scales (bfloat16 [n]) and the packed levels (uint8 [n, bytes]) of n blocks."""
+
+    scales: Tensor
+    levels: Tensor
+
+    def part(self, blocks: range) -> Code:
+        return Code(*(each[blocks.start : blocks.stop] for each in self)) if len(blocks) < len(self.scales) else self
 
 
 class Packing:
@@ -42,7 +57,7 @@ class Packing:
 
     def __init__(self, tensors: Iterable[tuple[int, int]], alignment: int) -> None:
         self._starts, self._stops, self._places = [0], [0], [0]
-        self.size = 0
+        self.size, self._alignment = 0, alignment
         for start, stop in tensors:
             if start == self._stops[-1] and not (start - self._starts[-1]) % alignment:
                 self._stops[-1] = stop  # one copy serves both tensors
@@ -68,6 +83,19 @@ class Packing:
             if low < high:
                 yield slice(low + shift, high + shift), slice(low - places.start, high - places.start)
 
+    def pieces(self, span: Span, size: int) -> Iterator[Piece]:
+        """Split the blocks that a span touches into pieces of at most `size` places. A block is as large as the alignment."""
+        places, block = self.places(span), self._alignment
+        origin = places.start // block * block
+        for first in range(origin, places.stop, size):
+            start, stop = max(first, places.start), min(first + size, places.stop)
+            blocks = range((first - origin) // block, -((origin - stop) // block))
+            yield Piece(range(start, stop), blocks, slice(start - first, stop - first))
+
+    def num_blocks(self, span: Span) -> int:
+        places = self.places(span)
+        return -(-places.stop // self._alignment) - places.start // self._alignment
+
 
 def packings(bounds: Sequence[int], num_params: int) -> tuple[Packing, Packing]:
     """Return the packings of (the quantized tensors, the small buffers), given the bounds of all tensors."""
@@ -77,42 +105,63 @@ def packings(bounds: Sequence[int], num_params: int) -> tuple[Packing, Packing]:
 
 
 class Quantizer:
-    """Converts blocks [n, BLOCK] to and from their code [n * block_bytes]."""
+    """Converts blocks [n, BLOCK] to and from their `Code`. All tensors of a call are on one device."""
 
     def __init__(self, bits: int) -> None:
         if bits not in (2, 4):
             raise ValueError(f"a quantized element has 2 or 4 bits, not {bits}")
         self.block_bytes = 2 + BLOCK * bits // 8
         self._bits, self._offset = bits, 1 << bits - 1
+        # A word has one byte for each level of a packed byte. Its product with `_gather` has that packed byte as its highest one.
+        self._per_byte, self._word = 8 // bits, _word_type(bits)
+        self._gather = sum(1 << 8 * (self._per_byte - 1) - k * (8 - bits) for k in range(self._per_byte))
 
-    def encode_(self, blocks: Floats, code: Bytes) -> None:
-        """Encode the blocks, and overwrite them. A block that is not finite gets the scale NaN."""
-        tensor, offset = torch.from_numpy(blocks), self._offset
-        low, high = tensor.amin(1).numpy(), tensor.amax(1).numpy()  # several times as fast as numpy
-        with np.errstate(invalid="ignore"):
-            wanted = np.where(high > -low, high, low) / np.float32(-offset)
-            wanted = wanted.clip(-MAX_SCALE, MAX_SCALE) * (np.abs(wanted) >= MIN_SCALE) + (wanted - wanted)
-            code[: 2 * len(blocks)].view(np.uint16)[:] = wanted.view(np.uint32) >> 16
-            scales = self.scales(code)
-            tensor.mul_(torch.from_numpy(np.reciprocal(scales, out=scales, where=scales != 0)[:, None]))
-            blocks += offset + 0.5
-            tensor.clamp_(0, 2 * offset - 1)
-            planes = blocks.astype(np.uint8).reshape(8 // self._bits, -1)
-        packed = code[2 * len(blocks) :]
-        packed[:] = planes[-1]
-        for plane in planes[-2::-1]:
-            packed *= 2 * offset
-            packed += plane
+    def code_in(self, memory: Tensor) -> Code:
+        """Return the code that these bytes contain, as views."""
+        count = len(memory) // self.block_bytes
+        return Code(memory[: 2 * count].view(torch.bfloat16), memory[2 * count :].view(count, self.block_bytes - 2))
 
-    def scales(self, code: Bytes) -> Floats:
-        """Return the scales [n] of a code. They are valid if none is NaN or exceeds MAX_SCALE in magnitude."""
-        halves = code[: len(code) // self.block_bytes * 2].view(np.uint16)
-        return (halves.astype(np.uint32) << 16).view(np.float32)
+    def encode_(self, blocks: Tensor) -> Code:
+        """Return the code of the blocks, and overwrite them. A block that is not finite gets the scale NaN."""
+        low, high, offset = blocks.amin(1), blocks.amax(1), self._offset
+        wanted = torch.where(high > -low, high, low).div_(-offset)
+        scales = wanted.clamp(-MAX_SCALE, MAX_SCALE).mul_(wanted.abs() >= MIN_SCALE).add_(wanted - wanted)
+        scales.view(torch.int16)[::2].zero_()  # rounds towards zero
+        blocks.mul_(scales.reciprocal().nan_to_num_(0.0, 0.0, 0.0).unsqueeze(1))
+        words = blocks.add_(offset + 0.5).clamp_(0, 2 * offset - 1).to(torch.int8).view(self._word).mul_(self._gather)
+        return Code(scales.bfloat16(), words.view(torch.uint8)[:, self._per_byte - 1 :: self._per_byte].contiguous())
 
-    def levels(self, code: Bytes, out: Floats) -> None:
-        """Write the levels of a code to `out` [n, BLOCK]."""
-        packed = code[2 * len(out) :].view(np.uint64)
-        planes = (packed >> np.arange(0, 8, self._bits, dtype=np.uint64)[:, None]).view(np.int8)
-        planes &= 2 * self._offset - 1
-        planes -= self._offset
-        out[:] = planes.reshape(out.shape)
+    def decode(self, code: Code, out: Tensor) -> Tensor:
+        """Write the values of a code to `out` [n, BLOCK], and return it."""
+        words = _level_table(self._bits, out.device).index_select(0, code.levels.view(-1).int())
+        return out.copy_(words.view(torch.int8).view_as(out)).mul_(code.scales.float().unsqueeze(1))
+
+    def compare(self, first: Code, second: Code) -> Tensor:
+        """Return the sums of squares [3, n] of each block: of the first levels, of the second ones, and of their differences."""
+        pairs = first.levels.int().mul_(256).add_(second.levels).view(-1)
+        sums = _pair_table(self._bits, pairs.device).index_select(0, pairs).view_as(first.levels).sum(1)
+        return sums.view(torch.int16).view(-1, 4).t()[:3].to(torch.float32, memory_format=torch.contiguous_format)
+
+
+def _word_type(bits: int) -> torch.dtype:
+    return torch.int32 if bits == 2 else torch.int16
+
+
+def _levels(bits: int) -> Tensor:
+    """Return the levels [256, 8 / bits] that each byte contains."""
+    shifted = torch.arange(256, device="cpu").unsqueeze(1) >> torch.arange(0, 8, bits, device="cpu")
+    return shifted % (1 << bits) - (1 << bits - 1)
+
+
+@cache
+def _level_table(bits: int, device: torch.device) -> Tensor:
+    """Return the levels of each byte as a word [256] of int8 values."""
+    return _levels(bits).to(torch.int8).view(_word_type(bits)).flatten().to(device)
+
+
+@cache
+def _pair_table(bits: int, device: torch.device) -> Tensor:
+    """Return the result of `compare` for each pair of bytes, in the 16-bit parts of an int64 [256 * 256]. A block's sums fit there too."""
+    first, second = _levels(bits).unsqueeze(1), _levels(bits).unsqueeze(0)
+    sums = [each.square().sum(2) << 16 * k for k, each in enumerate((first, second, first - second))]
+    return (sums[0] + sums[1] + sums[2]).flatten().to(device)

@@ -45,3 +45,6 @@ class SliceHeader(NamedTuple):
     is_short: bool = False
     allows_whole: bool = False
     drift_gain: float = 0.0
+    can_mix_whole: bool = True
+    is_unstable: bool = False
+    outer_momentum: float = 0.0

@@ -21,10 +21,12 @@ from grapevine.gossip.core.broadcast import Broadcast
 from grapevine.gossip.core.effects import Accumulated, Effects
 from grapevine.gossip.core.outliers import Outliers
 from grapevine.gossip.core.run_length import RunLength
+from grapevine.gossip.core.spare_memory import SpareMemory
 from grapevine.members.anomaly import ALL_NORMAL, Anomaly
 from grapevine.options.methods import NO_OPTIONS, DecentralizedSGD, HasParameterServer, Options
 from grapevine.options.plan import TrainingPlan, Workload, resolve
 from grapevine.wire.compression import FP32, WireFormat, pieces
+from grapevine.wire.devices import beside
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, Topology, star
 
 #: With the weighting `relative`, a full batch gets at most this multiple of the learning rate, however slow the other peers are.
@@ -112,7 +114,8 @@ class PeerState:
         second_moments: Returns the optimizer's second moments if neighbours average them; otherwise None.
         moment_part: Returns (i, n) if an exchange has only the i-th of n parts of these moments. n is constant, and equal on all peers.
         bottleneck: The edge with the smallest slices, for the report. None if all edges exchange whole models.
-        staging: Host memory [d] for the exchanged elements if `params` is on an accelerator, which it never is for a plug-in.
+        spare: Places further vectors if `params` is on an accelerator, which it never is for a plug-in.
+        has_free_core: Whether the passes run on an accelerator, so that the mixing does not take their CPU time.
         plan: The features of this run, such as ``plan.mix_moments``. The default is D-PSGD that waits for whole models, in the mixing
             order of `options`.
         tensor_sizes: The number of elements of each tensor in `params`. Empty if they are unknown.
@@ -148,7 +151,8 @@ class PeerState:
     second_moments: Callable[[], Iterable[SecondMoment]] | None = None
     bottleneck: Bottleneck | None = None
     moment_part: Callable[[], tuple[int, int]] = lambda: (0, 1)
-    staging: Tensor | None = None
+    spare: SpareMemory = field(default_factory=SpareMemory)
+    has_free_core: bool = False
     plan: TrainingPlan = _PLAIN_PLAN
     tensor_sizes: tuple[int, ...] = ()
     is_behind: bool = False
@@ -238,11 +242,15 @@ class Bottleneck(NamedTuple):
     Attributes:
         exchanges: How many of them cover the model.
         cause: What limits them: "link", "cpu" for that of this peer, or "neighbor" for the CPU of the other end.
+        rounds: In how many rounds its recent exchanges would cover the model. 0 means unknown.
+        momentum: The outer momentum of its last exchange.
     """
 
     neighbor: int
     exchanges: float
     cause: str
+    rounds: float = 0.0
+    momentum: float = 0.0
 
 
 class Update(NamedTuple):
@@ -627,7 +635,7 @@ def mix_(params: Tensor, self_weight: float, weights: Mapping[int, float], vecto
     for start, stop in pieces(params.numel()):
         piece = params[start:stop].mul_(self_weight)
         for j in order:
-            piece.add_(vectors[j][start:stop], alpha=weights[j])
+            piece.add_(beside(vectors[j][start:stop], piece), alpha=weights[j])
 
 
 def blocks_beside(target: Tensor, source: Tensor) -> Iterator[tuple[Tensor, Tensor]]:

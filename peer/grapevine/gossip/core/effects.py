@@ -191,6 +191,7 @@ class Mix(NamedTuple):
         keeps_in_step: Whether to wait for a neighbour that has not begun its end yet, so that only a slow link makes an exchange late.
         headers: For each neighbour that gets a slice of the model, its description (gossip/exchange/slices.py).
         overlapped: The neighbours for whose exchange the round never waits.
+        extra_seconds: How much longer than usual it waits for the others.
     """
 
     send: Mapping[int, Tensor]
@@ -199,6 +200,7 @@ class Mix(NamedTuple):
     keeps_in_step: bool = False
     headers: Mapping[int, SliceHeader] = MappingProxyType({})
     overlapped: frozenset[int] = frozenset()
+    extra_seconds: float = 0.0
 
 
 #: Effect: open no exchange, and end the wait of this round for the open ones.

@@ -18,7 +18,7 @@ model, in any order, count as one exchange of it. Tensors differ, so a slice may
 may be PLAUSIBLE norms apart without a confirmation, because a slow edge can have had no exchange for many steps.
 
 **Both ends make the same decision**, without a message. Both have the same two vectors and the same earlier distances. Each end deletes the
-earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every host. So after a
+earlier distances when it begins its first exchange over a new link. All operations below have the same bits on every device. So after a
 refusal, both ends add the weight of the edge to their own weight, and the mean of all models does not change.
 
 **Further refusals never raise the limit.** A peer returns by copying the model of a neighbour that it keeps refusing. It does so only if
@@ -39,6 +39,7 @@ from torch import Tensor
 
 from grapevine.gossip.core.effects import Inbox
 from grapevine.wire.compression import pieces
+from grapevine.wire.devices import beside
 from grapevine.wire.slice_header import Span
 
 MULTIPLE: Final = 16.0
@@ -121,14 +122,26 @@ class Outliers:
         return accepted, lost
 
     def refusal(
-        self, peer: int, mine: Tensor, theirs: Tensor, kind: int = MODELS, span: Span | None = None
+        self,
+        peer: int,
+        mine: Tensor,
+        theirs: Tensor,
+        kind: int = MODELS,
+        span: Span | None = None,
+        like: Tensor | None = None,
     ) -> str | None:
-        """Return why two vectors may not be averaged, or None if they may. They are these elements of the models, by default all."""
+        """Return why two vectors may not be averaged, or None if they may.
+
+        Args:
+            span: Their elements of the models. The default is all.
+            like: A tensor on the device that compares them. The default is `mine`.
+        """
         if not mine.numel():  # a simulation without a model
             if kind == MODELS:
                 self._accepted.append(0.0)
             return None
-        cut = ((mine[start:stop], theirs[start:stop]) for start, stop in pieces(mine.numel()))
+        like = mine if like is None else like
+        cut = ((beside(mine[start:stop], like), beside(theirs[start:stop], like)) for start, stop in pieces(len(mine)))
         return self.refusal_of_pieces(peer, cut, kind, span)
 
     def refusal_of_pieces(
@@ -138,7 +151,7 @@ class Outliers:
         is_slice = span is not None and not span.is_whole
         histories = self._histories.setdefault(peer, {})
         history = histories.setdefault(kind, _History())
-        between, sizes = _SumOfSquares(), (_SumOfSquares(), _SumOfSquares())
+        between, sizes = SumOfSquares(), (SumOfSquares(), SumOfSquares())
         measures_sizes, copy = is_slice or history.was_refused or not history.recent, []
         for mine, theirs in vectors:
             between.add(theirs - mine)
@@ -146,7 +159,7 @@ class Outliers:
                 sizes[0].add(mine.clone())
                 sizes[1].add(theirs.clone())
             if kind == MODELS and peer in self._sources and not (self._copy or is_slice):
-                copy.append(theirs.clone())
+                copy.append(theirs.to("cpu", copy=True))
         distance = between.root()
         if not math.isfinite(distance):
             return CORRUPT
@@ -227,8 +240,8 @@ def _size(all_kinds: Iterable[_History]) -> float:
     return min(sum(mine for mine, _ in sizes), sum(theirs for _, theirs in sizes))
 
 
-class _SumOfSquares:
-    """Sums squares with bitwise identical results on every host.
+class SumOfSquares:
+    """Sums squares with bitwise identical results on every device.
 
     `torch.dot` and `torch.sum` add in an order that depends on the processor.
     """

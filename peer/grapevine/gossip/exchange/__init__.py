@@ -5,5 +5,5 @@ A late exchange of models continues in later rounds (carrying.py). A parameter s
 If a neighbour does not begin an exchange, the peer drops it at a deadline. In later rounds it does not wait for that neighbour, until a
 message from it arrives.
 
-A slow edge exchanges the model in slices (slices.py).
+A slow edge exchanges the model in slices (slices.py). instability.py detects if that mixing diverges.
 """

@@ -2,6 +2,8 @@
 
 A *fast* edge exchanges the whole model after the step, if that exchange is short (core/link_model.py). On a *slow* edge,
 exchanges overlap the computation. They walk through the model in slices that fill a step, or several round trips if these are longer.
+If the passes run on the CPU, the mixing gets only a share of that time. Otherwise encoding, transfer and mixing together fill it, so they
+end before the pass does.
 
 An edge begins with at most `FIRST_BYTES`. While its slices grow, it does not wait for the next round. So a fast link reaches the whole
 model within a few round trips.
@@ -16,14 +18,16 @@ two, because it may queue behind the data. So the better of the two estimates of
 **Stability.** A slice is mixed with the values from before the step, as in Lian et al.'s D-PSGD. If that happens to an element in each
 round, a ring is stable only up to a third of one machine's learning rate. So a slice is at most half of the model. With non-IID
 data, that is too little for a peer's only edge in a round, which may therefore carry the whole model within the limit of weights.py.
+If the mixing becomes unstable all the same (instability.py), the edge is fast if that takes at most a step. Otherwise its slices are small.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
 from typing import Final, NamedTuple
 
-from grapevine.gossip.core.link_model import SHORT_FRACTION, LinkModel, longest_wait, short_seconds
+from grapevine.gossip.core.link_model import SHORT_FRACTION, WINDOW, LinkModel, longest_wait, short_seconds
 from grapevine.gossip.core.outliers import CORRUPT, OUTLIER
 from grapevine.options.methods import MAX_STALENESS
 from grapevine.wire.slice_header import SliceHeader, Span
@@ -41,6 +45,8 @@ GROWTH: Final = 4
 ROUND_TRIPS: Final = 3
 #: An edge changes to the quantized format only if that makes its slices larger by this factor.
 MARGIN: Final = 1.5
+#: An unstable edge that can't wait for the whole model splits it into at least this many slices.
+STABLE_SLICES: Final = 8
 
 
 class PayloadCosts(NamedTuple):
@@ -74,7 +80,9 @@ class SlicedEdge:
         is_fast: Whether the round waits for it.
         is_quantized: Whether it has the format of mixing/references.py instead of that of `--wire-dtype`.
         is_growing: Whether the link may carry far larger slices than it has so far.
+        is_unstable: Whether an end has reported an `Instability`.
         cause: What limits the size of a slice (see `Bottleneck`).
+        quantized_passes: How many times the quantized slices have covered the model since the edge last had another format.
     """
 
     def __init__(self, costs: PayloadCosts, ends: tuple[int, int], max_staleness: int = MAX_STALENESS) -> None:
@@ -86,8 +94,9 @@ class SlicedEdge:
         self.is_fast = self._link_size == costs.total
         self.span = Span.whole(costs.total) if self.is_fast else self._slice(self._offset, self._link_size)
         self.is_quantized, self.is_growing = False, True
-        self.cause = "link"
-        self._needs_whole = self._declines_quantized = False
+        self.is_unstable, self.cause, self.quantized_passes = False, "link", 0.0
+        self._mixed: deque[tuple[int, int]] = deque(maxlen=2 * WINDOW)  # the round and the size of the recent slices
+        self._needs_whole = self._declines_quantized = self._is_host_bound = False
 
     def header(
         self,
@@ -97,24 +106,35 @@ class SlicedEdge:
         allows_quantized: bool,
         allows_whole: bool = False,
         lead: float = 0.0,
+        free_core_seconds: float | None = None,
+        is_unstable: bool = False,
     ) -> SliceHeader:
         """Return the header of the next exchange. The caller fills in `num_bytes`.
 
         Args:
             step_seconds: How long a round usually computes.
-            cpu_size: How many elements this peer can mix for the edge in a round.
+            cpu_size: How many elements this peer can mix for the edge in a round, if the round waits for that.
             allows_whole: Whether a slow edge may carry the whole model, if that takes less than a step.
             lead: How many seconds before the wait a fast edge begins its exchange.
+            free_core_seconds: If the mixing may take the whole step, its seconds for each element of this edge. That includes the
+                encoding, and the peer's other edges.
         """
         costs, link, (start, stop, total) = self._costs, self.link, self.span
-        rounds, fitting_bytes = self._capacity(step_seconds)
+        element_bytes = costs.whole_bytes / total * (costs.quantized_bytes if self.is_quantized else 1.0)
+        byte_seconds = (free_core_seconds or 0.0) / element_bytes
+        self._is_host_bound = byte_seconds > 1 / link.bandwidth.per_second
+        rounds, fitting_bytes = self._capacity(step_seconds, byte_seconds)
+        budget = rounds * cpu_size if free_core_seconds is None else math.inf
         proven_bytes = max(GROWTH * link.bandwidth.largest, FIRST_BYTES)  # the most that the measurements justify
         min_bytes = max(min(costs.whole_bytes / MAX_SLICES, FIRST_BYTES), MIN_BYTES)
         link_size = costs.elements_in(max(min(fitting_bytes, proven_bytes), min_bytes))
         self.is_growing = proven_bytes < min(fitting_bytes, costs.whole_bytes)
         # If the link has become far too slow for the agreed slice, this exchange only carries the new proposal.
         has_slowed = GROWTH * link_size < self._link_size and fitting_bytes < proven_bytes
-        is_short = link.seconds(costs.whole_bytes) <= lead + short_seconds(step_seconds)
+        is_unstable_edge = is_unstable or self.is_unstable
+        is_short = (
+            link.seconds(costs.whole_bytes) <= lead + short_seconds(step_seconds) + is_unstable_edge * step_seconds
+        )
         is_narrow = fitting_bytes < costs.whole_bytes / 2 and (self.is_quantized or not self.is_growing)
         return SliceHeader(
             start=start,
@@ -123,20 +143,46 @@ class SlicedEdge:
             num_bytes=0,
             max_bytes=costs.whole_bytes,
             link_size=link_size,
-            cpu_size=math.ceil(min(rounds * cpu_size, max(costs.quantized_work, 1.0) * total)),
+            cpu_size=math.ceil(min(budget, max(costs.quantized_work, 1.0) * total)),
             allows_quantized=allows_quantized and is_narrow and not self._declines_quantized,
             is_short=is_short and proven_bytes >= costs.whole_bytes,
             allows_whole=allows_whole and rounds == 1,
+            can_mix_whole=rounds * cpu_size >= total,
+            is_unstable=is_unstable,
         )
 
-    def _capacity(self, step_seconds: float) -> tuple[int, float]:
-        """Return how many rounds a slow exchange should last, and how many bytes the link carries in them."""
+    @property
+    def has_large_slice(self) -> bool:
+        """Whether the next exchange overlaps the computation, and could make the training unstable."""
+        return not self.is_fast and STABLE_SLICES * self.span.size > self.span.total
+
+    @property
+    def rounds_per_model(self) -> float:
+        """In how many rounds the recent slices would cover the model. 0 until there are enough of them."""
+        if len(self._mixed) < WINDOW:
+            return 0.0
+        (first, _), *later = self._mixed
+        return (later[-1][0] - first) * self._costs.total / sum(size for _, size in later)
+
+    @property
+    def least_seconds(self) -> float:
+        """How long the quantized model would take at the best bandwidth that the link has ever had."""
+        return self._costs.whole_bytes * self._costs.quantized_bytes / (self.link.best_bandwidth or math.inf)
+
+    def count_mixed(self, round: int) -> None:
+        """Record that `span` was mixed in this round. Call this before `advance`."""
+        self._mixed.append((round, self.span.size))
+        self.quantized_passes = (self.quantized_passes + self.span.size / self.span.total) * self.is_quantized
+
+    def _capacity(self, step_seconds: float, byte_seconds: float) -> tuple[int, float]:
+        """Return how many rounds a slow exchange should last, and how many bytes fit into them, if the host needs this time for each."""
         # Shorter exchanges would mostly measure the delays of the hosts.
         period, link = max(step_seconds, longest_wait(step_seconds)), self.link
-        trip = link.round_trip / period  # in rounds
+        trip = link.delay / period  # in rounds
         # The staleness limits the rounds, but not to less than half of ROUND_TRIPS.
         rounds = max(min(math.ceil(ROUND_TRIPS * trip), self._max_staleness), math.ceil(ROUND_TRIPS / 2 * trip), 1)
-        return rounds, ((rounds - SHORT_FRACTION) * period - link.round_trip) * link.bandwidth.per_second
+        rate = 1 / (1 / link.bandwidth.per_second + byte_seconds) if byte_seconds else link.bandwidth.per_second
+        return rounds, ((rounds - SHORT_FRACTION) * period - link.delay) * rate
 
     def is_valid(self, header: SliceHeader) -> bool:
         """Return whether a neighbour's header fits this peer's model."""
@@ -155,8 +201,9 @@ class SlicedEdge:
         self._link_size, self._needs_whole = own.link_size, lost == OUTLIER
         self._declines_quantized |= lost == CORRUPT and own.is_quantized
         link, cpu = max(own.link_size, remote.link_size), min(own.cpu_size, remote.cpu_size)
-        self.is_fast = (own.is_short or remote.is_short) and cpu >= total
-        fits_whole = own.allows_whole and remote.allows_whole and min(link, cpu) >= total
+        self.is_fast = (own.is_short or remote.is_short) and own.can_mix_whole and remote.can_mix_whole
+        self.is_unstable = own.is_unstable or remote.is_unstable
+        fits_whole = own.allows_whole and remote.allows_whole and min(link, cpu) >= total and not self.is_unstable
         if self.is_fast or self._needs_whole or fits_whole:
             self.span, self.is_quantized, self.is_growing = Span.whole(total), False, False
             return
@@ -167,11 +214,13 @@ class SlicedEdge:
         by_link, by_cpu = quantized if self.is_quantized else plain
         best_link, best_cpu = quantized if is_allowed else plain  # the CPU can be why the edge is not quantized
         self.cause = "link" if min(best_link, total / 2) <= best_cpu else "cpu" if own.cpu_size == cpu else "neighbor"
+        self.cause = "cpu" if self._is_host_bound and self.cause == "link" else self.cause
         self.is_growing &= by_link < min(by_cpu, total)
         continues = are_equal(own, remote) and 0 < own.stop - own.start < total
-        offset = self._offset if min(by_link, by_cpu) < total / 2 else 0
+        size = min(by_link, by_cpu, total / STABLE_SLICES if self.is_unstable else math.inf)
+        offset = self._offset if size < total / 2 else 0
         start = own.stop % total if continues else max(own.start, remote.start) or offset
-        self.span = self._slice(start, min(by_link, by_cpu))
+        self.span = self._slice(start, size)
 
     def _slice(self, start: int, size: float) -> Span:
         """Return the first of the equal slices, of at most this size, that cover the rest of the model."""

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from grapevine.gossip.core.algorithm import PeerState
 from grapevine.wire.compression import PIECE, pieces
+from grapevine.wire.devices import beside
 from grapevine_topology import RoundPlan
 
 #: A neighbour counts as gone after this many mixing steps without it.
@@ -37,7 +38,7 @@ class Clipping:
 
     def __init__(self, state: PeerState, num_faulty: int) -> None:
         self._x, self._wire, self._num_faulty = state.params, state.wire, num_faulty
-        self._scratch = torch.empty(2, min(PIECE, state.params.numel()))
+        self._scratch = state.params.new_empty(2, min(PIECE, state.params.numel()))
         self._edges: dict[int, _Edge] = {}
         self._step = 0
 
@@ -78,10 +79,11 @@ class Clipping:
         norms = []
         for start, stop in pieces(self._x.numel()):
             first, second = self._scratch[:, : stop - start]
-            mine = self._x[start:stop].cpu() if sent is None else self._piece(sent, start, first)
-            norms.append(float(torch.dist(mine, self._piece(received, start, second))))
-        return math.hypot(*norms)
+            mine = self._x[start:stop] if sent is None else self._piece(sent, start, first)
+            norms.append(torch.dist(mine, self._piece(received, start, second)))
+        return math.hypot(*torch.stack(norms).tolist())
 
     def _piece(self, payload: Tensor, start: int, out: Tensor) -> Tensor:
-        is_plain = self._wire.name.kind == "fp32"
-        return payload[start : start + len(out)] if is_plain else self._wire.decode_piece(payload, start, out)
+        if self._wire.name.kind == "fp32":
+            return beside(payload[start : start + len(out)], out)
+        return self._wire.decode_piece(payload, start, out)

@@ -23,21 +23,21 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-import torch
 from torch import Tensor
 
-from grapevine.gossip.core.algorithm import PeerState, blocks_beside
+from grapevine.gossip.core.algorithm import PeerState
 from grapevine.gossip.core.effects import Accumulated, ModelPair
 from grapevine.gossip.core.outliers import Outliers
-from grapevine.wire.compression import pieces
+from grapevine.gossip.core.spare_memory import edited_beside
+from grapevine.options.plan import MAX_DRIFT_ROUNDS
+from grapevine.wire.compression import piece_size, pieces
+from grapevine.wire.devices import beside
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 from grapevine_topology.stability import DECAY
 
 #: The gain of a slice or a late exchange is at most this value, divided by the rounds between two exchanges of an element on its edge.
 LATE_GAIN: Final = 0.5
-#: With more such rounds, the gain is 0, because m would decay before the next exchange.
-MAX_ROUNDS: Final = 1 / (1 - DECAY)
 #: m is freed when it has shrunk by this factor since the last exchange that has changed it.
 NEGLIGIBLE: Final = 1e-4
 
@@ -59,7 +59,7 @@ class _Pace:
 
 
 class DriftCorrection:
-    """The vector m of one peer, in host memory. It covers the parameters but not the buffers, because a variance must not overshoot."""
+    """The vector m of one peer, in `SpareMemory`. It covers the parameters but not the buffers, because a variance must not overshoot."""
 
     def __init__(self, state: PeerState, outliers: Outliers) -> None:
         self._state, self._outliers = state, outliers
@@ -82,7 +82,7 @@ class DriftCorrection:
         )
         if planned == 1 and not pace.was_late:
             return self._state.drift_gain
-        return min(self._state.drift_gain / planned, LATE_GAIN / rounds) if rounds <= MAX_ROUNDS else 0.0
+        return min(self._state.drift_gain / planned, LATE_GAIN / rounds) if rounds <= MAX_DRIFT_ROUNDS else 0.0
 
     def agree(self, pairs: Mapping[int, ModelPair]) -> None:
         """Choose the gains of completed exchanges. The distance to a peer that is far behind is no drift, so it does not count."""
@@ -101,9 +101,10 @@ class DriftCorrection:
         """Record that an exchange adds `weight * difference` to the elements from `start` on."""
         if self.follows(neighbor):
             if self._m is None:
-                self._m = torch.zeros(self._state.num_parameters)
-            part, self._left = self._m[start : start + len(difference)], 1.0
-            part.add_(difference[: len(part)], alpha=weight * self._gains[neighbor])
+                self._m = self._state.spare.zeros(self._state.num_parameters, self._state.params)
+            self._left = 1.0
+            with edited_beside(self._m[start : start + len(difference)], difference) as part:
+                part.add_(difference[: len(part)], alpha=weight * self._gains[neighbor])
 
     def reset(self) -> None:
         """Discard m, because the model has been replaced."""
@@ -117,10 +118,10 @@ class DriftCorrection:
             self._m = None
         if self._m is None:
             return
-        for start, stop in pieces(len(self._m)):
+        x = self._state.params
+        for start, stop in pieces(len(self._m), piece_size(x)):
             m = self._m[start:stop]
-            for x, beside in blocks_beside(self._state.params[start:stop], m):
-                x.add_(beside, alpha=shrinkage)
+            x[start:stop].add_(beside(m, x), alpha=shrinkage)
             m.mul_(shrinkage * DECAY)
 
     def _follow_rate(self, plan: RoundPlan, done: Accumulated) -> float:

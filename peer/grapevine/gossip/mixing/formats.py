@@ -10,6 +10,8 @@ Without `--wire-dtype`, fast edges use fp32, and slow ones are quantized (refere
 
 An exchange that completes in a later round (gossip/exchange/carrying.py) adds W_ij (x_j - x_i) of the models that were sent. An exchange
 of a slice (gossip/exchange/slices.py) changes only its elements.
+
+Payloads are in host memory. All arithmetic runs on the device of the model, one piece at a time.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from collections.abc import Collection, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -27,7 +30,8 @@ from grapevine.gossip.core.algorithm import PeerState, Update, mix_, mixing_weig
 from grapevine.gossip.core.effects import Accumulated, Exchange, Inbox, MixResult
 from grapevine.gossip.core.outliers import Outliers
 from grapevine.gossip.mixing.drift import DriftCorrection
-from grapevine.wire.compression import PIECE, pieces
+from grapevine.wire.compression import PIECE, inner_bounds, pieces
+from grapevine.wire.devices import Segments, beside
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 from grapevine_topology.schedule import make_plan
@@ -50,11 +54,21 @@ class Mixing(ABC):
 
     def __init__(self, state: PeerState, outliers: Outliers, drift: DriftCorrection | None = None) -> None:
         self._drift = drift
-        self._x = state.params if state.staging is None else state.staging
+        self._x = state.params
         self._wire = state.wire
         self._outliers = outliers
         self._whole = Span.whole(state.params.numel())
         self._num_params, self._bounds = state.num_parameters, state.tensor_bounds
+        self._scratch: Tensor | None = None
+
+    def scratch(self) -> Tensor:
+        """Return memory [3, n] on the model's device for the pieces of this format. The first call allocates it."""
+        if self._scratch is None:
+            self._scratch = self._x.new_empty(3, self._piece_size())
+        return self._scratch
+
+    def _piece_size(self) -> int:
+        return min(PIECE, len(self._x))
 
     def num_bytes(self, span: Span) -> int:
         """Return the size of a payload with these elements."""
@@ -92,14 +106,15 @@ class Mixing(ABC):
         A running variance may have shrunk since it was sent. So if a buffer has no negative element in any of the three models, it
         skips the changes that would give it one. These elements do not keep the mean.
         """
-        x, difference = self._x[start : start + len(sent)], theirs - sent
+        x = self._x[start : start + len(sent)]
+        sent, theirs = beside(sent, x), beside(theirs, x)
+        difference = theirs - sent
         if (first := max(self._num_params - start, 0)) < len(x):
-            inner = (bound - start for bound in self._bounds if first < bound - start < len(x))
-            is_negative = (x[first:].add(difference[first:], alpha=weight) < 0).numpy()
-            was_negative = (x[first:].minimum(sent[first:]).minimum(theirs[first:]) < 0).numpy()
-            for low, high in itertools.pairwise((first, *inner, len(x))):
-                if not was_negative[part := slice(low - first, high - first)].any():
-                    difference.numpy()[low:high][is_negative[part]] = 0.0
+            inner = inner_bounds(self._bounds, Span(start + first, start + len(x), len(self._x)))
+            tensors = Segments(np.array([start + first, *inner, start + len(x)]) - start - first, x)
+            lowest = x[first:].minimum(sent[first:]).minimum(theirs[first:])
+            is_signed = tensors.spread(tensors.largest(lowest.neg_().clamp_(min=0))) > 0
+            difference[first:].masked_fill_((x[first:].add(difference[first:], alpha=weight) < 0) & ~is_signed, 0.0)
         x.add_(difference, alpha=weight)
         if self._drift is not None:
             self._drift.add(j, start, difference, weight)
@@ -115,34 +130,17 @@ class Mixing(ABC):
         """Free the state of all other edges."""
 
 
-class MixingWrapper(Mixing):
-    """The base class of those that add something to another format, which keeps the state of the edges."""
-
-    def __init__(self, state: PeerState, outliers: Outliers, inner: Mixing) -> None:
-        super().__init__(state, outliers)
-        self._inner, self.has_few_bits = inner, inner.has_few_bits
-
-    def num_bytes(self, span: Span) -> int:
-        return self._inner.num_bytes(span)
-
-    def edges(self) -> Mapping[Any, Any]:
-        return self._inner.edges()
-
-    def restore_edges(self, edges: Mapping[Any, Any]) -> None:
-        self._inner.restore_edges(edges)
-
-    def retain_neighbors(self, peers: Collection[int]) -> None:
-        self._inner.retain_neighbors(peers)
-
-
 class PlainMixing(Mixing):
-    """Mixing with the format fp32. The peers send their models without encoding, and without a copy."""
+    """Mixing with the format fp32. A model on the host is sent without a copy."""
+
+    def __init__(self, state: PeerState, outliers: Outliers, drift: DriftCorrection | None = None) -> None:
+        super().__init__(state, outliers, drift)
+        self._on_host = self._x if self._x.is_cpu else torch.empty_like(self._x, device="cpu")
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
-        return {j: self._part(span) for j, span in spans.items()}
-
-    def _part(self, span: Span) -> Tensor:
-        return self._x if span.is_whole else self._x[span.start : span.stop]
+        for span in set() if self._x.is_cpu else set(spans.values()):
+            _part(self._on_host, span).copy_(_part(self._x, span))
+        return {j: _part(self._on_host, span) for j, span in spans.items()}
 
     def mix_(
         self,
@@ -155,7 +153,8 @@ class PlainMixing(Mixing):
         accepted, lost = {}, dict(inbox.lost)
         for j, theirs in sorted(inbox.vectors.items()):
             span = spans.get(j, self._whole)
-            if (why := self._outliers.refusal(j, late.get(j, self._part(span)), theirs, span=span)) is None:
+            sent = late.get(j, _part(self._x, span))
+            if (why := self._outliers.refusal(j, sent, theirs, span=span, like=self._x)) is None:
                 accepted[j] = span
             else:
                 lost[j] = why
@@ -171,14 +170,19 @@ class PlainMixing(Mixing):
         """Mix the exchanges that were on time. Where their slices overlap, all must see the values that this peer has sent."""
         for j, weight in zip(plan.neighbors, plan.weights, strict=True):
             if j in spans and self._drift is not None and self._drift.follows(j):
-                mine = self._part(spans[j])
+                mine = _part(self._x, spans[j])
                 for start, stop in pieces(len(mine)):
-                    self._drift.add(j, spans[j].start + start, vectors[j][start:stop] - mine[start:stop], weight)
+                    difference = beside(vectors[j][start:stop], mine) - mine[start:stop]
+                    self._drift.add(j, spans[j].start + start, difference, weight)
         bounds = sorted({bound for span in spans.values() for bound in (span.start, span.stop)})
         for start, stop in itertools.pairwise(bounds):
             covering = {j: span.start for j, span in spans.items() if span.start <= start < span.stop}
             if parts := {j: vectors[j][start - first : stop - first] for j, first in covering.items()}:
                 mix_(self._x[start:stop], *mixing_weights(plan, parts), parts)
+
+
+def _part(vector: Tensor, span: Span) -> Tensor:
+    return vector if span.is_whole else vector[span.start : span.stop]
 
 
 class RoundedMixing(Mixing):
@@ -188,7 +192,6 @@ class RoundedMixing(Mixing):
         super().__init__(state, outliers, drift)
         self._payload = self._wire.new_payload(self._x.numel())
         self._sent: dict[int, Tensor] = {}
-        self._scratch = torch.empty(2, min(PIECE, self._x.numel()))
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
         payloads = {span: self._encode(span) for span in set(spans.values())}
@@ -226,5 +229,5 @@ class RoundedMixing(Mixing):
     def _decoded(self, sent: Tensor, payload: Tensor, span: Span) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield the decoded pieces of (the own model, that of a neighbour). They are valid until the next two are requested."""
         for start, stop in pieces(span.size):
-            mine, theirs = self._scratch[0, : stop - start], self._scratch[1, : stop - start]
+            mine, theirs = self.scratch()[:2, : stop - start]
             yield self._wire.decode_piece(sent, start, mine), self._wire.decode_piece(payload, start, theirs)

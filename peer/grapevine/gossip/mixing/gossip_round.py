@@ -33,7 +33,6 @@ from grapevine.gossip.core.effects import (
     MixResult,
 )
 from grapevine.gossip.mixing.clipping import Clipping
-from grapevine.gossip.mixing.device_mixing import DeviceMixing
 from grapevine.gossip.mixing.drift import DriftCorrection
 from grapevine.gossip.mixing.formats import Mixing, PlainMixing, RoundedMixing
 from grapevine.gossip.mixing.gradient_mixing import GradientMixing
@@ -116,9 +115,7 @@ class GossipAlgorithm(Algorithm):
         self._gradient_mixing: GradientMixing | None = None
 
     def _wrapped(self, mixing: Mixing) -> Mixing:
-        """Add the copies from and to the device, and the second moments, if this peer needs them."""
-        if self.state.staging is not None:
-            mixing = DeviceMixing(self.state, self.outliers, mixing)
+        """Add the second moments, if this peer mixes them."""
         moments = self.state.second_moments
         return mixing if moments is None else MomentMixing(self.state, self.outliers, mixing, moments)
 

@@ -8,6 +8,10 @@
 a fraction p of the elements, where the true difference is only about p steps. So each block has the factor a = min(1, p), with p
 estimated as the mean square of q_j - q_i in steps. Each exchange brings r closer to the models, so a soon reaches 1.
 
+**Outer momentum.** The reference moves as far as the two models have moved since the last exchange of these elements. Each end adds a
+part of that move to its parameters, so the next move contains it again (outer_momentum.py). In each block, the repeated move is at most as
+long as the distance between the models. Otherwise a new edge would repeat the whole way from the initial model.
+
 **Origin.** A reference begins as the initial model, so an edge mixes from the start of a run. Later, a new edge needs a few passes.
 If the two peers have different initial models, the reference begins as zeros.
 
@@ -15,9 +19,10 @@ If the two peers have different initial models, the reference begins as zeros.
 reference. If the checksums differ, the ends mix nothing (reason `restarted`), and reset that span. If only one end has a new reference,
 they reset all of it. Every decision depends only on the two payloads, so both ends make the same one.
 
-A payload has a `_Header`, the span's small buffers in float32, and the code of each piece.
+A payload has a `_Header`, the span's small buffers in float32, and the `Code` of its blocks.
 
-Memory: 2 bytes per element for the origin, and for each of at most MAX_EDGES edges.
+The references are in host memory: 2 bytes per element for the origin, and for each of at most MAX_EDGES edges. The model's device does
+the arithmetic, in operations that round alike on all devices.
 """
 
 from __future__ import annotations
@@ -25,21 +30,21 @@ from __future__ import annotations
 import math
 import struct
 import zlib
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from grapevine.gossip.core.algorithm import PeerState, Update
 from grapevine.gossip.core.effects import Accumulated, Inbox
-from grapevine.gossip.core.outliers import CORRUPT, Outliers
+from grapevine.gossip.core.outliers import CORRUPT, Outliers, SumOfSquares
 from grapevine.gossip.mixing.drift import DriftCorrection
 from grapevine.gossip.mixing.formats import NOTHING, Mixing
-from grapevine.wire.compression import PIECE, pieces
-from grapevine.wire.quantizer import BLOCK, MAX_SCALE, Bytes, Floats, Quantizer, packings
+from grapevine.wire.compression import PIECE, piece_size, pieces
+from grapevine.wire.devices import beside
+from grapevine.wire.quantizer import BLOCK, MAX_SCALE, MIN_SCALE, Code, Piece, Quantizer, packings
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
@@ -51,6 +56,8 @@ WORK: Final = 3.5
 MAX_EDGES: Final = 16
 
 _LARGEST: Final = torch.finfo(torch.float16).max
+#: A block counts with at most this distance, whose square float32 can still sum.
+_FARTHEST: Final = 2.0**40
 _HEADER: Final = struct.Struct("<IIf?3x")
 
 
@@ -63,13 +70,15 @@ class _Header(NamedTuple):
     is_new: bool
 
 
-class _Piece(NamedTuple):
-    """A cache-sized part of a span: its places in a reference, their slice of its blocks, and its slice of the payload."""
+class _Comparison(NamedTuple):
+    """For each block [n]: the distance between the models, the shrinkage, and the largest part of the move that may be repeated.
 
-    places: range
-    num_blocks: int
-    used: slice
-    code: slice
+    The distance is NaN if a scale is invalid.
+    """
+
+    distance: Tensor
+    shrinkage: Tensor
+    repeated: Tensor
 
 
 @dataclass(slots=True)
@@ -79,25 +88,30 @@ class _Edge:
 
 
 class ReferenceMixing(Mixing):
-    """Mixing with quantized differences to one reference for each edge. An edge may have only one open exchange."""
+    """Mixing with quantized differences to one reference for each edge. An edge may have only one open exchange.
+
+    Attributes:
+        momentum: For each neighbour, the part of the reference's move that the next `mix_` adds to the parameters.
+    """
 
     has_few_bits = True
 
     def __init__(self, state: PeerState, outliers: Outliers, drift: DriftCorrection | None = None) -> None:
         super().__init__(state, outliers, drift)
-        self._quantizer, self._params = Quantizer(BITS), state.params
+        self.momentum: Mapping[int, float] = NOTHING
+        self._quantizer = Quantizer(BITS)
         self._quantized, self._exact = packings(self._bounds, state.num_parameters or state.size_on_wire)
         self._edges: dict[int, _Edge] = {}  # the least recently used one comes first
         self._sent: dict[int, Tensor] = {}
         self._origin = torch.zeros(self._quantized.size if self._x.numel() else 0, dtype=torch.float16)
-        self._scratch = np.empty((3, min(PIECE, len(self._origin)) // BLOCK, BLOCK), np.float32)
+        self._parameter_places = self._quantized.places(Span(0, self._num_params, len(self._x))).stop
         self.set_origin()
 
     def set_origin(self) -> None:
         """Let all references begin as the current model."""
-        for start, stop in pieces(len(self._origin)):
+        for start, stop in pieces(len(self._origin), piece_size(self._x)):
             for elements, places in self._quantized.runs(range(start, stop)):
-                self._origin[start:stop][places].copy_(self._params[elements].cpu().clamp(-_LARGEST, _LARGEST))
+                self._origin[start:stop][places].copy_(self._x[elements].cpu().clamp(-_LARGEST, _LARGEST))
         self._origin_checksum = zlib.crc32(self._origin.numpy().data)
         self._edges.clear()
 
@@ -112,26 +126,30 @@ class ReferenceMixing(Mixing):
     def retain_neighbors(self, peers: Collection[int]) -> None:
         self._edges = {j: edge for j, edge in self._edges.items() if j in peers}
 
+    def reserve(self) -> bool:
+        """Allocate the scratch memory. Return False if the device has no room for it."""
+        try:
+            self.scratch()
+        except torch.OutOfMemoryError:
+            return False
+        return True
+
+    def _piece_size(self) -> int:
+        return min(piece_size(self._x), -(-(len(self._x) + BLOCK * len(self._bounds)) // BLOCK) * BLOCK)
+
     def num_bytes(self, span: Span) -> int:
-        places = self._quantized.places(span)
-        num_blocks = -(-places.stop // BLOCK) - places.start // BLOCK
-        return int(self._buffers(span).stop) + num_blocks * self._quantizer.block_bytes
+        return self._code_start(span) + self._quantized.num_blocks(span) * self._quantizer.block_bytes
 
-    def _buffers(self, span: Span) -> slice:
-        """Return where a payload has the small buffers."""
-        return slice(_HEADER.size, _HEADER.size + 4 * len(self._exact.places(span)))
+    def _code_start(self, span: Span) -> int:
+        return _HEADER.size + 4 * len(self._exact.places(span))
 
-    def _pieces(self, span: Span) -> Iterator[_Piece]:
-        places, at = self._quantized.places(span), self._buffers(span).stop
-        for first in range(places.start // BLOCK * BLOCK, places.stop, PIECE):
-            start, stop = max(first, places.start), min(first + PIECE, places.stop)
-            num_blocks = -((first - stop) // BLOCK)
-            code = slice(at, at := at + num_blocks * self._quantizer.block_bytes)
-            yield _Piece(range(start, stop), num_blocks, slice(start - first, stop - first), code)
+    def _parts(self, payload: Tensor, span: Span) -> tuple[Tensor, Code]:
+        """Return the small buffers and the code of a payload, as views."""
+        at = self._code_start(span)
+        return payload[_HEADER.size : at].view(torch.float32), self._quantizer.code_in(payload[at:])
 
     def encode(self, spans: Mapping[int, Span]) -> dict[int, Tensor]:
-        with np.errstate(over="ignore", invalid="ignore"):
-            self._sent = {j: self._encode(self._edge(j), span) for j, span in spans.items()}
+        self._sent = {j: self._encode(self._edge(j), span) for j, span in spans.items()}
         return dict(self._sent)
 
     def _edge(self, j: int) -> _Edge:
@@ -141,26 +159,34 @@ class ReferenceMixing(Mixing):
         return edge
 
     def _encode(self, edge: _Edge, span: Span) -> Tensor:
-        x, payload = self._x.numpy(), np.empty(self.num_bytes(span), np.uint8)
-        buffers = payload[self._buffers(span)].view(np.float32)
-        for elements, places in self._exact.runs(self._exact.places(span)):
-            buffers[places] = x[elements]
-        checksum, squares = 0, float(np.einsum("i,i", buffers, buffers))
-        for piece in self._pieces(span):
-            blocks, reference = (
-                self._scratch[0, : piece.num_blocks],
+        x, scratch, payload = self._x, self.scratch(), torch.empty(self.num_bytes(span), dtype=torch.uint8)
+        (buffers, code), checksum, squares = self._parts(payload, span), 0, x.new_zeros(())
+        if len(buffers):
+            exact = torch.cat([x[elements] for elements, _ in self._exact.runs(self._exact.places(span))])
+            buffers.copy_(exact)
+            squares += exact.dot(exact)
+        for piece in self._quantized.pieces(span, scratch.shape[1]):
+            reference, blocks = (
                 edge.reference[piece.places.start : piece.places.stop],
+                scratch[0, : len(piece.blocks) * BLOCK],
             )
             checksum = zlib.crc32(reference.numpy().data, checksum)
-            blocks[0] = blocks[-1] = 0
-            values = blocks.ravel()[piece.used]
-            torch.from_numpy(values).copy_(reference)
+            if len(reference) < len(blocks):
+                blocks.zero_()
+            values = blocks[piece.used].copy_(self._staged(reference))
             for elements, places in self._quantized.runs(piece.places):
-                np.subtract(x[elements], values[places], out=values[places])
-                squares += float(np.einsum("i,i", x[elements], x[elements]))
-            self._quantizer.encode_(blocks, payload[piece.code])
-        _HEADER.pack_into(payload.data, 0, checksum, self._origin_checksum, math.sqrt(squares), edge.is_new)
-        return torch.from_numpy(payload)
+                own, difference = x[elements], values[places]
+                torch.sub(own, difference, out=difference)
+                squares += own.dot(own)
+            encoded = self._quantizer.encode_(blocks.view(-1, BLOCK))
+            for target, source in zip(code.part(piece.blocks), encoded, strict=True):
+                target.copy_(source)
+        _HEADER.pack_into(payload.numpy().data, 0, checksum, self._origin_checksum, math.sqrt(squares), edge.is_new)
+        return payload
+
+    def _staged(self, reference: Tensor) -> Tensor:
+        """Return a part of a reference on the model's device. A direct copy to float32 would convert it on the host."""
+        return reference if self._x.is_cpu else self.scratch()[2].view(torch.float16)[: len(reference)].copy_(reference)
 
     def mix_(
         self,
@@ -173,37 +199,31 @@ class ReferenceMixing(Mixing):
         lost, sent = dict(inbox.lost), {**self._sent, **late}
         weights = dict(zip(plan.neighbors, plan.weights, strict=True))
         for j, theirs in sorted(inbox.vectors.items()):
-            with np.errstate(invalid="ignore"):
-                why = self._mix_with(j, sent[j], theirs, weights.get(j, 0.0), spans.get(j, self._whole))
+            why = self._mix_with(j, sent[j], theirs, weights.get(j, 0.0), spans.get(j, self._whole))
             if why is not None:
                 lost[j] = why
         return Update(done, lost, len(inbox.vectors.keys() - lost.keys()), self._outliers.distance())
 
     def _mix_with(self, j: int, sent: Tensor, received: Tensor, weight: float, span: Span) -> str | None:
         """Move the model towards that of neighbour j, and update the reference. Return None, or why the model did not move."""
-        payloads = sent.numpy(), received.numpy()
-        own, remote = (_Header(*_HEADER.unpack_from(each.data)) for each in payloads)
+        own, remote = (_Header(*_HEADER.unpack_from(each.numpy().data)) for each in (sent, received))
         if (edge := self._edges.get(j)) is not None:  # it may have been freed since `encode`
             self._reconcile(edge, own, remote, span)
         if own.reference != remote.reference:
             return "restarted"
         if not (own.norm >= 0 and remote.norm >= 0):
             return CORRUPT
-        mine, theirs = (each[self._buffers(span)].view(np.float32) for each in payloads)
-        parts = [*self._pieces(span)]
-        compared = [self._compare(piece, payloads) for piece in parts]
-        squares = [*np.square(theirs.astype(np.float64) - mine).tolist(), *(each for _, each in compared)]
-        distance = math.sqrt(math.fsum(squares))
+        (my_buffers, mine), (their_buffers, theirs) = self._parts(sent, span), self._parts(received, span)
+        parts = [*self._quantized.pieces(span, self.scratch().shape[1])]
+        compared = [self._compare(*self._on_device(piece, mine, theirs)) for piece in parts]
+        squares = (their_buffers.double() - my_buffers).square_().tolist() if len(my_buffers) else []
+        distance = math.sqrt(math.fsum([*squares, _norm([each.distance for each in compared]) ** 2]))
         if why := self._outliers.refusal_of_slice(j, distance, min(own.norm, remote.norm), span):
             return why
         for elements, places in self._exact.runs(self._exact.places(span)):
-            self._add_difference_(
-                j, elements.start, torch.from_numpy(mine[places]), torch.from_numpy(theirs[places]), weight
-            )
-        for piece, (factors, _) in zip(parts[::-1], compared[::-1], strict=True):
-            if piece is not parts[-1]:  # whose levels are still in the scratch memory
-                self._unpack(piece, payloads)
-            self._apply_(j, piece, factors, weight, edge)
+            self._add_difference_(j, elements.start, my_buffers[places], their_buffers[places], weight)
+        for piece, blocks in zip(parts, compared, strict=True):
+            self._apply_(j, piece, self._on_device(piece, mine, theirs), blocks, weight)
         return None
 
     def _reconcile(self, edge: _Edge, own: _Header, remote: _Header, span: Span) -> None:
@@ -217,41 +237,60 @@ class ReferenceMixing(Mixing):
         part = slice(places.start, places.stop)
         edge.reference[part] = self._origin[part] if own.origin == remote.origin else 0.0
 
-    def _unpack(self, piece: _Piece, payloads: tuple[Bytes, Bytes]) -> Floats:
-        """Return the levels [2, blocks, BLOCK] of both ends, in the scratch memory."""
-        levels = self._scratch[:2, : piece.num_blocks]
-        for payload, out in zip(payloads, levels, strict=True):
-            self._quantizer.levels(payload[piece.code], out)
-        return levels
+    def _on_device(self, piece: Piece, *codes: Code) -> list[Code]:
+        return [Code(*(beside(each, self._x) for each in code.part(piece.blocks))) for code in codes]
 
-    def _compare(self, piece: _Piece, payloads: tuple[Bytes, Bytes]) -> tuple[Floats, float]:
-        """Return the scales of both ends with the shrinkage [3, blocks], and the models' squared distance, which is NaN if invalid."""
-        scales = np.array([self._quantizer.scales(each[piece.code]) for each in payloads], np.float64)
-        levels = self._unpack(piece, payloads)
-        # These are sums of small integers, so they are exact in any order.
-        norms, overlap = np.einsum("kij,kij->ki", levels, levels), np.einsum("ij,ij->i", *levels)
-        product = scales[0] * scales[1]
-        squares = (scales * scales * norms).sum(0) - 2 * product * overlap
-        noise = np.abs(product) * np.minimum(norms.sum(0), BLOCK)  # the zeros of a sparse block have none
-        shrinkage = np.divide(squares, noise, out=np.ones_like(noise), where=squares < noise)
-        shrinkage *= np.where(product < 0, shrinkage, 1.0)  # scales of opposite signs also clip different elements
-        total = float((shrinkage * squares).cumsum()[-1]) if np.abs(scales).max() <= MAX_SCALE else math.nan
-        return np.array([*scales, shrinkage], np.float32), total
+    def _compare(self, mine: Code, theirs: Code) -> _Comparison:
+        """Compare the blocks of the two ends. Swapping the ends does not change a bit of the result."""
+        scales = torch.stack([mine.scales, theirs.scales]).float()
+        unit = scales.abs().amax(0).clamp_(min=MIN_SCALE)
+        sums = self._quantizer.compare(mine, theirs)
+        scaled = scales.div_(unit) * sums[:2]  # relative to the larger scale, no square overflows
+        (own, remote), (own_sum, remote_sum, differences) = scales, sums
+        product = own * remote
+        squares = (own - remote).mul_(torch.sub(*scaled)).add_(product * differences).clamp_(min=0)
+        noise = (own_sum + remote_sum).clamp_(max=BLOCK).mul_(product.abs())  # the zeros of a sparse block have none
+        shrinkage = (squares / noise).nan_to_num_(1.0).clamp_(max=1)
+        shrinkage = shrinkage.where(
+            product >= 0, shrinkage.square()
+        )  # scales of opposite signs also clip different elements
+        moved = torch.add(*scaled.mul_(scales)).sub_(squares, alpha=0.5).clamp_(min=0).div_(2)  # |(q_i + q_j) / 2|^2
+        repeated = (squares.mul_(shrinkage) / moved).nan_to_num_(0.0).clamp_(max=1).sqrt_()
+        distance = squares.sqrt_().mul_(unit).clamp_(max=_FARTHEST).masked_fill_(unit > MAX_SCALE, math.nan)
+        return _Comparison(distance, shrinkage, repeated)
 
-    def _apply_(self, j: int, piece: _Piece, factors: Floats, weight: float, edge: _Edge | None) -> None:
-        """Update the model and the reference with the levels in the scratch memory."""
-        x, scratch = self._x.numpy(), self._scratch[:, : piece.num_blocks]
-        mine, theirs, change = (each.ravel()[piece.used] for each in scratch)
-        torch.from_numpy(scratch[:2]).mul_(torch.from_numpy(factors[:2, :, None]))
-        np.subtract(scratch[1], scratch[0], out=scratch[2])
-        torch.from_numpy(scratch[2]).mul_(torch.from_numpy(factors[2, :, None] * weight))
-        for elements, places in self._quantized.runs(piece.places):
-            np.add(x[elements], change[places], out=x[elements])
-            if self._drift is not None:
-                self._drift.add(j, elements.start, torch.from_numpy(change[places]))
-        if edge is not None:
-            mine += theirs
+    def _apply_(self, j: int, piece: Piece, codes: list[Code], blocks: _Comparison, weight: float) -> None:
+        """Update a piece of the model and of the reference."""
+        scratch = self.scratch()[:, : len(piece.blocks) * BLOCK]
+        (mine, theirs, change), used = scratch.unflatten(1, (-1, BLOCK)), scratch[:, piece.used]
+        self._quantizer.decode(codes[0], mine)
+        self._quantizer.decode(codes[1], theirs)
+        torch.sub(theirs, mine, out=change).mul_((blocks.shrinkage * weight).unsqueeze(1))
+        runs, changes = [*self._quantized.runs(piece.places)], used[2]
+        if self._drift is not None:
+            for elements, places in runs:
+                self._drift.add(j, elements.start, changes[places])
+        mine += theirs  # twice the move
+        if (momentum := self.momentum.get(j)) and j not in self._outliers.exempt:  # catching up is no progress
+            first_place = piece.places.start - piece.used.start
+            blocks.repeated[
+                max(-((first_place - self._parameter_places) // BLOCK), 0) :
+            ].zero_()  # a variance must not overshoot
+            change.addcmul_(mine, blocks.repeated.unsqueeze(1), value=momentum / 2)
+        for elements, places in runs:
+            self._x[elements].add_(changes[places])
+        if (edge := self._edges.get(j)) is not None:
             reference = edge.reference[piece.places.start : piece.places.stop]
+            staged = self._staged(reference)
             # Halving is exact, so a fused multiply-add gives the same bits.
-            updated = torch.from_numpy(theirs).copy_(reference).add_(torch.from_numpy(mine), alpha=0.5)
-            reference.copy_(updated.clamp_(-_LARGEST, _LARGEST))
+            staged.copy_(used[1].copy_(staged).add_(used[0], alpha=0.5).clamp_(-_LARGEST, _LARGEST))
+            if staged is not reference:
+                reference.copy_(staged)
+
+
+def _norm(parts: list[Tensor]) -> float:
+    """Return the norm of the concatenated parts. Its bits depend neither on the device nor on the sizes of the parts."""
+    total = SumOfSquares()
+    for piece in torch.cat(parts).split(PIECE) if parts else ():
+        total.add(piece)
+    return total.root()

@@ -17,7 +17,7 @@ If the stamps differ, or a payload is invalid, the peers mix nothing and drop th
 then reset the replicas to zeros and the stamp to 0. All payloads have the same size, so this reset needs no further messages and costs one
 round.
 
-Memory: two vectors [d] and a payload for each edge, and the initial vector [d].
+Memory: two vectors [d] and a payload for each edge, and the initial vector [d]. Only the replicas can be on an accelerator.
 """
 
 from __future__ import annotations
@@ -33,9 +33,11 @@ from torch import Tensor
 from grapevine.gossip.core.algorithm import PeerState, Update
 from grapevine.gossip.core.effects import Accumulated, Inbox
 from grapevine.gossip.core.outliers import CORRUPT, Outliers
+from grapevine.gossip.core.spare_memory import edited_beside
 from grapevine.gossip.mixing.drift import DriftCorrection
 from grapevine.gossip.mixing.formats import NOTHING, Mixing
-from grapevine.wire.compression import PIECE, WireFormat, pieces
+from grapevine.wire.compression import WireFormat, pieces
+from grapevine.wire.devices import beside
 from grapevine.wire.slice_header import Span
 from grapevine_topology import RoundPlan
 
@@ -65,12 +67,11 @@ class ReplicaMixing(Mixing):
 
     def __init__(self, state: PeerState, outliers: Outliers, drift: DriftCorrection | None = None) -> None:
         super().__init__(state, outliers, drift)
-        self._gamma = state.consensus_step
+        self._gamma, self._spare = state.consensus_step, state.spare
         self._start = state.params.to("cpu", copy=True)
         digest = hashlib.blake2b(self._start.numpy().data, digest_size=STAMP_BYTES).digest()
         self._first_stamp = int.from_bytes(digest, "little") | 1 << 63  # greater than all stamps after a reset
         self._edges: dict[int, _Edge] = {}
-        self._scratch = torch.empty(min(PIECE, state.params.numel()))
 
     def num_bytes(self, span: Span) -> int:
         return STAMP_BYTES + self._format(span).num_bytes(span.size)
@@ -124,7 +125,7 @@ class ReplicaMixing(Mixing):
             self._outliers.forget(j)  # after a reset, the replicas differ by more than before
         elif why is None:
             for start, stop in pieces(span.size):
-                difference = torch.sub(other[start:stop], mine[start:stop], out=self._scratch[: stop - start])
+                difference = beside(other[start:stop], x) - beside(mine[start:stop], x)
                 x[start:stop].add_(difference, alpha=weight)
                 if self._drift is not None:
                     self._drift.add(j, span.start + start, difference, weight)
@@ -135,10 +136,11 @@ class ReplicaMixing(Mixing):
     ) -> Iterator[tuple[Tensor, Tensor]]:
         """Add both payloads to these parts of the two replicas, piece by piece. Yield each new pair of pieces."""
         for start, stop in pieces(mine.numel()):
-            scratch, pair = self._scratch[: stop - start], (mine[start:stop], other[start:stop])
-            for replica, payload in zip(pair, (edge.payload, theirs), strict=True):
-                replica.add_(wire.decode_piece(payload[STAMP_BYTES:], start, scratch))
-            yield pair
+            scratch = self.scratch()[0, : stop - start]
+            with edited_beside(mine[start:stop], scratch) as own, edited_beside(other[start:stop], scratch) as remote:
+                own.add_(wire.decode_piece(edge.payload[STAMP_BYTES:], start, scratch))
+                remote.add_(wire.decode_piece(theirs[STAMP_BYTES:], start, scratch))
+            yield own, remote
         edge.stamp = (edge.stamp + 1) % (1 << 64)
 
     def edges(self) -> Mapping[Any, Any]:
@@ -160,7 +162,8 @@ class ReplicaMixing(Mixing):
     def _new_edge(self) -> _Edge:
         # A slice can need a scale for each bound that the blocks of the whole model happen to share.
         payload = torch.empty(self.num_bytes(self._whole) + 4 * len(self._bounds), dtype=torch.uint8)
-        return _Edge(self._start.clone(), self._start.clone(), payload, self._first_stamp)
+        own, remote = (self._spare.zeros(len(self._x), self._x).copy_(self._start) for _ in range(2))
+        return _Edge(own, remote, payload, self._first_stamp)
 
 
 def _bytes(stamp: int) -> Tensor:

@@ -19,22 +19,27 @@ from grapevine.gossip.core.effects import (
     Inbox,
     Mix,
     MixResult,
+    ModelPair,
     Seconds,
     StartTrainer,
 )
 from grapevine.gossip.core.link_model import WINDOW, Rate, short_seconds
 from grapevine.gossip.core.outliers import CORRUPT
+from grapevine.gossip.exchange.instability import Instability
 from grapevine.gossip.exchange.slices import PayloadCosts, SlicedEdge, are_equal
+from grapevine.gossip.mixing import outer_momentum
 from grapevine.gossip.mixing.drift import DriftCorrection
 from grapevine.gossip.mixing.formats import Mixing, agreed_plan
 from grapevine.gossip.mixing.references import WORK, ReferenceMixing
-from grapevine.options.methods import MixingOptions
-from grapevine.wire.slice_header import Span
+from grapevine.options.methods import DecentralizedSGD
+from grapevine.wire.slice_header import SliceHeader, Span
 from grapevine_topology import RoundPlan
 
 NO_WORK: Final = Accumulated(zeros(0), 0, 0, 0.0, (), "")
 #: Mixing may take as long as a short exchange. Quantized slices get this multiple of it if they are mixed during the computation.
 OVERLAPPED_BUDGET: Final = 3.0
+#: Encoding and mixing together take at most about this multiple of the mixing alone (bench/mixing_costs.py).
+WITH_ENCODING: Final = 1.8
 
 
 class SliceMixing:
@@ -57,7 +62,12 @@ class SliceMixing:
         wrap: Callable[[Mixing], Mixing],
         drift: DriftCorrection | None = None,
     ) -> None:
-        self._state, self._references, self._drift = state, references, drift
+        assert isinstance(state.options, DecentralizedSGD)
+        self._state, self._options, self._references, self._drift = state, state.options, references, drift
+        self._instability = Instability(
+            state.params, [each for each in state.tensor_bounds if each <= state.num_parameters]
+        )
+        self._momentum: dict[int, float] = {}  # of each edge's last exchange
         self._formats = {False: mixing} if references is None else {False: mixing, True: wrap(references)}
         whole = Span.whole(state.size_on_wire)
         whole_bytes = mixing.num_bytes(whole)
@@ -79,6 +89,9 @@ class SliceMixing:
         check_symmetric(plan)
         if self._drift is not None:
             self._drift.begin_round(plan)
+        self._instability.begin_round(
+            has_large_slices=self._has_model and any(each.has_large_slice for each in self._edges.values())
+        )
         self._early = Update(NO_WORK)
         choices, last = self._state.plan, self._last
         due = last.waiting.union(j for j in plan.neighbors if choices.mix_gradients or not self._edge(j).is_fast)
@@ -130,29 +143,14 @@ class SliceMixing:
 
     def _edge(self, neighbor: int) -> SlicedEdge:
         if neighbor not in self._edges:
-            options = self._state.options
-            assert isinstance(options, MixingOptions)
-            self._edges[neighbor] = SlicedEdge(self._costs, (self._state.peer, neighbor), options.max_staleness)
+            self._edges[neighbor] = SlicedEdge(self._costs, (self._state.peer, neighbor), self._options.max_staleness)
         return self._edges[neighbor]
 
     def _exchange(self, plan: RoundPlan, peers: frozenset[int]) -> Mix:
         """Return the effect that sends its next slice to each of these peers whose edge is free."""
         edges = {j: self._edge(j) for j in sorted(peers - self._last.busy)}
         step = median_high(self._steps or [0.0])
-        # Smaller slices would not lower the fixed cost of a mixing.
-        cpu_seconds = max(short_seconds(step) / max(len(plan.neighbors), 1), 2 * self._shortest_mixing)
-        headers = {
-            j: edge.header(
-                step,
-                cpu_seconds * self._cpu.per_second,
-                allows_quantized=self._references is not None and self._references.can_add(j),
-                allows_whole=self._drift is not None and len(plan.neighbors) == 1,
-                lead=step if self._state.plan.mix_gradients else 0.0,
-            )
-            for j, edge in edges.items()
-        }
-        if (drift := self._drift) is not None:
-            headers = {j: each._replace(drift_gain=drift.proposal(j, edges[j].span)) for j, each in headers.items()}
+        headers = {j: self._header(plan, j, step) for j in edges}
         send = {j: torch.empty(0) for j in edges}
         for is_quantized, mixing in self._formats.items():
             spans = {j: edge.span for j, edge in edges.items() if edge.is_quantized == is_quantized}
@@ -163,7 +161,33 @@ class SliceMixing:
         # An element of a sliced edge is mixed only once in many rounds, so it gets the weights of these rounds.
         weights |= {j: weights[j] * (edges[j].span.total / edges[j].span.size) for j in weights.keys() & edges.keys()}
         slow = frozenset(j for j, edge in edges.items() if not edge.is_fast)
-        return Mix(send, weights, headers=headers, overlapped=slow)
+        is_patient = any(edge.is_fast and edge.is_unstable for edge in edges.values())
+        return Mix(send, weights, headers=headers, overlapped=slow, extra_seconds=is_patient * step)
+
+    def _header(self, plan: RoundPlan, j: int, step: float) -> SliceHeader:
+        """Return the header of the next exchange with a neighbour, without `num_bytes`. A step takes this many seconds."""
+        state, edge, references = self._state, self._edges[j], self._references
+        degree = max(len(plan.neighbors), 1)
+        work = degree * WITH_ENCODING * (WORK if edge.is_quantized else 1.0)
+        # Smaller slices would not lower the fixed cost of a mixing.
+        cpu_seconds = max(short_seconds(step) / degree, 2 * self._shortest_mixing)
+        header = edge.header(
+            step,
+            cpu_seconds * self._cpu.per_second,
+            allows_quantized=references is not None and references.can_add(j),
+            allows_whole=self._drift is not None and len(plan.neighbors) == 1,
+            lead=step if state.plan.mix_gradients else 0.0,
+            free_core_seconds=work / self._cpu.per_second
+            if state.has_free_core and state.plan.mix_during_computation
+            else None,
+            is_unstable=self._instability.has_alarm,
+        )
+        if header.allows_quantized and references is not None and not references.reserve():
+            header = header._replace(allows_quantized=False)
+        if state.plan.outer_momentum:
+            momentum = outer_momentum.proposal(edge, self._options.outer_momentum, state.num_peers, state.local_steps)
+            header = header._replace(outer_momentum=momentum)
+        return header if self._drift is None else header._replace(drift_gain=self._drift.proposal(j, edge.span))
 
     # receiving
 
@@ -178,6 +202,8 @@ class SliceMixing:
             work = sum(span.size * (WORK if self._edges[j].is_quantized else 1.0) for j, span in spans.items())
             self._cpu.observe(work, seconds.calculating)
             self._shortest_mixing = min(self._shortest_mixing, seconds.calculating)
+            for j in spans.keys() - update.lost.keys():
+                self._edges[j].count_mixed(plan.round)
         for j, pair in answer.pairs.items():
             edge = self._edges[j]
             if pair.own is not None and pair.remote is not None and edge.is_valid(pair.remote):
@@ -210,6 +236,10 @@ class SliceMixing:
         update, plan, pairs = Update(done), agreed_plan(plan, answer), answer.pairs
         if self._drift is not None:
             self._drift.agree({j: pairs[j] for j in spans})
+        if self._references is not None:
+            self._momentum |= {j: _agreed_momentum(pairs[j]) for j in spans}
+            degree = max(len(self._current_edges()), 1)
+            self._references.momentum = {j: self._momentum[j] / degree for j in spans}
         with lazy_buffers(self._state):  # also after the step, because the other end may mix before its own
             for is_quantized, mixing in self._formats.items():  # fp32 first, because it needs the model as it was sent
                 if chosen := {j: span for j, span in spans.items() if self._edges[j].is_quantized == is_quantized}:
@@ -218,14 +248,26 @@ class SliceMixing:
                     update = update.merged(mixing.mix_(plan, inbox, done, late, chosen))
         return update
 
+    def _current_edges(self) -> list[int]:
+        return [j for j in self._edges if self._neighbors is None or j in self._neighbors]
+
     def _bottleneck(self) -> Bottleneck | None:
         """Return the edge with the smallest slices, or None if all edges exchange whole models."""
-        current = (j for j in self._edges if self._neighbors is None or j in self._neighbors)
-        measured = (j for j in current if not self._edges[j].is_growing)
+        measured = (j for j in self._current_edges() if not self._edges[j].is_growing)
         size, j = min(((self._edges[j].span.size, j) for j in measured), default=(self._costs.total, -1))
-        return None if size == self._costs.total else Bottleneck(j, self._costs.total / size, self._edges[j].cause)
+        if size == self._costs.total:
+            return None
+        edge = self._edges[j]
+        return Bottleneck(j, self._costs.total / size, edge.cause, edge.rounds_per_model, self._momentum.get(j, 0.0))
 
     def retain_neighbors(self, peers: Collection[int]) -> None:
         self._neighbors = peers
         if self._references is not None:
             self._references.retain_neighbors(peers)
+
+
+def _agreed_momentum(pair: ModelPair) -> float:
+    """Return the smaller of the two proposals, or 0 if the neighbour's is invalid."""
+    assert pair.own is not None
+    assert pair.remote is not None
+    return min(pair.own.outer_momentum, pair.remote.outer_momentum) if pair.remote.outer_momentum > 0 else 0.0

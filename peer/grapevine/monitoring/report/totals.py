@@ -154,7 +154,7 @@ class Totals:
         """Return the edge of this peer that needs the most rounds for a model, or None if all get whole models on time."""
         edges = {j: SlowEdge(peer, j, 1.0 + median_low(recent), "late") for j, recent in self._late.items()}
         if (sliced := self.bottleneck) is not None:
-            rounds = sliced.exchanges * max(median_low(self._late.get(sliced.neighbor, [0])), 1)
+            rounds = sliced.rounds or sliced.exchanges * max(median_low(self._late.get(sliced.neighbor, [0])), 1)
             edges[sliced.neighbor] = SlowEdge(peer, sliced.neighbor, rounds, sliced.cause)
         edge = max((each for each in edges.values() if each.rounds > 1), key=lambda each: each.rounds, default=None)
         if edge is None or edge.cause not in ("link", "late"):

@@ -225,6 +225,7 @@ class LocalGradientWorker:
         seed: int = 0,
         position: int = 0,
         *,
+        release_spare: Callable[[], bool] = lambda: False,
         make_room: Callable[[], bool] = lambda: False,
         is_second_gradient: Callable[[], bool] = lambda: False,
     ) -> Chunk:
@@ -233,7 +234,8 @@ class LocalGradientWorker:
         Args:
             seed: The seed for the task's random numbers.
             position: The number of samples that the peer consumed before these.
-            make_room: Frees memory on the device, and returns whether it has.
+            release_spare: Frees the device memory that costs the least, before anything else is tried. It returns whether it has.
+            make_room: Likewise, but at the cost of much speed.
             is_second_gradient: Returns whether a pass that runs out of memory should raise NoRoomForSecondGradient.
         """
         may_make_room = True
@@ -251,6 +253,8 @@ class LocalGradientWorker:
                 if not is_out_of_memory(error) or (size == 1 and not may_make_room):
                     raise
             # This follows the handler, whose traceback keeps the activations alive.
+            if release_spare():
+                continue
             if is_second_gradient():
                 self.free_gradient()
                 raise NoRoomForSecondGradient

@@ -28,6 +28,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from torch import Tensor
@@ -156,6 +157,7 @@ class Trainer:
         planner: By default, each chunk is one pass.
         num_threads: How many cores the thread's operators use.
         make_room: Moves the optimizer to the host after a pass has run out of memory, and returns whether it has.
+        release_spare: Likewise for the algorithm's `SpareMemory`.
     """
 
     def __init__(
@@ -170,10 +172,11 @@ class Trainer:
         planner: PassPlanner | None = None,
         num_threads: int = 1,
         make_room: Callable[[], bool] = lambda: False,
+        release_spare: Callable[[], bool] = lambda: False,
     ) -> None:
         self._planner = planner or PassPlanner()
         self._pass_chunks = self._planner.chunks
-        self._gradient_worker, self._move_optimizer = gradient_worker, make_room
+        self._gradient_worker, self._move_optimizer, self._release_spare = gradient_worker, make_room, release_spare
         self._stream = stream
         self._accumulator = accumulator
         self._slowness = slowness
@@ -448,12 +451,15 @@ class Trainer:
         if not isinstance(worker, LocalGradientWorker):
             return worker.compute(indices, seed, position)
         return worker.compute(
-            indices, seed, position, make_room=self._make_room, is_second_gradient=lambda: accumulator.could_save_vector
+            *(indices, seed, position),
+            release_spare=partial(self._with_model, self._release_spare),
+            make_room=partial(self._with_model, self._move_optimizer),
+            is_second_gradient=lambda: accumulator.could_save_vector,
         )
 
-    def _make_room(self) -> bool:
+    def _with_model(self, free_memory: Callable[[], bool]) -> bool:
         with self._step_lock, self._model_lock:
-            return self._move_optimizer()
+            return free_memory()
 
     def _finish(self, work: _Work, chunk: Chunk, seconds: float) -> ChunkEvent | None:
         with self._condition:

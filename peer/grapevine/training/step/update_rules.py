@@ -138,9 +138,12 @@ class _TorchRule(UpdateRule, ABC):
         view = self._view
         starts = {id(param): view.slices[name].start for name, param in view.parameters.items()} | {id(self._whole): 0}
         for group in self._optimizer.param_groups:
-            for param in group["params"]:
-                if (state := self._optimizer.state.get(param)) and state["step"] and id(param) in starts:
-                    start, correction = starts[id(param)], 1 - float(group["betas"][1]) ** float(state["step"])
+            states = {each: state for each in group["params"] if (state := self._optimizer.state.get(each))}
+            # A fused optimizer counts on the device, and each read of a count would synchronize.
+            counts = torch.stack([each["step"] for each in states.values()]).tolist() if states else []
+            for (param, state), count in zip(states.items(), counts, strict=True):
+                if count and id(param) in starts:
+                    start, correction = starts[id(param)], 1 - float(group["betas"][1]) ** count
                     yield SecondMoment(start, start + param.numel(), state["exp_avg_sq"].view(-1), correction)
 
     def state_dict(self) -> dict[str, Any]:

@@ -177,6 +177,7 @@ class GossipPeer(ScriptPeer, Peer):
             second_moments=None if moments is None else moments.second_moments,
             moment_part=None if moments is None else moments.part,
         )
+        state.has_free_core = model.footprint.device != "cpu"
         algorithm = make_algorithm(config, state)
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
