@@ -115,6 +115,13 @@ def check_the_result_is_that_of_the_cpu() -> None:
         assert (result - expected).norm() < 2e-2 * expected.norm(), options
 
 
+def check_a_gradient_that_no_edge_carries_stays_on_the_device() -> None:
+    pair = Pair(str(DEVICE), 40.0, wire_dtype="fp32", mix_gradients=True)
+    pair.train(3)
+    counts = pair.train(1)
+    assert counts["to_host_bytes"] + counts["to_device_bytes"] < 0.2 * pair.models[0].nbytes, counts
+
+
 def check_only_slices_are_copied_and_no_mixing_waits_for_a_pass() -> None:
     pair = Pair(str(DEVICE), 40.0, wire_dtype="fp32")
     pair.train(3)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest import TestCase
+from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -15,12 +16,15 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import Subset, TensorDataset
 
+from grapevine.compare.baseline import train_alone
 from grapevine.launch.slots.start import local_slot
 from grapevine.options.config import validated
+from grapevine.tasks.launch.single_machine import SingleMachine
 from grapevine.tasks.unused_device import warn_about_unused_device
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.host_calls import accepting_host_inputs
+from grapevine.training.model import flat
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.replica import Replica
 from grapevine.training.moving import moved, tensors_of
@@ -160,6 +164,33 @@ def check_parameters_are_aligned_without_more_memory() -> None:
     model.load(vector := torch.arange(float(model.layout.dim)))
     assert fake.counts["to_device"] == before + 3  # the odd bias, and the parts before and after it
     assert torch.equal(torch.cat([param.flatten() for param in module.parameters()]).cpu(), vector)
+
+
+def check_a_load_from_the_host_synchronizes_once_per_piece() -> None:
+    module = nn.Sequential(*(nn.Conv2d(3, 3, 3) for _ in range(8))).to(DEVICE, memory_format=torch.channels_last)  # type: ignore[call-overload]
+    model = FlatModel(module, keeps_masters=False)
+    for piece, syncs in ((flat.PIECE, 1), (model.layout.dim // 2, 2)):
+        expected, before = torch.randn(model.layout.dim), fake.counts["syncs"]
+        with patch.object(flat, "PIECE", piece):
+            model.load(vector := expected.pin_memory())
+        vector.zero_()
+        assert fake.counts["syncs"] == before + syncs
+        assert torch.equal(model.vector.cpu(), expected)
+
+
+def check_the_baseline_steps_on_the_device() -> None:
+    options = {
+        "task": "tests.daemon.tasks:Linear",
+        "optimizer": "adam",
+        "algorithm": "shared-batch",
+        "peers": 1,
+        "max_rounds": 3,
+    }
+    cpu, config = (validated({**options, "device": each}) for each in ("cpu", DEVICE.type))
+    for is_timed in (False, True):
+        assert SingleMachine(config, is_timed=is_timed).params.device == DEVICE
+    losses = [train_alone(each, simulated=False)["curve"][-1]["loss"] for each in (cpu, config)]
+    torch.testing.assert_close(losses[0], losses[1], rtol=1e-3, atol=0)
 
 
 def check_only_the_default_device_causes_a_warning() -> None:

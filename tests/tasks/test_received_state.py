@@ -25,6 +25,19 @@ def test_only_a_model_of_the_former_size_gets_offsets(size: int, migrated: int) 
     assert len(TaskSnapshots._with_offsets(Mock(_parts=Mock(replica=replica)), snapshot).model) == migrated
 
 
+@pytest.mark.parametrize("written", [(), ("bias",)])
+def test_an_offset_that_the_model_no_longer_has_is_added_to_its_parameter(written: tuple[str, ...]) -> None:
+    replica = Replica(Linear())
+    replica.written = written
+    saved = torch.tensor([1.0] * 7 + [2.0] * 6 + [4.0])
+    expected = torch.tensor([3.0] * 6 + ([1.0, 4.0] if written else [5.0]))
+    state = {"written": ["weight", "bias"]}
+    snapshot = Snapshot({}, "", 0, 0, 0, 0.0, 0, saved, {}, {}, {"velocity": saved}, {1: saved}, state)
+    found = TaskSnapshots._with_offsets(Mock(_parts=Mock(replica=replica, algorithm=Mock(velocity=expected))), snapshot)
+    assert found.model.tolist() == found.algorithm["velocity"].tolist() == expected.tolist()
+    assert not found.edges
+
+
 @pytest.mark.parametrize(("tree", "is_valid"), [({"integers": {}}, True), ({"integers": 1}, False), ([], False)])
 async def test_a_malformed_final_state_is_refused(tree: Any, is_valid: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     donor = Mock(ask_script=AsyncMock(return_value=pack_tree(tree).numpy().tobytes()))

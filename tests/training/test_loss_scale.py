@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 
 from grapevine.channel.gradient_worker import CheckSplit
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.loss_scale import GROWTH_PASSES, INITIAL_SCALE, LossScale
+from grapevine.training.loss_scale import GROWTH_PASSES, INITIAL_SCALE, SEARCH_PASSES, LossScale
 from grapevine.training.model.replica import Replica
 from grapevine.training.task import Batch, Task, build_model
 
@@ -79,6 +79,16 @@ def test_the_split_check_sees_through_underflow_and_overflow(factor: float) -> N
 
     assert not worker_of(Half(factor)).check_split(CheckSplit(32, 16)).warning
     assert "not a mean" in worker_of(Summed(factor)).check_split(CheckSplit(32, 16)).cause
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("before", "num_passes"), [(None, 5), (torch.bfloat16, SEARCH_PASSES)])
+def test_float16_that_starts_later_is_scaled(before: torch.dtype | None, num_passes: int) -> None:
+    worker = worker_of(task := Half(1e-7, before))
+    for _ in range(num_passes):
+        worker.compute(ALL)
+    task.dtype = torch.float16
+    assert torch.equal(worker.compute(ALL).gradient, worker_of(Half(1e-7)).compute(ALL).gradient)
 
 
 @pytest.mark.slow

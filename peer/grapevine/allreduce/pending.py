@@ -45,6 +45,10 @@ class AccumulatedGradients:
         self._weights = [0.0] * len(sizes)
         self._present = [False] * len(sizes)
 
+    @property
+    def is_empty(self) -> bool:
+        return not any(self._weights)
+
     def add(self, slot: int, values: Tensor, weight: float, *, is_present: bool) -> None:
         """Add values to the mean of a slot."""
         if self._weights[slot]:

@@ -57,7 +57,7 @@ def train_alone(config: Config, *, simulated: bool) -> dict[str, Any]:
         torch.set_num_threads(1)  # like a peer
     started = time.monotonic()
     try:
-        machine = SingleMachine(config, on_cpu=simulated)
+        machine = SingleMachine(config, on_cpu=simulated, is_timed=True)
     except BAD_INPUT as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
     evaluator = machine.evaluator
@@ -73,7 +73,9 @@ def train_alone(config: Config, *, simulated: bool) -> dict[str, Any]:
             reached = time_at_loss(curve[-2] if simulated and steps else None, curve[-1], config.target_loss)
             break
     last, reason = curve[-1], failure or ("limit reached" if reached is None else "target loss reached")
-    run = Run(config, failure, reached, last.seconds, 0.0, reason, curve, summaries=[], models={0: machine.params})
+    run = Run(
+        config, failure, reached, last.seconds, 0.0, reason, curve, summaries=[], models={0: machine.params.cpu()}
+    )
     report = make_report(run, evaluator) | {"rounds": last.rounds, "samples": last.samples, "idle_fraction": 0.0}
     report["epochs"] = machine.length.epochs(last.samples)
     return report | ({"simulation": {"seconds": time.monotonic() - started}} if simulated else {})

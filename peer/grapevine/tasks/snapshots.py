@@ -10,7 +10,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
 from grapevine.daemon.snapshots import Snapshots, T, fits
@@ -56,24 +55,19 @@ class TaskSnapshots(Snapshots):
         await super().restore(self._with_offsets(snapshot))
 
     def _with_offsets(self, snapshot: Snapshot) -> Snapshot:
-        """Migrate a snapshot of format 1, whose vectors have no offsets for the parameters that the forward pass writes to."""
-        if not self._parts.replica.written or snapshot.task_state:
+        """Migrate a snapshot of an earlier release, whose vectors have offsets for other parameters. Format 1 has none."""
+        layout, written = self._parts.replica.model.layout, snapshot.task_state.get("written", [])
+        names = [*layout.parameter_slices()]
+        if written == [*layout.written] or not (isinstance(written, list) and all(each in names for each in written)):
             return snapshot
-        model = self._parts.replica.model
-        dim = model.layout.dim
-        params = torch.empty(dim, dtype=torch.float32, device="meta")
-        size = dim - sum(offset.numel() for _, offset in model.layout.offsets(params))
-        if not fits(snapshot.model, params[:size]):
-            return snapshot  # padding would hide that it has another model
+        former = layout.with_offsets(written)
+        if not fits(snapshot.model, torch.empty(former.dim, dtype=torch.float32, device="meta")):
+            return snapshot  # it has another model
 
-        def padded(name: str, saved: Any) -> Any:
+        def migrated(name: str, saved: Any) -> Any:
             live = getattr(self._parts.algorithm, name, None)
-            is_short = (
-                isinstance(saved, Tensor)
-                and isinstance(live, Tensor)
-                and (saved.shape, live.shape) == ((size,), (dim,))
-            )
-            return pad(saved, (0, dim - size)) if is_short else saved
+            is_vector = isinstance(live, Tensor) and live.shape == (layout.dim,) and fits(saved, snapshot.model)
+            return layout.converted(saved, former) if is_vector else saved
 
-        algorithm = {name: padded(name, saved) for name, saved in snapshot.algorithm.items()}
-        return replace(snapshot, model=pad(snapshot.model, (0, dim - size)), algorithm=algorithm, edges={})
+        algorithm = {name: migrated(name, saved) for name, saved in snapshot.algorithm.items()}
+        return replace(snapshot, model=layout.converted(snapshot.model, former), algorithm=algorithm, edges={})

@@ -7,6 +7,7 @@ So no step is lost, and neither other peers nor checkpoints need the scale.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -20,6 +21,8 @@ INITIAL_SCALE: Final = 2.0**16
 GROWTH_PASSES: Final = 2000
 #: The attempts at one pass divide the scale by these numbers. A gradient that is not finite in the last one has another cause.
 DIVISORS: Final = tuple(2.0**bits for bits in (0, 1, 3, 6, 10, 16, 24))
+#: Among graphs of equal size, one in this many is searched for float16.
+SEARCH_PASSES: Final = 64
 
 
 def has_float16(loss: Tensor) -> bool:
@@ -39,17 +42,30 @@ class LossScale:
     """Chooses the factor of the loss in each backward pass.
 
     Args:
-        is_enabled: If False, each pass runs once, with the factor 1.
+        is_enabled: If False, each pass runs once, with the factor 1, until `watch` finds float16.
     """
 
     def __init__(self, *, is_enabled: bool) -> None:
         self._is_enabled = is_enabled
         self._scale, self._num_passes = INITIAL_SCALE, 0
+        self._sizes = Counter[int]()  # the passes, by the size of their graph
 
     @property
     def attempts(self) -> list[float]:
         """The scales with which to try a pass, until its gradient is finite."""
         return [self._scale / divisor for divisor in DIVISORS] if self._is_enabled else [1.0]
+
+    def watch(self, loss: Tensor, num_nodes: int) -> None:
+        """Enable the scaling if a loss needs it, because a task may switch to float16 at any time. `run` then repeats this pass.
+
+        A search of the graph takes up to half as long as a small pass. Autocast adds nodes, so mainly graphs of a new size are searched.
+
+        Args:
+            num_nodes: How many autograd nodes the pass has created.
+        """
+        if not self._is_enabled and self._sizes[num_nodes] % SEARCH_PASSES == 0:
+            self._is_enabled = has_float16(loss)
+        self._sizes[num_nodes] += 1
 
     def run(self, attempt: Callable[[float], tuple[float, float]]) -> tuple[float, bool]:
         """Run a pass until its gradient does not overflow, and adapt the scale. Return the loss, and whether all values are finite.
@@ -57,8 +73,11 @@ class LossScale:
         Args:
             attempt: Runs the pass with a scale. Returns the loss and the sum of the gradient's elements, both unscaled.
         """
+        was_enabled = self._is_enabled
         for number, scale in enumerate(self.attempts):
             loss, total = attempt(scale)
+            if self._is_enabled != was_enabled:
+                return self.run(attempt)
             if not math.isfinite(loss):
                 break
             if math.isfinite(total):

@@ -46,11 +46,11 @@ class GradientMixing(ABC):
         """Send the queued gradients to the neighbours whose `models` were on time, and store theirs."""
         edges = dict(zip(plan.neighbors, plan.weights, strict=True))
         if isinstance(models, MixResult):
-            self._arrived, on_time = set(models.pairs), {j for j, pair in models.pairs.items() if _is_fast(pair)}
+            self._arrived = set(models.pairs)
             edges |= {j: 0.0 for j, pair in models.pairs.items() if j in edges and not pair.weight}  # it may be behind
         else:
-            self._arrived = on_time = set(models.vectors)
-        inbox = yield self._gradients.exchange(plan.round, on_time.intersection(edges))
+            self._arrived = set(models.vectors)
+        inbox = yield self._gradients.exchange(plan.round, _on_time(plan, models))
         # A neighbour skips the gradients if the models were late at its end. They are mixed all the same.
         self._lost = {j: reason for j, reason in inbox.lost.items() if reason not in ("stale", "declined")}
         for j in inbox.vectors.keys() - self._refused:
@@ -63,6 +63,13 @@ class GradientMixing(ABC):
         return update._replace(lost={**self._lost, **update.lost})
 
 
+def _on_time(plan: RoundPlan, models: Inbox | MixResult) -> set[int]:
+    """Return the neighbours with which this round exchanges gradients."""
+    if isinstance(models, MixResult):
+        return {j for j, pair in models.pairs.items() if _is_fast(pair)}.intersection(plan.neighbors)
+    return set(models.vectors).intersection(plan.neighbors)
+
+
 def _is_fast(pair: ModelPair) -> bool:
     """Return whether both ends have sent their whole model, within the round."""
     headers = (each for each in (pair.own, pair.remote) if each is not None)
@@ -73,6 +80,7 @@ class TaskGradientMixing(GradientMixing):
     """Mixes the flat gradient of a task, without the change of its buffers.
 
     The sender has already scaled an outlier down (gossip/robustness/screening.py). A peer without samples takes no step.
+    The gradient leaves its device only if it is sent or mixed.
     """
 
     def __init__(self, state: PeerState) -> None:
@@ -82,12 +90,14 @@ class TaskGradientMixing(GradientMixing):
     def mix(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Accumulated]:
         state, num_samples = self._state, done.num_samples
         place = done.grad_sum[: state.num_parameters]
-        gradient = place.cpu()
         weight = num_samples if state.weighting == "samples" else state.num_batches(num_samples)
-        if num_samples:
-            self._gradients.add([gradient.div_(num_samples)], [PRESENT], weight)
+        gradient = place.cpu().div_(num_samples) if num_samples and _on_time(plan, models) else None
+        if gradient is not None:
+            self._gradients.add([gradient], [PRESENT], weight)
         yield from self._exchange(plan, models)
-        if num_samples:
+        if gradient is None and num_samples and self._gradients.has_received:  # in an earlier round
+            gradient = place.cpu().div_(num_samples)
+        if gradient is not None:
             self._gradients.mix_([gradient], [PRESENT], weight)
             place.copy_(gradient.mul_(num_samples))
         return done

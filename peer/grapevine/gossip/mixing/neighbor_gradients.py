@@ -85,6 +85,11 @@ class NeighborGradients:
         """What this peer has withheld of its own gradients. Its neighbours apply the same rule to their copies."""
         return self._deferrals[self._peer].screened
 
+    @property
+    def has_received(self) -> bool:
+        """Whether `mix_` would use the gradient of a neighbour."""
+        return any(self._received)
+
     def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:
         """Add a local gradient to the next payload.
 
@@ -100,6 +105,9 @@ class NeighborGradients:
         self._received = [
             {j: each for j, each in slot.items() if 0 <= round - each.round < KEPT_ROUNDS} for slot in self._received
         ]
+        if not neighbors and self._own.is_empty:
+            self._own_sizes, self._sizes = (0, Sizes()), {}
+            return Exchange.swap((), self._last, phase=1)._replace(atomic=False)
         self._next, self._last = self._last, self._next
         own = self._own.swap(self._values(self._next))
         self._own_sizes, self._sizes = _measure(own.values, own.weights), {}

@@ -9,7 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final
+
+import torch
 
 from grapevine.assembly.parts import counts_samples, make_optimizer, num_train_samples, samples_per_step
 from grapevine.assembly.training import initialize
@@ -18,9 +21,10 @@ from grapevine.monitoring.report.observation import Observation
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.tasks.launch.results import code_of_task, loss_of, make_evaluator
+from grapevine.tasks.placement import AMPLE_VECTORS, place_of_model
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data.sampling import SampleStream, partition_dataset
-from grapevine.training.devices import CPU
+from grapevine.training.devices import CPU, free_bytes, has_streams
 from grapevine.training.evaluate import Cancelled
 from grapevine.training.loading import device_of_task
 from grapevine.training.model.replica import Replica
@@ -40,13 +44,17 @@ CATCH_UP_FACTOR: Final = 1.1
 class SingleMachine:
     """The single-machine baseline. It computes on the device of peer 0, except with `on_cpu`.
 
+    Args:
+        is_timed: Whether it runs alone, and the duration of its steps counts. It then places its model like a peer. Otherwise its model
+            and its optimizer are on the device only if the peers have ample memory beside them.
+
     Attributes:
         speed: How many batches per second the emulated machine computes.
         params: The model [d].
         nonfinite_in_a_row: The number of latest batches whose gradient was NaN or infinite.
     """
 
-    def __init__(self, config: Config, *, on_cpu: bool = False) -> None:
+    def __init__(self, config: Config, *, on_cpu: bool = False, is_timed: bool = False) -> None:
         device = CPU if on_cpu else device_of_task(config.task, config.device)
         replica = Replica.load(config.task, config.seed, device=device, options=config.task_options).check()
         task, data, model = replica.task, replica.train_data, replica.flatten(keeps_masters=False)
@@ -57,7 +65,12 @@ class SingleMachine:
         self._stream = SampleStream(share, config.seed, 0, config.batch_size)
         initialize(config, replica, [share])
         self._gradient_worker = LocalGradientWorker(task, model, data)
-        self.params = model.vector.to(CPU, copy=True)
+        if is_timed:
+            place = place_of_model(config, 0, replica, partial(self._gradient_worker.warm_up, data, 2))
+        else:
+            ample_bytes = AMPLE_VECTORS * (config.peers + 1) * 4 * model.layout.dim
+            place = device if has_streams(device) and free_bytes(device) >= ample_bytes else CPU
+        self.params = model.read_vector(torch.empty(model.layout.dim, dtype=torch.float32, device=place))
         epoch = num_train_samples(config, data)
         self._seconds, limit = 0.0, config.max_seconds
         self.length = length = RunLength(
@@ -126,9 +139,12 @@ class SingleMachine:
         self._seconds = seconds
         with code_of_task("the single-machine baseline was trained"):
             self._gradient_worker.load(self.params)
-            batch = self._gradient_worker.compute(self._stream.next(), self._stream.seed)
+            batch = self._gradient_worker.compute(
+                self._stream.next(), self._stream.seed, make_room=self._optimizer.rule.make_room
+            )
             if batch.finite:
-                self._optimizer.step(batch.gradient.cpu(), self._batches * self._batch_size, 1 / batch.num_samples)
+                gradient = batch.gradient.to(self.params.device)
+                self._optimizer.step(gradient, self._batches * self._batch_size, 1 / batch.num_samples)
         self.nonfinite_in_a_row = 0 if batch.finite else self.nonfinite_in_a_row + 1
         self._batches += 1
 

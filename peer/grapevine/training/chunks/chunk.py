@@ -19,6 +19,7 @@ from torch.utils.data import Dataset
 
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.system.logs import event
+from grapevine.system.torch_internals import next_node_number
 from grapevine.training.chunks.split_check import SplitCheck, quick_check
 from grapevine.training.data.reading import batch_reader, first_samples, some_samples
 from grapevine.training.data.sampling import Indices, SampleStream
@@ -301,7 +302,10 @@ class LocalGradientWorker:
         with nullcontext() if self._task.repeatable else seeded(seed, self._device):
             for indices in parts:
                 batch = self._read(indices, position + num_samples).to(self._device)
-                losses.append(self._backpropagate(batch, len(indices), scale, adds=num_samples > 0).detach())
+                first_node = next_node_number()
+                loss = self._backpropagate(batch, len(indices), scale, adds=num_samples > 0)
+                self._loss_scale.watch(loss, next_node_number() - first_node)
+                losses.append(loss := loss.detach())  # this frees the graph
                 num_samples += len(indices)
         # If any element is infinite or NaN, the sum is too. So one pass over the gradient is enough, without an array of d booleans.
         *means, total, changed = _read_scalars(*losses, gradient.sum(), self._checksums.first_changed())

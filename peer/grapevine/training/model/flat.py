@@ -28,7 +28,7 @@ from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 
 from grapevine.checkpoints.registered import Registry
 from grapevine.system.torch_internals import non_persistent_buffers
-from grapevine.training.devices import is_accelerator, synchronize
+from grapevine.training.devices import has_streams, is_accelerator, synchronize
 from grapevine.training.fake_quantizers import derive_scale, fake_quantizers
 from grapevine.training.model.checksums import Checksums
 from grapevine.training.model.entries import Entries
@@ -41,6 +41,8 @@ from grapevine.training.task import Task, TaskError
 OFFSET: Final = " (offset)"
 #: The fast kernels of an accelerator need addresses that are multiples of 16 bytes, or of this many elements.
 ALIGNMENT: Final = 4
+#: A load from the host keeps at most this many elements in pinned memory.
+PIECE: Final = 1 << 23
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,22 @@ class Layout:
         names, shapes, dtypes = zip(*kept, strict=True) if kept else ((), (), ())
         num_params = sum(map(math.prod, shapes)) - self.num_buffers
         return replace(self, names=names, shapes=shapes, dtypes=dtypes, num_params=num_params)
+
+    def with_offsets(self, written: Sequence[str]) -> Layout:
+        """Return the layout of the same model with offsets for these parameters, and for no others."""
+        shapes = dict([*zip(self.names, self.shapes, strict=True)][: len(self.names) - len(self.written)])
+        shapes |= {name + OFFSET: shapes[name] for name in written}
+        num_buffers = sum(map(math.prod, shapes.values())) - self.num_params
+        return Layout(
+            (*shapes,), (*shapes.values(),), ("float32",) * len(shapes), self.num_params, num_buffers, (*written,)
+        )
+
+    def converted(self, vector: Tensor, source: Layout) -> Tensor:
+        """Return a vector of a layout with other offsets in this layout. An offset that this one lacks is added to its parameter."""
+        views = self.views(result := vector.new_zeros(self.dim))
+        for name, values in source.views(vector).items():
+            views[name if name in views else name.removesuffix(OFFSET)].add_(values)
+        return result
 
     def offsets(self, vector: Tensor) -> list[tuple[Tensor, Tensor]]:
         """Return each written parameter in a vector [d] with its offset, as views."""
@@ -224,8 +242,7 @@ class FlatModel:
 
     def load_vector(self, vector: Tensor) -> None:
         """Like `load`, but without using the module. Call `derive_scales` before the next pass."""
-        for own, other in self._pairs(vector):
-            own.copy_(other)
+        _copy_all([*self._pairs(vector)])
         for mirror in self._working.mirrors.values():
             mirror.load()
 
@@ -425,6 +442,18 @@ class FlatModel:
     def parameters(self) -> list[nn.Parameter]:
         """Return the trainable parameters of the module, in the order of `vector`."""
         return list(self.named_parameters.values())
+
+
+def _copy_all(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    """Copy each (target, source). Copies from the host to an accelerator synchronize once per PIECE elements, and at the end."""
+    pairs, pending = [pair for pair in pairs if pair[0].numel()], 0
+    for number, (target, source) in enumerate(pairs, 1):
+        pending += source.numel()
+        if pending < PIECE and number < len(pairs) and source.is_cpu and has_streams(target.device):
+            target.copy_(source.pin_memory(), non_blocking=True)
+        else:
+            target.copy_(source)
+            pending = 0
 
 
 def _can_be_view(param: Tensor) -> bool:
