@@ -10,6 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from grapevine.options.plan import MAX_DRIFT_ROUNDS
 from grapevine.options.request import MIXING_GRADIENTS
 
 #: An edge that exchanges a model in fewer rounds costs little, and the delays of a busy host can cause them.
@@ -27,12 +28,14 @@ class SlowEdge(NamedTuple):
     Attributes:
         cause: What limits its slices: "link", "cpu" for that of this peer, or "neighbor" for the CPU of the other end. "late" if its
             exchanges take many rounds each, or "latency" if the round trip causes that. "host" if both ends share a host.
+        momentum: The outer momentum of its last exchange.
     """
 
     peer: int
     neighbor: int
     rounds: float
     cause: str
+    momentum: float = 0.0
 
 
 def edge_advice(edge: SlowEdge | None, options: Mapping[str, Any]) -> str:
@@ -43,6 +46,26 @@ def edge_advice(edge: SlowEdge | None, options: Mapping[str, Any]) -> str:
     """
     if edge is None or edge.rounds < MANY_ROUNDS or options.get("algorithm") not in MIXING_GRADIENTS:
         return ""
+    cause, fix = _cause_and_fix(edge, options)
+    return f"{_ends(edge)} need {edge.rounds:.0f} rounds to exchange a model, limited by {cause}; {fix}"
+
+
+def non_iid_warning(edge: SlowEdge, options: Mapping[str, Any], *, corrects_drift: bool) -> str:
+    """Return the warning about a slow edge in a run with non-IID data. bench/uplinks.py measures such runs."""
+    (cause, fix), steps = _cause_and_fix(edge, options), edge.rounds * options.get("local_steps", 1)
+    is_off = corrects_drift and edge.rounds > MAX_DRIFT_ROUNDS
+    return (
+        f"the data are non-IID, and {_ends(edge)} need {steps:.0f} steps to exchange a model, limited by {cause}"
+        f"{', so their drift correction is off' * is_off}. With strongly skewed labels, one machine with all data learns faster. "
+        f"Shuffle the data among the peers, train fewer parameters, or {fix}"
+    )
+
+
+def _ends(edge: SlowEdge) -> str:
+    return f"peers {min(edge.peer, edge.neighbor)} and {max(edge.peer, edge.neighbor)}"
+
+
+def _cause_and_fix(edge: SlowEdge, options: Mapping[str, Any]) -> tuple[str, str]:
     cause, fix = "the bandwidth", "use a faster link"
     if edge.cause in ("cpu", "neighbor"):
         cause = f"the CPU of peer {edge.peer if edge.cause == 'cpu' else edge.neighbor}"
@@ -57,8 +80,7 @@ def edge_advice(edge: SlowEdge | None, options: Mapping[str, Any]) -> str:
             fix = "leave out --mixing-order to send slices"
     elif options.get("wire_dtype") in ("fp32", "bf16", "fp16"):
         fix = f"leave out {'--full-precision' if options.get('full_precision') else '--wire-dtype'} to send quantized slices"
-    first, second = sorted((edge.peer, edge.neighbor))
-    return f"peers {first} and {second} need {edge.rounds:.0f} rounds to exchange a model, limited by {cause}; {fix}"
+    return cause, fix
 
 
 def traffic_fixes(options: Mapping[str, Any]) -> list[str]:
@@ -81,7 +103,9 @@ def rate_factor(num_batches: float) -> float:
     return round(min(math.sqrt(num_batches), MAX_FACTOR), 1)
 
 
-def rate_advice(num_batches: float, options: Mapping[str, Any], *, corrects_drift: bool = False) -> str:
+def rate_advice(
+    num_batches: float, options: Mapping[str, Any], edge: SlowEdge | None = None, *, corrects_drift: bool = False
+) -> str:
     """Return a message with the learning rate to try, or "" if one machine's rate is about right.
 
     A run does not show for which batch size its rate was tuned. So the message is the same for every rate. With non-IID data, a larger
@@ -90,8 +114,12 @@ def rate_advice(num_batches: float, options: Mapping[str, Any], *, corrects_drif
     Args:
         num_batches: How many batches all peers compute in a round.
         options: The options of the run, by name. Missing ones have their defaults.
-        corrects_drift: Whether a task has the drift correction, and no edge is too slow for it.
+        edge: The slowest one.
+        corrects_drift: Whether a task has the drift correction.
     """
+    if edge is not None and edge.momentum:
+        return f"the outer momentum of {edge.momentum:.2f} already multiplies the learning rate; use the rate of one machine"
+    corrects_drift = corrects_drift and not edge_advice(edge, options)
     is_measured = options.get("algorithm") == "dpsgd" and options.get("local_steps", 1) == 1
     is_iid = options.get("partition", "iid") in ("iid", "iid-fixed")
     if not (is_measured and (is_iid or corrects_drift)) or (factor := rate_factor(num_batches)) < MIN_FACTOR:

@@ -195,9 +195,9 @@ def _advise(peer: TaskPeer, reporter: Reporter) -> None:
     """Print what limits the speedup of gossip."""
     config, outcome = peer.config, peer.outcome
     num_batches = outcome.samples / (outcome.rounds * config.batch_size) if outcome and outcome.rounds else 1.0
-    edge = peer.edge_advice()
-    corrects = bool(peer.parts.algorithm.state.plan.correct_drift) and not edge
-    for message in filter(None, (edge, rate_advice(num_batches, config.model_dump(), corrects_drift=corrects))):
+    corrects = bool(peer.parts.algorithm.state.plan.correct_drift)
+    rate = rate_advice(num_batches, config.model_dump(), peer.totals.slow_edge(peer.peer), corrects_drift=corrects)
+    for message in filter(None, (peer.edge_advice(), rate)):
         reporter.emit(message, "said")
 
 

@@ -15,6 +15,7 @@ from typing import Self
 
 from torch import Tensor
 
+from grapevine.assembly.non_iid import NonIidWatch
 from grapevine.assembly.parts import has_replicas, make_round_settings, max_rounds
 from grapevine.daemon.base_peer import BasePeer
 from grapevine.daemon.checkpointing import Checkpointing
@@ -96,6 +97,7 @@ class Peer(BasePeer):
             self.totals, self.exchanges = self.runner.totals, self.runner.exchanges
             self.snapshots = self._make_snapshots()
             self.joining = JoiningWithState(config, parts, self.control, self._checkpoints, self.snapshots, rules)
+            self._non_iid = NonIidWatch(config, parts.algorithm.state.plan, prints=self.prints_notices)
             self.partitions = PartitionWatch(
                 self.control.coordination,
                 self.transport,
@@ -206,6 +208,8 @@ class Peer(BasePeer):
         self._log_refused(report)
         self._log_behind(report.round)
         self.partitions.add(report)
+        if self._non_iid.is_needed:
+            self._non_iid.add(self.peer, self.totals.slow_edge(self.peer))
 
     def _check_limits(self) -> None:
         """Compare the progress with the limits after a round, and before its checkpoint."""

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.elasticity import can_heal
+from grapevine.assembly.non_iid import NonIidWatch, warn_about_batch_norm
 from grapevine.assembly.parts import (
     has_replicas,
     has_sites,
@@ -148,6 +149,7 @@ class Simulation:
         self._num_cuts: Counter[tuple[int, int]] = Counter()
         self.peers: list[SimPeer] = []  # each peer keeps this list, so it exists before them
         self._add_peers(self._with_model(exact) if self._sized else self._without_model())
+        self._non_iid = NonIidWatch(config, self.peers[0].algorithm.state.plan)
         if config.method.shares_batches:
             self._share_batches()
 
@@ -205,6 +207,7 @@ class Simulation:
         data = with_shards(task, first.train_data, shares[0])
         initialize(config, first, shares)
         gradient_worker = LocalGradientWorker(task, first.model, data)
+        warn_about_batch_norm(config, 0, first.module)
         is_equal = warn_about_split(config, gradient_worker, seconds=0)  # a time limit would make it nondeterministic
         if self._planner.needs_check or (is_equal and config.task not in BUILT_IN):
             is_equal = gradient_worker.check_split(CheckSplit(config.batch_size, config.chunk_samples)).is_equal
@@ -274,6 +277,8 @@ class Simulation:
     def round_ended(self, peer: SimPeer, report: RoundReport) -> bool:
         """Handle the report of a round that this peer has finished. Return whether the peer must begin another round."""
         peer.stalled.add(report, self._linked[peer.peer].__contains__)
+        if self._non_iid.is_needed:
+            self._non_iid.add(peer.peer, peer.totals.slow_edge(peer.peer))
         if peer.round > self.rounds:
             self.rounds = peer.round
         most, samples = self._max_rounds[peer.peer], peer.algorithm.state.samples_clock

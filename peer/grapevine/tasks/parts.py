@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import Dataset
 
 from grapevine.assembly.elasticity import growth_obstacle, schedule_of_peer
+from grapevine.assembly.non_iid import warn_about_batch_norm
 from grapevine.assembly.parts import (
     epoch_samples,
     make_policy,
@@ -109,6 +110,7 @@ def assemble(
     worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order())
     try:
         warn_about_unused_device(config, peer)
+        warn_about_batch_norm(config, peer, module)
         initialize(config, replica, shares)
         layout = replica.model.layout
         min_samples = 1 + any(isinstance(layer, BatchNorm) for layer in module.modules())

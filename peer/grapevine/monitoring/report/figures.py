@@ -278,6 +278,11 @@ class PeerSummary:
         "host with both ends, or `late` if each exchange takes that many rounds",
         lambda of: edge.cause if (edge := of.totals.slow_edge(of.peer)) else None,
     )
+    outer_momentum: float = figure(
+        "Outer momentum of the last exchange on this peer's slowest edge",
+        lambda of: of.totals.bottleneck.momentum if of.totals.bottleneck else 0.0,
+        metric="grapevine_outer_momentum",
+    )
     gain: float = figure(
         "Speedup over the fastest single machine. 0 if the algorithm does not shard batches",
         lambda of: of.gain,

@@ -155,7 +155,7 @@ class Totals:
         edges = {j: SlowEdge(peer, j, 1.0 + median_low(recent), "late") for j, recent in self._late.items()}
         if (sliced := self.bottleneck) is not None:
             rounds = sliced.rounds or sliced.exchanges * max(median_low(self._late.get(sliced.neighbor, [0])), 1)
-            edges[sliced.neighbor] = SlowEdge(peer, sliced.neighbor, rounds, sliced.cause)
+            edges[sliced.neighbor] = SlowEdge(peer, sliced.neighbor, rounds, sliced.cause, sliced.momentum)
         edge = max((each for each in edges.values() if each.rounds > 1), key=lambda each: each.rounds, default=None)
         if edge is None or edge.cause not in ("link", "late"):
             return edge

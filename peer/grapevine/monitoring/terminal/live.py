@@ -387,15 +387,20 @@ def advice(report: Mapping[str, Any]) -> list[str]:
     if report["error"] is not None or not report["rounds"]:
         return []
     edges = (
-        SlowEdge(row["peer"], row["slow_edge_neighbor"], row["slow_edge_rounds"], row["slow_edge_cause"])
+        SlowEdge(
+            row["peer"],
+            *(row[f"slow_edge_{name}"] for name in ("neighbor", "rounds", "cause")),
+            row.get("outer_momentum", 0),
+        )
         for row in report["peers"]
         if row.get("slow_edge_cause")
     )
-    messages = [edge_advice(max(edges, key=lambda edge: edge.rounds, default=None), config)]
+    slowest = max(edges, key=lambda edge: edge.rounds, default=None)
+    messages = [edge_advice(slowest, config)]
     if report["train_loss"] is not None:  # the task `timing` has no model
-        corrects = bool(report["plan"] and report["plan"]["correct_drift"]["value"]) and not messages[0]
+        corrects = bool(report["plan"] and report["plan"]["correct_drift"]["value"])
         num_batches = report["samples"] / (report["rounds"] * config["batch_size"])
-        messages.append(rate_advice(num_batches, config, corrects_drift=corrects))
+        messages.append(rate_advice(num_batches, config, slowest, corrects_drift=corrects))
     return [message for message in messages if message]
 
 
