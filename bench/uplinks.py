@@ -18,6 +18,7 @@ import math
 import tempfile
 import time
 from collections.abc import Mapping
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -115,11 +116,8 @@ def seeds_of(row: Row) -> range:
 
 def long_runs(row: Row) -> list[int]:
     """Return the further lengths of one machine that a row needs: up to the first one with half of the peers' samples."""
-    lengths, enough = [], max(tuned_runs(row.setting.stand_in))
-    for steps in LONG_RUNS[row.setting.stand_in]:
-        if enough < PEERS * row.steps / 2:
-            lengths.append(enough := steps)
-    return lengths
+    lengths = [max(tuned_runs(row.setting.stand_in)), *LONG_RUNS[row.setting.stand_in]]
+    return [longer for shorter, longer in pairwise(lengths) if shorter < PEERS * row.steps / 2]
 
 
 def cell(runs: Mapping[str, Result], name: str, column: str) -> str:
@@ -130,8 +128,10 @@ def cell(runs: Mapping[str, Result], name: str, column: str) -> str:
     if (loss := fmean(runs[key]["loss"] for key in keys)) == math.inf:
         return "diverges"
     curve = [(steps, fmean(run["loss"][: row.seeds])) for steps, run in tuned_runs(model).items()]
-    for steps in long_runs(row):
-        curve.append((steps, fmean(runs[f"{model} alone steps={steps} seed={seed}"]["loss"] for seed in seeds_of(row))))
+    curve += [
+        (steps, fmean(runs[f"{model} alone steps={steps} seed={seed}"]["loss"] for seed in seeds_of(row)))
+        for steps in long_runs(row)
+    ]
     bound, needed = steps_alone(loss, curve)
     return f"{bound}{needed * row.setting.step_seconds / fmean(runs[key]['seconds'] for key in keys):.1f} ({loss:.3f})"
 

@@ -28,6 +28,7 @@ MEANINGS = {
     "mix_gradients": "neighbours [average their gradients](#mixed-gradients)",
     "mix_moments": "neighbours average Adam's second moments",
     "correct_drift": "a peer [cancels the drift](../guides/non-blocking-dpsgd.md#drift-correction) of non-IID data",
+    "outer_momentum": "a quantized edge [repeats a part of its last move](../guides/non-blocking-dpsgd.md#outer-momentum)",
     "sample_weights": "an update counts in proportion to its samples",
     "spreading": "a straggler's whole batch counts in as many rounds as it took",
     "mix_on_device": "the optimizer steps on the device, and only what a peer sends is copied to the host",

@@ -42,6 +42,10 @@ class Failing(Linear):
         raise ArithmeticError("the flux capacitor is empty")
 
 
+def totals_with(train_loss: float | None) -> SimpleNamespace:
+    return SimpleNamespace(train_loss=train_loss, slow_edge=lambda peer: None)
+
+
 class Host:
     """Takes the place of a peer that trains. It ends only after a call of `request_stop`."""
 
@@ -68,6 +72,7 @@ class Host:
         self.runner = SimpleNamespace(master=SimpleNamespace(rounds=40))
         self.stopped = asyncio.Event()
         self.config, self.edge_advice = validated({}), str
+        self.totals = totals_with(None)
 
     async def run(self, *_: object) -> object:
         await self.stopped.wait()
@@ -158,7 +163,7 @@ async def test_a_restart_repeats_the_error_with_which_the_run_ended(host: Host, 
 
 
 async def test_a_restart_saves_the_model_that_could_not_be_written(host: Host, tmp_path: Path) -> None:
-    vars(host).update(has_own_limit=True, task=Linear(), totals=SimpleNamespace(train_loss=1.0))
+    vars(host).update(has_own_limit=True, task=Linear(), totals=totals_with(1.0))
     host.stopped.set()
     (tmp_path / "peer-0").mkdir()
     with (
@@ -173,7 +178,7 @@ async def test_a_restart_saves_the_model_that_could_not_be_written(host: Host, t
 
 async def test_a_small_batch_loss_does_not_hide_the_divergence_of_a_model_with_batch_norm(host: Host) -> None:
     model = torch.full((7,), 1e10), {"num_batches_tracked": torch.tensor(40)}
-    vars(host).update(has_own_limit=True, totals=SimpleNamespace(train_loss=0.5), final_model=lambda: model)
+    vars(host).update(has_own_limit=True, totals=totals_with(0.5), final_model=lambda: model)
     host.stopped.set()
     output = await output_of(save="none")
     assert "not checked for divergence" in output

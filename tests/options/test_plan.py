@@ -27,7 +27,7 @@ from grapevine.sim.simulate import simulate
 from grapevine.training.tasks.digits import DigitsMLP
 from tests.conftest import Grapevine
 
-SLICED = "carried_exchanges slices quantization"
+SLICED = "carried_exchanges slices quantization outer_momentum"
 #: The algorithms that only the options of a script select.
 OF_SCRIPTS = ({"peers": 2, "algorithm": "ring-all-reduce"}, {"peers": 2, "local_steps": 2, **LOCAL_STEPS})
 
@@ -60,6 +60,9 @@ def with_adam(**options: Any) -> TrainingPlan:
         ({"local_steps": 4, "partition": "own", "chunks": 0}, "auto", f"{SLICED} correct_drift"),
         ({"local_steps": 4, "partition": "own", "correct_drift": False}, "auto", SLICED),
         ({"local_steps": 4, "wire_dtype": "fp32"}, "auto", "carried_exchanges slices"),
+        ({"local_steps": 4, "outer_momentum": 0}, "auto", "carried_exchanges slices quantization"),
+        ({"local_steps": 4, "random_graph_every": 5}, "auto", "carried_exchanges slices quantization"),
+        ({"local_steps": 4, "random_graph_every": 5, "outer_momentum": 0.5}, "auto", SLICED),
         ({"clipped_gossip": 1, "partition": "own"}, "step-first", "carried_exchanges mix_on_device"),
         (
             {"mixing_order": "mix-first", "partition": "own", "chunks": 0},

@@ -128,8 +128,10 @@ def batches(seed: int, peer: int = 0, *, is_iid: bool = True, size: int = BATCH)
     """Yield the batches of a peer's shard: random windows, or those of its era."""
     training, _ = windows()
     order = torch.randperm(len(training), generator=torch.Generator().manual_seed(seed))
-    shards = [order[each::PEERS] if is_iid else order[eras()[order] == each] for each in range(PEERS)]
-    shard = torch.cat(shards[peer:])  # the long runs of one machine need more than a shard
+    if is_iid:  # the long runs of one machine need more than a shard
+        shard = torch.cat([order[each::PEERS] for each in range(peer, PEERS)])
+    else:
+        shard = order[eras()[order] == peer]
     return (training[rows] for rows in torch.split(shard, size))
 
 

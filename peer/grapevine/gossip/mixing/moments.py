@@ -188,7 +188,7 @@ class MomentMixing(Mixing):
             for elements, places in self._groups.runs(piece.places):
                 parts += _gather_(values[places], elements.start, moments)
                 is_element[places].fill_(1.0)
-            sums, counts = both.unflatten(1, (-1, GROUP)).sum(2)
+            sums, counts = torch.unflatten(both, 1, (-1, GROUP)).sum(2)
             yield slice(piece.blocks.start, piece.blocks.stop), both[0].view(-1, GROUP), sums / counts, parts
 
 

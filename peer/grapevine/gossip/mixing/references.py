@@ -251,9 +251,8 @@ class ReferenceMixing(Mixing):
         squares = (own - remote).mul_(torch.sub(*scaled)).add_(product * differences).clamp_(min=0)
         noise = (own_sum + remote_sum).clamp_(max=BLOCK).mul_(product.abs())  # the zeros of a sparse block have none
         shrinkage = (squares / noise).nan_to_num_(1.0).clamp_(max=1)
-        shrinkage = shrinkage.where(
-            product >= 0, shrinkage.square()
-        )  # scales of opposite signs also clip different elements
+        # Scales of opposite signs also clip different elements.
+        shrinkage = shrinkage.where(product >= 0, shrinkage.square())
         moved = torch.add(*scaled.mul_(scales)).sub_(squares, alpha=0.5).clamp_(min=0).div_(2)  # |(q_i + q_j) / 2|^2
         repeated = (squares.mul_(shrinkage) / moved).nan_to_num_(0.0).clamp_(max=1).sqrt_()
         distance = squares.sqrt_().mul_(unit).clamp_(max=_FARTHEST).masked_fill_(unit > MAX_SCALE, math.nan)
@@ -262,7 +261,7 @@ class ReferenceMixing(Mixing):
     def _apply_(self, j: int, piece: Piece, codes: list[Code], blocks: _Comparison, weight: float) -> None:
         """Update a piece of the model and of the reference."""
         scratch = self.scratch()[:, : len(piece.blocks) * BLOCK]
-        (mine, theirs, change), used = scratch.unflatten(1, (-1, BLOCK)), scratch[:, piece.used]
+        (mine, theirs, change), used = torch.unflatten(scratch, 1, (-1, BLOCK)), scratch[:, piece.used]
         self._quantizer.decode(codes[0], mine)
         self._quantizer.decode(codes[1], theirs)
         torch.sub(theirs, mine, out=change).mul_((blocks.shrinkage * weight).unsqueeze(1))
@@ -273,9 +272,8 @@ class ReferenceMixing(Mixing):
         mine += theirs  # twice the move
         if (momentum := self.momentum.get(j)) and j not in self._outliers.exempt:  # catching up is no progress
             first_place = piece.places.start - piece.used.start
-            blocks.repeated[
-                max(-((first_place - self._parameter_places) // BLOCK), 0) :
-            ].zero_()  # a variance must not overshoot
+            first_buffer = max(-((first_place - self._parameter_places) // BLOCK), 0)
+            blocks.repeated[first_buffer:].zero_()  # a variance must not overshoot
             change.addcmul_(mine, blocks.repeated.unsqueeze(1), value=momentum / 2)
         for elements, places in runs:
             self._x[elements].add_(changes[places])
@@ -291,6 +289,6 @@ class ReferenceMixing(Mixing):
 def _norm(parts: list[Tensor]) -> float:
     """Return the norm of the concatenated parts. Its bits depend neither on the device nor on the sizes of the parts."""
     total = SumOfSquares()
-    for piece in torch.cat(parts).split(PIECE) if parts else ():
+    for piece in torch.split(torch.cat(parts), PIECE) if parts else ():
         total.add(piece)
     return total.root()

@@ -389,7 +389,9 @@ def advice(report: Mapping[str, Any]) -> list[str]:
     edges = (
         SlowEdge(
             row["peer"],
-            *(row[f"slow_edge_{name}"] for name in ("neighbor", "rounds", "cause")),
+            row["slow_edge_neighbor"],
+            row["slow_edge_rounds"],
+            row["slow_edge_cause"],
             row.get("outer_momentum", 0),
         )
         for row in report["peers"]
