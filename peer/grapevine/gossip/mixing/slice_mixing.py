@@ -187,7 +187,9 @@ class SliceMixing:
         if state.plan.outer_momentum:
             momentum = outer_momentum.proposal(edge, self._options.outer_momentum, state.num_peers, state.local_steps)
             header = header._replace(outer_momentum=momentum)
-        return header if self._drift is None else header._replace(drift_gain=self._drift.proposal(j, edge.span))
+        if self._drift is not None:
+            header = header._replace(drift_gain=self._drift.proposal(j, edge.span, is_quantized=edge.is_quantized))
+        return header
 
     # receiving
 
