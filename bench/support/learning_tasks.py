@@ -46,8 +46,8 @@ class Annealed(Task):
 
 
 @cache
-def _images() -> TensorDataset:
-    images, labels = read_fashion_mnist(train=True)
+def small_images(*, train: bool) -> TensorDataset:
+    images, labels = read_fashion_mnist(train=train)
     small = F.avg_pool2d(images.float(), 2)
     return TensorDataset((small - small.mean()) / small.std(), labels)
 
@@ -63,7 +63,7 @@ class CNN(Annealed):
         return nn.Sequential(first, nn.ReLU(), second, nn.ReLU(), nn.Flatten(), hidden, nn.ReLU(), output)
 
     def train_data(self) -> TensorDataset:
-        return _images()
+        return small_images(train=True)
 
 
 @cache

@@ -16,11 +16,11 @@ from tests.daemon.rig import config
 THIN = "latency = 0\nbandwidth = '25kB/s'"
 
 
-def timed(folder: Path, network: str, **options: Any) -> dict[str, Any]:
+def timed(folder: Path, network: str, size: int = 250_000, **options: Any) -> dict[str, Any]:
     """Return the report of two peers with steps of one second. The task `timing` has no model, and exchanges only headers."""
     (scenario := folder / "link.toml").write_text(f"[network]\n{network}\n")
     base = {"task": "timing", "peers": 2, "chunks": 1, "chunk_seconds": 1.0, "max_rounds": 130}
-    return simulate(config(**base | options, scenario=str(scenario)), num_parameters=250_000)
+    return simulate(config(**base | options, scenario=str(scenario)), num_parameters=size)
 
 
 @pytest.mark.slow

@@ -52,7 +52,13 @@ class Links(Simulation):
     def __init__(
         self, seconds: Callable[[int, int], float], name: str = "Flat", is_random: bool = True, **options: Any
     ) -> None:
-        base = {"task": f"{__name__}:{name}", "chunks": 1, "batch_size": 1, "chunk_seconds": 1.0, "eval_every": 1e6}
+        base = {
+            "task": name if ":" in name else f"{__name__}:{name}",
+            "chunks": 1,
+            "batch_size": 1,
+            "chunk_seconds": 1.0,
+            "eval_every": 1e6,
+        }
         super().__init__(config(**{**base, "quarantine": False, **options}))
         self.reports: list[list[RoundReport]] = [[] for _ in self.peers]
 

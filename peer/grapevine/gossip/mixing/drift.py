@@ -38,8 +38,8 @@ from grapevine_topology.stability import DECAY
 
 #: The gain of a slice or a late exchange is at most this value, divided by the rounds between two exchanges of an element on its edge.
 LATE_GAIN: Final = 0.5
-#: The gain of a quantized edge is multiplied by this. Its differences contain quantization noise, which m would repeat in each step.
-QUANTIZED_GAIN: Final = 0.25
+#: With Adam, the gain of a quantized edge is multiplied by this. In measurements, the full gain raised its loss, but lowered that of SGD.
+QUANTIZED_ADAM_GAIN: Final = 0.25
 #: m is freed when it has shrunk by this factor since the last exchange that has changed it.
 NEGLIGIBLE: Final = 1e-4
 
@@ -85,7 +85,7 @@ class DriftCorrection:
         if planned == 1 and not pace.was_late:
             return self._state.drift_gain
         gain = min(self._state.drift_gain / planned, LATE_GAIN / rounds) if rounds <= MAX_DRIFT_ROUNDS else 0.0
-        return gain * QUANTIZED_GAIN if is_quantized else gain
+        return gain * QUANTIZED_ADAM_GAIN if is_quantized and self._state.plan.workload.is_adam else gain
 
     def agree(self, pairs: Mapping[int, ModelPair]) -> None:
         """Choose the gains of completed exchanges. The distance to a peer that is far behind is no drift, so it does not count."""

@@ -233,13 +233,13 @@ class SliceMixing:
         return spans, lost
 
     def _mix_(self, plan: RoundPlan, answer: MixResult, spans: dict[int, Span], done: Accumulated) -> Update:
+        self._momentum |= {j: _agreed_momentum(answer.pairs[j]) for j in spans}
         if not self._has_model:
             return Update(done, num_received=len(spans), neighbor_distance=0.0)
         update, plan, pairs = Update(done), agreed_plan(plan, answer), answer.pairs
         if self._drift is not None:
             self._drift.agree({j: pairs[j] for j in spans})
         if self._references is not None:
-            self._momentum |= {j: _agreed_momentum(pairs[j]) for j in spans}
             degree = max(len(self._current_edges()), 1)
             self._references.momentum = {j: self._momentum[j] / degree for j in spans}
         with lazy_buffers(self._state):  # also after the step, because the other end may mix before its own
