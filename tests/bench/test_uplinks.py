@@ -34,4 +34,4 @@ def test_a_run_exchanges_its_model_at_the_rate_of_its_setting(monkeypatch: pytes
     row = uplinks.Row("", GPT2_HOME.with_transfer(300, "CNN"), 60, 1, ())
     result = uplinks.train(row, "defaults", 0.01, 0)
     assert result["seconds"] == pytest.approx(60 * GPT2_HOME.step_seconds, rel=0.1)
-    assert result["rounds"] == pytest.approx(300 / 2 / 14, rel=0.4), "one neighbour, and 14 times fewer bytes"
+    assert 1 < result["rounds"] / (300 / 2 / 14) < 1.5, "one neighbour, 14 times fewer bytes, and the round trips"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -12,8 +13,12 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
 from grapevine import Task
+from grapevine.gossip.core.outliers import Outliers
+from grapevine.gossip.mixing.drift import QUANTIZED_ADAM_GAIN, DriftCorrection
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm
+from grapevine.options.plan import Workload
 from grapevine.sim.simulator import Simulation
+from grapevine.wire.slice_header import Span
 from grapevine_topology.stability import DECAY
 from tests.nightly import nightly_except
 from tests.sim.test_slices import D, Links, unequal_edges
@@ -223,3 +228,11 @@ def test_a_replaced_model_has_no_correction() -> None:
 
 def test_iid_data_need_no_memory() -> None:
     assert corrections(run(partition="iid", max_rounds=3)) == [None] * PEERS
+
+
+@pytest.mark.parametrize(("is_adam", "factor"), [(False, 1.0), (True, QUANTIZED_ADAM_GAIN)])
+def test_a_quantized_edge_has_a_lower_gain_with_adam(is_adam: bool, factor: float) -> None:
+    drift = DriftCorrection(Mock(drift_gain=0.5, plan=Mock(workload=Workload(is_adam=is_adam))), Outliers())
+    drift.proposal(1, span := Span(0, 10, 100))
+    drift.agree({1: Mock(staleness=0, own=None)})
+    assert drift.proposal(1, span, is_quantized=True) == factor * drift.proposal(1, span) > 0

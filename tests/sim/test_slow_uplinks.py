@@ -91,13 +91,13 @@ def test_a_cpu_gives_the_mixing_a_share_of_the_step_and_an_accelerator_all_of_it
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("partition", "bandwidth", "is_warned"),
-    [("sorted", "2kB/s", True), ("iid", "2kB/s", False), ("sorted", "1GB/s", False)],
+    [("sorted", "4kB/s", True), ("iid", "4kB/s", False), ("sorted", "1GB/s", False)],
 )
 def test_non_iid_data_on_a_slow_link_get_one_early_warning(
     partition: str, bandwidth: str, is_warned: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (scenario := tmp_path / "link.toml").write_text(f"[network]\nbandwidth = '{bandwidth}'\n")
-    options: dict[str, Any] = {"peers": 2, "chunks": 1, "chunk_seconds": 1.0, "max_rounds": 40, "wire_dtype": "fp32"}
+    options: dict[str, Any] = {"peers": 2, "chunks": 1, "chunk_seconds": 1.0, "max_rounds": 90, "wire_dtype": "fp32"}
     with caplog.at_level(logging.WARNING):
         report = simulate(config(task="digits", partition=partition, scenario=str(scenario), eval_every=1e6, **options))
     warnings = [message for message in caplog.messages if message.startswith("the data are non-IID")]
