@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import gc
+import math
 import queue
+import time
 from collections import Counter
 from typing import Any
+from unittest.mock import Mock, patch
 
 import torch
 from torch import Tensor, nn
@@ -120,6 +124,24 @@ def check_a_gradient_that_no_edge_carries_stays_on_the_device() -> None:
     pair.train(3)
     counts = pair.train(1)
     assert counts["to_host_bytes"] + counts["to_device_bytes"] < 0.2 * pair.models[0].nbytes, counts
+
+
+def check_the_mixing_waits_for_the_memory_of_a_pass() -> None:
+    def free_memory(seconds: float) -> None:
+        waits.append(seconds)
+        fake.settings.max_bytes = math.inf
+
+    for transfer, options in ((0.0, {}), (8.0, {}), (0.0, {"mixing_order": "step-first"})):
+        pairs, waits = [Pair(str(DEVICE), transfer, **options) for _ in range(2)], list[float]()
+        for pair in pairs:
+            pair.train(4)
+        pairs[0].train(1, computes=False)
+        gc.collect()
+        fake.settings.max_bytes = fake.counts["bytes"] + 4096
+        with patch("grapevine.training.memory_wait.time", Mock(monotonic=time.monotonic, sleep=free_memory)):
+            pairs[1].train(1, computes=False)
+        assert waits
+        assert (pairs[0].models[0] - pairs[1].models[0]).norm() < 1e-6, "the device rounds randomly"
 
 
 def check_only_slices_are_copied_and_no_mixing_waits_for_a_pass() -> None:

@@ -22,6 +22,7 @@ from grapevine.options.config import Config, validated
 from grapevine.options.methods import DPSGDOptions
 from grapevine.options.plan import FEATURES, Choice, TrainingPlan, Workload, resolve, resolve_request
 from grapevine.options.scripts import LOCAL_STEPS, read_options
+from grapevine.options.selection import select_for_script, select_for_task
 from grapevine.options.sources import load
 from grapevine.sim.simulate import simulate
 from grapevine.training.tasks.digits import DigitsMLP
@@ -194,3 +195,9 @@ def test_a_ring_trains_a_deeper_model_with_momentum() -> None:
 def test_the_daemon_of_a_script_follows_its_decision_about_gradients(mixes: bool) -> None:
     options, decided = {"algorithm": "dpsgd", "mix_gradients": False}, {"mix_gradients": Choice(mixes)}
     assert bool(resolve(options, Workload(is_script=True), decided=decided).mix_during_computation) != mixes
+
+
+@pytest.mark.parametrize("momentum", [0, 0.5, 0.6])
+def test_the_outer_momentum_selects_no_algorithm(momentum: float) -> None:
+    assert select_for_script({"local_steps": 8, "outer_momentum": momentum}).algorithm == "diloco"
+    assert select_for_task({"outer_momentum": momentum}).algorithm == "shared-batch"

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import logging
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 
-from grapevine.assembly.non_iid import BATCH_NORM, warn_about_batch_norm
+from grapevine.assembly.non_iid import BATCH_NORM
 from grapevine.monitoring.terminal.live import advice
 from grapevine.sim.simulate import simulate
+from grapevine.tasks.parts import assemble
 from tests.daemon.rig import config
 from tests.sim.test_advice import timed
 from tests.sim.test_slices import Bowl, D, Links
+from tests.training.chunks.split_tasks import Plain
 
 #: A quantized model of 1 MB takes 16 steps.
 VERY_THIN = "latency = 0\nbandwidth = '5kB/s'"
@@ -108,20 +110,30 @@ def test_non_iid_data_on_a_slow_link_get_one_early_warning(
         assert "Shuffle the data among the peers" in message
 
 
+class Frozen(nn.Sequential):
+    def train(self, mode: bool = True) -> Self:
+        return super().train(False)
+
+
+class Normalized(Plain):
+    def layer(self) -> nn.Module:
+        return nn.BatchNorm1d(8).eval()
+
+
+class Pretrained(Plain):
+    def layer(self) -> nn.Module:
+        return Frozen(nn.BatchNorm1d(8))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("partition", "layer", "is_warned"),
-    [
-        ("dirichlet", nn.BatchNorm1d(2), True),
-        ("dirichlet", nn.BatchNorm1d(2).eval(), False),
-        ("dirichlet", nn.LayerNorm(2), False),
-        ("iid", nn.BatchNorm1d(2), False),
-    ],
-    ids=["batch statistics", "frozen", "LayerNorm", "IID"],
+    ("task", "partition", "is_warned"),
+    [("Normalized", "sorted", True), ("Normalized", "iid", False), ("Pretrained", "sorted", False)],
 )
-def test_batch_statistics_of_non_iid_data_get_a_warning(
-    partition: str, layer: nn.Module, is_warned: bool, caplog: pytest.LogCaptureFixture
+def test_batch_statistics_of_non_iid_data_get_one_warning(
+    task: str, partition: str, is_warned: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
         for peer in range(2):
-            warn_about_batch_norm(config(partition=partition), peer, nn.Sequential(layer))
-    assert caplog.messages == [BATCH_NORM] * is_warned
+            assemble(config(task=f"{__name__}:{task}", partition=partition, peers=2), peer, lambda event: None)
+    assert caplog.messages.count(BATCH_NORM) == is_warned

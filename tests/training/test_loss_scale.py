@@ -114,3 +114,16 @@ def test_only_an_overflow_lowers_the_scale_and_only_by_half() -> None:
     assert run(1, 0) == (False, 7, 1)
     assert run(1, 1) == (True, 6, 0.5)
     assert [run(1, math.inf) for _ in range(GROWTH_PASSES)][-2:] == [(True, 1, 0.5), (True, 1, 1)]
+
+
+class Counted(Half):
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.BatchNorm1d(128), super().model())
+
+
+@pytest.mark.slow
+def test_a_repeated_pass_counts_its_batch_once() -> None:
+    worker = worker_of(Counted(1e3))
+    for _ in range(3):
+        assert worker.compute(ALL).finite
+    assert [int(each) for each in worker.integers.values()] == [3]

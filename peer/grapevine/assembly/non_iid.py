@@ -21,7 +21,7 @@ log = logging.getLogger("grapevine.peer")
 SLOW_ROUNDS: Final = 20
 BATCH_NORM: Final = (
     "BatchNorm trains with the statistics of each peer's own data, so the model loses accuracy on strongly non-IID data; "
-    "use GroupNorm or LayerNorm, or keep pretrained BatchNorm layers in eval()"
+    "use GroupNorm or LayerNorm, or override train() of your module to keep pretrained BatchNorm layers in evaluation mode"
 )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, cast
 
@@ -64,6 +64,7 @@ from grapevine.training.data.sampling import (
 )
 from grapevine.training.devices import CPU, free_bytes
 from grapevine.training.loading import task_option_values
+from grapevine.training.memory_wait import MemoryWait
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.step.own_optimizer import takes_num_steps
@@ -465,6 +466,7 @@ def make_state(
         plan=plan,
         spare=SpareMemory(lambda: free_bytes(params.device) >= SPARE_VECTORS * params.nbytes),
         has_free_core=not params.is_cpu,
+        memory_wait=nullcontext if params.is_cpu else MemoryWait,
         length=length,
         num_elements=num_elements,
         num_params=num_params,

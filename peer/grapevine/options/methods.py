@@ -185,8 +185,8 @@ class DecentralizedSGD(GradientMixingOptions):
         default=None,
         ge=0,
         lt=1,
-        description="Momentum of the outer optimizer. With dpsgd and matcha, it applies to quantized edges, and 0 turns it off (default "
-        "there: up to 0.85 if the link is slow)",
+        description="Momentum of the outer optimizer. With dpsgd and matcha, it applies to quantized edges, and 0 turns it off (default: "
+        "up to 0.85 on very slow links; 0.7 for slowmo; 0.9 for diloco; 0.5 for noloco)",
     )
 
     @classmethod

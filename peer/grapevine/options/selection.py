@@ -89,7 +89,8 @@ def _needing_rounds(given: Mapping[str, object]) -> Iterator[str]:
             yield name
     if (topology := given.get("topology", "complete")) in VARYING or is_plug_in(topology):
         yield "topology"
-    for name in filter(given.__contains__, DPSGDOptions.model_fields):
+    # --outer-momentum is above all an option of the algorithms with local steps.
+    for name in (each for each in DPSGDOptions.model_fields if each in given and each != "outer_momentum"):
         defaults = (kind.model_fields[name].default for kind in METHODS.values() if name in kind.model_fields)
         if str(given[name]).lower() not in (str(default).lower() for default in defaults):
             yield name

@@ -46,14 +46,14 @@ class LossScale:
     """
 
     def __init__(self, *, is_enabled: bool) -> None:
-        self._is_enabled = is_enabled
+        self.is_enabled = is_enabled
         self._scale, self._num_passes = INITIAL_SCALE, 0
         self._sizes = Counter[int]()  # the passes, by the size of their graph
 
     @property
     def attempts(self) -> list[float]:
         """The scales with which to try a pass, until its gradient is finite."""
-        return [self._scale / divisor for divisor in DIVISORS] if self._is_enabled else [1.0]
+        return [self._scale / divisor for divisor in DIVISORS] if self.is_enabled else [1.0]
 
     def watch(self, loss: Tensor, num_nodes: int) -> None:
         """Enable the scaling if a loss needs it, because a task may switch to float16 at any time. `run` then repeats this pass.
@@ -63,8 +63,8 @@ class LossScale:
         Args:
             num_nodes: How many autograd nodes the pass has created.
         """
-        if not self._is_enabled and self._sizes[num_nodes] % SEARCH_PASSES == 0:
-            self._is_enabled = has_float16(loss)
+        if not self.is_enabled and self._sizes[num_nodes] % SEARCH_PASSES == 0:
+            self.is_enabled = has_float16(loss)
         self._sizes[num_nodes] += 1
 
     def run(self, attempt: Callable[[float], tuple[float, float]]) -> tuple[float, bool]:
@@ -73,10 +73,10 @@ class LossScale:
         Args:
             attempt: Runs the pass with a scale. Returns the loss and the sum of the gradient's elements, both unscaled.
         """
-        was_enabled = self._is_enabled
+        was_enabled = self.is_enabled
         for number, scale in enumerate(self.attempts):
             loss, total = attempt(scale)
-            if self._is_enabled != was_enabled:
+            if self.is_enabled != was_enabled:
                 return self.run(attempt)
             if not math.isfinite(loss):
                 break
@@ -87,6 +87,6 @@ class LossScale:
 
     def _adapt(self, *, has_overflowed: bool) -> None:
         self._num_passes += 1
-        if self._is_enabled and (has_overflowed or self._num_passes == GROWTH_PASSES):
+        if self.is_enabled and (has_overflowed or self._num_passes == GROWTH_PASSES):
             # It only halves, so that one outlier does not make the gradients of later passes underflow.
             self._scale, self._num_passes = self._scale * (0.5 if has_overflowed else 2.0), 0

@@ -8,7 +8,7 @@ import enum
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from itertools import accumulate
 from types import MappingProxyType
@@ -115,6 +115,7 @@ class PeerState:
         moment_part: Returns (i, n) if an exchange has only the i-th of n parts of these moments. n is constant, and equal on all peers.
         bottleneck: The edge with the smallest slices, for the report. None if all edges exchange whole models.
         spare: Places further vectors if `params` is on an accelerator, which it never is for a plug-in.
+        memory_wait: Returns a context in which operators wait for the device memory that a concurrent pass uses.
         has_free_core: Whether the passes run on an accelerator, so that the mixing does not take their CPU time.
         plan: The features of this run, such as ``plan.mix_moments``. The default is D-PSGD that waits for whole models, in the mixing
             order of `options`.
@@ -153,6 +154,7 @@ class PeerState:
     moment_part: Callable[[], tuple[int, int]] = lambda: (0, 1)
     spare: SpareMemory = field(default_factory=SpareMemory)
     has_free_core: bool = False
+    memory_wait: Callable[[], AbstractContextManager[object]] = nullcontext
     plan: TrainingPlan = _PLAIN_PLAN
     tensor_sizes: tuple[int, ...] = ()
     is_behind: bool = False

@@ -122,10 +122,11 @@ class DriftCorrection:
         if self._m is None:
             return
         x = self._state.params
-        for start, stop in pieces(len(self._m), piece_size(x)):
-            m = self._m[start:stop]
-            x[start:stop].add_(beside(m, x), alpha=shrinkage)
-            m.mul_(shrinkage * DECAY)
+        with self._state.memory_wait():
+            for start, stop in pieces(len(self._m), piece_size(x)):
+                m = self._m[start:stop]
+                x[start:stop].add_(beside(m, x), alpha=shrinkage)
+                m.mul_(shrinkage * DECAY)
 
     def _follow_rate(self, plan: RoundPlan, done: Accumulated) -> float:
         """Return by which factor the learning rate has fallen. The drift falls with it, so an unchanged m would scatter the models."""

@@ -89,9 +89,9 @@ class SliceMixing:
         check_symmetric(plan)
         if self._drift is not None:
             self._drift.begin_round(plan)
-        self._instability.begin_round(
-            has_large_slices=self._has_model and any(each.has_large_slice for each in self._edges.values())
-        )
+        has_large_slices = self._has_model and any(self._edges[j].has_large_slice for j in self._current_edges())
+        with self._state.memory_wait():
+            self._instability.begin_round(has_large_slices=has_large_slices)
         self._early = Update(NO_WORK)
         choices, last = self._state.plan, self._last
         due = last.waiting.union(j for j in plan.neighbors if choices.mix_gradients or not self._edge(j).is_fast)
@@ -156,7 +156,8 @@ class SliceMixing:
             spans = {j: edge.span for j, edge in edges.items() if edge.is_quantized == is_quantized}
             spans = {j: span for j, span in spans.items() if headers[j].stop > span.start}
             headers |= {j: headers[j]._replace(num_bytes=mixing.num_bytes(span)) for j, span in spans.items()}
-            send |= mixing.encode(spans) if spans and self._has_model else {}
+            with self._state.memory_wait():
+                send |= mixing.encode(spans) if spans and self._has_model else {}
         weights = dict(zip(plan.neighbors, plan.weights, strict=True))
         # An element of a sliced edge is mixed only once in many rounds, so it gets the weights of these rounds.
         weights |= {j: weights[j] * (edges[j].span.total / edges[j].span.size) for j in weights.keys() & edges.keys()}
@@ -242,7 +243,8 @@ class SliceMixing:
         if self._references is not None:
             degree = max(len(self._current_edges()), 1)
             self._references.momentum = {j: self._momentum[j] / degree for j in spans}
-        with lazy_buffers(self._state):  # also after the step, because the other end may mix before its own
+        # Buffers are lazy also after the step, because the other end may mix before its own.
+        with self._state.memory_wait(), lazy_buffers(self._state):
             for is_quantized, mixing in self._formats.items():  # fp32 first, because it needs the model as it was sent
                 if chosen := {j: span for j, span in spans.items() if self._edges[j].is_quantized == is_quantized}:
                     inbox = Inbox({j: pairs[j].received for j in chosen})

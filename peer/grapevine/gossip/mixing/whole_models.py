@@ -33,10 +33,11 @@ class WholeModels:
     def exchange(self, plan: RoundPlan) -> Exchange | Mix | None:
         """Return the effect that swaps models in this round, or None if there is nothing to do. Pass its answer to `mix`."""
         check_symmetric(plan)
-        if not (self.state.plan.carried_exchanges and self._owner.tolerates_staleness):
-            return self._owner.mixing.exchange(plan) if plan.neighbors else None
-        peers = tuple(sorted(self._last.waiting.union(plan.neighbors) - self._last.busy))
-        send = self._owner.mixing.exchange(plan._replace(neighbors=peers)).send if peers else {}
+        with self.state.memory_wait():
+            if not (self.state.plan.carried_exchanges and self._owner.tolerates_staleness):
+                return self._owner.mixing.exchange(plan) if plan.neighbors else None
+            peers = tuple(sorted(self._last.waiting.union(plan.neighbors) - self._last.busy))
+            send = self._owner.mixing.exchange(plan._replace(neighbors=peers)).send if peers else {}
         return Mix(send, dict(zip(plan.neighbors, plan.weights, strict=True)))
 
     def mix(self, plan: RoundPlan, answer: Inbox | MixResult, done: Accumulated) -> Update:
@@ -46,9 +47,10 @@ class WholeModels:
             self._last, pairs = answer._replace(pairs={}), answer.pairs.items()
             plan, late = agreed_plan(plan, answer), {j: pair.sent for j, pair in pairs if pair.staleness}
             answer = Inbox({j: pair.received for j, pair in pairs}, answer.lost)
-        if self._clipping is not None:
-            plan = self._clipping.clip(plan, answer.vectors, late)
-        return self._owner.mixing.mix_(plan, answer, done, late)
+        with self.state.memory_wait():
+            if self._clipping is not None:
+                plan = self._clipping.clip(plan, answer.vectors, late)
+            return self._owner.mixing.mix_(plan, answer, done, late)
 
     def exchange_and_mix(self, plan: RoundPlan, done: Accumulated) -> Effects[Update]:
         earlier = Update(done)
@@ -75,7 +77,7 @@ class FixedOrder(NamedTuple):
         yield from ()
         if not self.overlaps:
             return Update(done)
-        with lazy_buffers(self.models.state):
+        with self.models.state.memory_wait(), lazy_buffers(self.models.state):
             return self.models.mix(plan, models, done)
 
     def mix_after_step(self, plan: RoundPlan, done: Accumulated) -> Effects[Update]:

@@ -290,7 +290,15 @@ class LocalGradientWorker:
         )
 
     def _compute(self, parts: Sequence[Indices], seed: int, position: int) -> Chunk:
-        loss_sum, is_finite = self._loss_scale.run(partial(self._attempt, parts, seed, position))
+        # A repeated pass must not count its batch twice, as in BatchNorm's counter.
+        integers = [(each, each.clone()) for each in self.integers.values()] if self._loss_scale.is_enabled else []
+
+        def attempt(scale: float) -> tuple[float, float]:
+            for buffer, before in integers:
+                buffer.copy_(before)
+            return self._attempt(parts, seed, position, scale)
+
+        loss_sum, is_finite = self._loss_scale.run(attempt)
         self._after_pass()
         if (result := self._result_memory()) is not (gradient := self._pass_memory()):
             result.copy_(gradient)
