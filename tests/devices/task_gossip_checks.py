@@ -131,7 +131,7 @@ def check_the_mixing_waits_for_the_memory_of_a_pass() -> None:
         waits.append(seconds)
         fake.settings.max_bytes = math.inf
 
-    for transfer, options in ((0.0, {}), (8.0, {}), (0.0, {"mixing_order": "step-first"})):
+    for transfer, options in ((0.0, {}), (8.0, {}), (0.0, {"max_staleness": 0})):
         pairs, waits = [Pair(str(DEVICE), transfer, **options) for _ in range(2)], list[float]()
         for pair in pairs:
             pair.train(4)
@@ -151,7 +151,7 @@ def check_only_slices_are_copied_and_no_mixing_waits_for_a_pass() -> None:
     assert 0 < counts["to_host_bytes"] < 0.1 * whole, counts
     assert 0 < counts["to_device_bytes"] < 0.1 * whole, counts
     fake.work(3600.0)  # so this check must be the last one
-    assert pair.train(1, computes=False)["to_device"] == 2
+    assert pair.train(1, computes=False)["to_device"] == 4, "each peer checks its slice, and mixes it"
 
 
 if __name__ == "__main__":

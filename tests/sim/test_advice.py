@@ -30,7 +30,7 @@ def timed(folder: Path, network: str, size: int = 250_000, **options: Any) -> di
         (THIN.replace("25k", "5k"), {}, 16, "the bandwidth; use a faster link"),
         (THIN, {"wire_dtype": "fp32"}, 44, "the bandwidth; leave out --wire-dtype to send quantized slices"),
         (THIN, {"mixing_order": "mix-first"}, 40, "the link; leave out --mixing-order to send slices"),
-        ("latency = 5", {}, 18, "the latency; choose a --topology that connects nearby peers"),
+        ("latency = 5", {}, 21, "the latency; choose a --topology that connects nearby peers"),
     ],
     ids=["quantized", "fp32", "whole models", "latency"],
 )

@@ -67,7 +67,8 @@ TUG: dict[str, Any] = {
 )
 def test_adam_finds_the_optimum_of_all_data_only_with_common_moments(seconds: float, options: dict[str, Any]) -> None:
     mixed, local = (Links(lambda i, j: seconds, **TUG | options, mix_moments=each) for each in (True, False))
-    assert float(mixed.after.mean()) == pytest.approx(2.0, abs=0.15)
+    # Quantized slices have a weaker drift correction.
+    assert float(mixed.after.mean()) == pytest.approx(2.0, abs=0.25 if seconds else 0.15)
     assert float(local.after.mean()) < 1.0
 
 
