@@ -77,7 +77,9 @@ class Row(NamedTuple):
 USUAL = {"task": "outer_momentum:Tested", "lr": 0.011}
 ROWS = {
     "CNN": Row({}),
-    "the rate of the global batch, as in a script": Row({"lr": 0.06}),
+    "SGD, the rate of the global batch": Row({"lr": 0.06}),
+    "AdamW, the rate of the global batch": Row({"optimizer": "adamw", "lr": 0.008}),
+    "AdamW, twice that rate": Row({"optimizer": "adamw", "lr": 0.016}),
     "BatchNorm": Row({"task": "outer_momentum:Normalized"}),
     "a peer is killed halfway": Row({}, "[[crash]]\npeer = 3\nat = 330\n"),
     "a peer's inputs are 255 times too large": Row({}, "[[fault]]\npeer = 3\nat = 165\ninput_scale = 255\n"),

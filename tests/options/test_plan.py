@@ -201,3 +201,22 @@ def test_the_daemon_of_a_script_follows_its_decision_about_gradients(mixes: bool
 def test_the_outer_momentum_selects_no_algorithm(momentum: float) -> None:
     assert select_for_script({"local_steps": 8, "outer_momentum": momentum}).algorithm == "diloco"
     assert select_for_task({"outer_momentum": momentum}).algorithm == "shared-batch"
+
+
+@pytest.mark.parametrize(
+    ("options", "is_adam", "has_momentum"),
+    [
+        ({}, False, False),
+        ({}, True, True),
+        ({"whole_batches": True}, False, True),
+        ({"partition": "own"}, False, True),
+        ({"outer_momentum": 0.5}, False, True),
+    ],
+    ids=str,
+)
+def test_sgd_with_the_rate_of_a_sharded_batch_gets_no_outer_momentum(
+    options: dict[str, Any], is_adam: bool, has_momentum: bool
+) -> None:
+    request = read_options({"algorithm": "dpsgd", **options}).request([], total=3)
+    plan = resolve_request(request, Workload(is_sgd=not is_adam, is_adam=is_adam))
+    assert (bool(plan.outer_momentum), plan.warnings) == (has_momentum, ())

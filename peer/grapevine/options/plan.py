@@ -98,6 +98,7 @@ class Facts(NamedTuple):
     correct_drift: bool = True
     outer_momentum: float | None = None
     random_graph_every: int = 0
+    whole_batches: bool = False
     compress: bool = False
     checkpoint: object = None
 
@@ -295,6 +296,13 @@ FEATURES: Final[Mapping[str, Feature]] = {
             Requirement(
                 "no `--random-graph-every`", "random_graph_every", lambda run: not run.random_graph_every
             ).unless(lambda run: run.outer_momentum, "without `--outer-momentum`"),
+            # The rate of SGD for N times the batch is N times as high, so it leaves no room. That of Adam rises far less.
+            Requirement(
+                "a task, Adam or AdamW, `--whole-batches` or `--partition own`",
+                "",
+                lambda run: run.workload.is_adam or not run.workload.is_script or run.whole_batches or not run.is_iid,
+                "the learning rate of the script is that of the global batch",
+            ).unless(lambda run: run.outer_momentum, "without `--outer-momentum`"),
         ),
         "edges with a very slow link",
     ),
@@ -457,8 +465,8 @@ def resolve(
 
 
 def resolve_request(request: ClusterRequest, workload: Workload) -> TrainingPlan:
-    """Return the plan of a script from its own options. Its daemon takes mixed gradients and mixed moments from it."""
-    options = {**request.options, "mix_gradients": request.mix_gradients}
+    """Return the plan of a script from its own options. Its daemon takes the features that depend on the optimizer from it."""
+    options = {**request.options, "mix_gradients": request.mix_gradients, "whole_batches": request.whole_batches}
     return resolve(
         options, workload._replace(is_script=True), origins=Origins(request.option_sources, request.selection)
     )

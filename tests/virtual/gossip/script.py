@@ -100,7 +100,7 @@ class Script(ABC):
         size = len(self.vector)
         self.model = PhaseModel("", size, size, "0" * 64, json.dumps({"weight": [0, [size], "torch.float32"]}))
         plan = resolve_request(request, Workload(is_sgd=not problem.is_adam, is_adam=problem.is_adam))
-        self.model = self.model._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
+        self.model = self.model.with_plan(plan)
         self._mixes_gradients = bool(plan.mix_gradients)
         if plan.mix_moments:
             path = make_file(4 * (length := Span.whole(size).part(0, MOMENT_PARTS).size))

@@ -72,3 +72,13 @@ def test_the_final_mean_has_the_last_slice_at_both_ends(steps: int, monkeypatch:
     options = {"algorithm": "dpsgd", "partition": "own", "wire_dtype": "fp32"}
     result = simulate(Plan(PROBLEM, options, (), 2, steps, {0: 4, 1: 4}, seed=steps, bandwidth=bandwidth))
     torch.testing.assert_close(common_model(result, range(2)), 1 - LR * steps * GRADIENTS[:2].mean(0))
+
+
+@pytest.mark.slow
+def test_the_outer_momentum_of_a_script_multiplies_its_rate() -> None:
+    """The mean gradient is much smaller than those of the peers."""
+    gradients = GRADIENTS - GRADIENTS.mean(0) + 0.01
+    problem = Problem(torch.ones(D), lambda peer, step, weights: gradients[peer], LR)
+    options = {"algorithm": "dpsgd", "partition": "own", "correct_drift": False, "outer_momentum": 0.5}
+    result = simulate(Plan(problem, options, (), PEERS, 2 * STEPS, bandwidth=4 * D / (30 * STEP_SECONDS)))
+    assert 1.4 < (1 - common_model(result, range(PEERS))).mean() / (0.01 * LR * 2 * STEPS) < 2

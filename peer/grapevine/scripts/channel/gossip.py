@@ -14,7 +14,7 @@ from grapevine.balancing.shards import ShardAssignment
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.memory import Footprint
-from grapevine.options.plan import Choice
+from grapevine.options.plan import Choice, TrainingPlan
 
 #: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
 LATER_PHASE: Final = 1 << 40
@@ -77,6 +77,8 @@ class PhaseModel(NamedTuple):
         moments_path: The file for a part of Adam's second moments, if neighbours average them.
         mix_gradients: The loop resolves this part of the plan, which depends on its optimizers. The value must be a bool.
         mix_moments: Likewise.
+        outer_momentum: Likewise.
+        is_adam: See `Workload`.
         sizes: The number of elements of each tensor in the vector.
         footprint: The sizes of the trained parameters and of the optimizers, for the estimate of the memory.
     """
@@ -95,8 +97,19 @@ class PhaseModel(NamedTuple):
     moments_path: str = ""
     mix_gradients: Choice = Choice(value=False)
     mix_moments: Choice = Choice(value=False)
+    outer_momentum: Choice = Choice(value=False)
+    is_adam: bool = False
     sizes: tuple[int, ...] = ()
     footprint: Footprint = Footprint()
+
+    def with_plan(self, plan: TrainingPlan) -> PhaseModel:
+        """Return this message with the parts of the script's plan that depend on its optimizers."""
+        model = self._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
+        return model._replace(outer_momentum=plan.outer_momentum, is_adam=plan.workload.is_adam)
+
+    @property
+    def decided(self) -> dict[str, Choice]:
+        return {name: getattr(self, name) for name in ("mix_gradients", "mix_moments", "outer_momentum")}
 
 
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.

@@ -28,6 +28,7 @@ from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.options.config import Config
+from grapevine.options.plan import Workload
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
 from grapevine.scripts.daemon.script_peer import OnCaller, ScriptPeer
@@ -154,7 +155,7 @@ class GossipPeer(ScriptPeer, Peer):
 
     def _make_parts(self, model: PhaseModel, vector: Tensor, config: Config, peer: int) -> Parts:
         notify = self._on_trainer_event
-        plan = plan_of(config, decided={"mix_gradients": model.mix_gradients, "mix_moments": model.mix_moments})
+        plan = plan_of(config, Workload(is_adam=model.is_adam), model.decided)
         self._trainer: ScriptTrainer
         if not model.gradient_path:
             self._trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)

@@ -408,8 +408,7 @@ class GossipLoop(Engine):
             try:
                 model = ModelVector(optimizers, earlier, has_own_data=request.has_own_data)
                 files.callback(remove_file, Path((message := model.message).path))
-                message = message._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
-                message = message._replace(footprint=script_footprint(model.parameters, optimizers))
+                message = message.with_plan(plan)._replace(footprint=script_footprint(model.parameters, optimizers))
                 if slots := GradientSlots(model) if exchanges else None:
                     files.callback(remove_file, slots.path)
                     message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)

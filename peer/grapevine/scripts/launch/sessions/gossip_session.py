@@ -28,7 +28,7 @@ from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
 from grapevine.options.config import Config, validated
 from grapevine.options.memory import MemoryNeed
-from grapevine.options.plan import Origins, TrainingPlan
+from grapevine.options.plan import Origins, TrainingPlan, Workload
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import Joined, LeftCluster
@@ -189,7 +189,7 @@ class GossipSession(Session):
 
     def _show_memory(self, config: Config, peer: int, model: PhaseModel) -> None:
         """Print the estimate before the daemon allocates its vectors, and warn if the peers of this host can't fit."""
-        plan = plan_of(config, decided={"mix_gradients": model.mix_gradients, "mix_moments": model.mix_moments})
+        plan = plan_of(config, Workload(is_adam=model.is_adam), model.decided)
         frozen = sum(each.num_bytes for each in model.frozen)
         footprint = model.footprint._replace(trained=model.num_elements, frozen_bytes=frozen)
         need = memory_of(config, footprint, plan, make_schedule(config), peer)
