@@ -123,3 +123,10 @@ def test_int8_is_not_suggested_to_a_run_that_compresses(options: dict[str, Any],
     times.mixes_gradients()
     assert ("int8" in times.pace.fix) == suggests
     assert ("int8" in RingWatch(Mock(), validated(options).model_dump(), prints=False)._fix) == suggests
+
+
+@pytest.mark.parametrize("whole_batches", [False, True])
+def test_a_script_is_told_of_its_outer_momentum(whole_batches: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = summary_of_script(monkeypatch, THIN._replace(momentum=0.7), whole_batches=whole_batches)
+    assert "the outer momentum of 0.70 already multiplies the learning rate" in text
+    assert "times that rate" not in text

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from grapevine.balancing.gossip_advice import edge_advice
@@ -40,3 +42,13 @@ def test_the_advice_names_what_takes_the_time(round_trip: float, is_loopback: bo
         totals.add(report._replace(round=round, mixed={1: 10}, links={1: link}, bottleneck=bottleneck))
     totals.add(report._replace(bottleneck=bottleneck and Bottleneck(1, 500, "cpu")))  # one delay of the host
     assert f"limited by {cause};" in edge_advice(totals.slow_edge(0), {"algorithm": "dpsgd"})
+
+
+def test_the_time_of_a_transfer_is_that_of_the_slowest_measured_link() -> None:
+    links, totals = {j: LinkModel() for j in range(3)}, Totals(1)
+    assert totals.transfer_seconds(1000) == 0
+    totals.add(RoundReport(0, 0, "quota", 0, (), 1, 1, 0.0, (), 1, {}, None, (), Timing(0, 1, 1, 1, 0, 0), links=links))
+    assert totals.transfer_seconds(1000) == math.inf
+    links[0].observe(100, 1.0)
+    links[1].observe(100, 2.0)
+    assert totals.transfer_seconds(1000) == 20

@@ -71,7 +71,20 @@ def test_a_link_that_was_once_fast_gets_no_default_whatever_delays_it() -> None:
 def test_peers_on_one_host_get_no_default() -> None:
     edge = walked(1000)
     edge.link.is_loopback = True
+    for round in range(400, 420):
+        exchange(edge, round, 1000)
     assert proposal(edge, None, 8, 1) == 0
+
+
+def test_one_odd_measurement_does_not_interrupt_the_default() -> None:
+    edge = walked(500)
+    before = proposal(edge, None, 8, 1)
+    edge.link.loop_lag = 1.0  # so the next exchange seems to be all delay
+    for round in range(400, 420):
+        exchange(edge, round, 500)
+        edge.link.loop_lag = 0.0
+        assert proposal(edge, None, 8, 1) > 0.8 * before or not edge.is_quantized
+    assert proposal(edge, None, 8, 1) > 0.8 * before
 
 
 def with_momentum(momentum: float, **state: int) -> Peers:

@@ -134,6 +134,7 @@ class TaskPeer(Peer):
             fail=self._fail,
             rests=self.monitor.rests,
             on_replica=self._on_replica,
+            transfer_seconds=lambda: runner.totals.transfer_seconds(master.params.nbytes),
             epoch_samples=epoch,
             has_memory=parts.memory.host_bytes + master.params.nbytes <= VALIDATION_MEMORY * (host_bytes() or math.inf),
         )

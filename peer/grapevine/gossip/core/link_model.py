@@ -25,6 +25,8 @@ PATIENCE: Final = 3
 HOPS: Final = 8
 #: A rate is estimated from this many measurements.
 WINDOW: Final = 5
+#: What limits an edge is decided by the majority of this many exchanges.
+VERDICT_EXCHANGES: Final = 32
 
 
 def short_seconds(step_seconds: float) -> float:

@@ -27,7 +27,14 @@ import math
 from collections import deque
 from typing import Final, NamedTuple
 
-from grapevine.gossip.core.link_model import SHORT_FRACTION, WINDOW, LinkModel, longest_wait, short_seconds
+from grapevine.gossip.core.link_model import (
+    SHORT_FRACTION,
+    VERDICT_EXCHANGES,
+    WINDOW,
+    LinkModel,
+    longest_wait,
+    short_seconds,
+)
 from grapevine.gossip.core.outliers import CORRUPT, OUTLIER
 from grapevine.options.methods import MAX_STALENESS
 from grapevine.wire.slice_header import SliceHeader, Span
@@ -82,7 +89,7 @@ class SlicedEdge:
         is_growing: Whether the link may carry far larger slices than it has so far.
         is_unstable: Whether an end has reported an `Instability`.
         cause: What limits the size of a slice (see `Bottleneck`).
-        quantized_passes: How many times the quantized slices have covered the model since the edge last had another format.
+        quantized_passes: How many times the quantized slices have covered the model. Other formats undo that count.
     """
 
     def __init__(self, costs: PayloadCosts, ends: tuple[int, int], max_staleness: int = MAX_STALENESS) -> None:
@@ -96,6 +103,7 @@ class SlicedEdge:
         self.is_quantized, self.is_growing = False, True
         self.is_unstable, self.cause, self.quantized_passes = False, "link", 0.0
         self._mixed: deque[tuple[int, int]] = deque(maxlen=2 * WINDOW)  # the round and the size of the recent slices
+        self._was_narrow: deque[bool] = deque(maxlen=VERDICT_EXCHANGES)
         self._needs_whole = self._declines_quantized = self._is_host_bound = False
 
     def header(
@@ -165,6 +173,11 @@ class SlicedEdge:
         return (later[-1][0] - first) * self._costs.total / sum(size for _, size in later)
 
     @property
+    def is_narrow(self) -> bool:
+        """Whether the bandwidth has limited most of the recent slices, and not the latency or a host."""
+        return 2 * sum(self._was_narrow) > len(self._was_narrow)
+
+    @property
     def least_seconds(self) -> float:
         """How long the quantized model would take at the best bandwidth that the link has ever had."""
         return self._costs.whole_bytes * self._costs.quantized_bytes / (self.link.best_bandwidth or math.inf)
@@ -172,7 +185,9 @@ class SlicedEdge:
     def count_mixed(self, round: int) -> None:
         """Record that `span` was mixed in this round. Call this before `advance`."""
         self._mixed.append((round, self.span.size))
-        self.quantized_passes = (self.quantized_passes + self.span.size / self.span.total) * self.is_quantized
+        part = self.span.size / self.span.total
+        self.quantized_passes += part if self.is_quantized else -part * self.quantized_passes
+        self._was_narrow.append(self.cause == "link" and self.link.limit == "bandwidth")
 
     def _capacity(self, step_seconds: float, byte_seconds: float) -> tuple[int, float]:
         """Return how many rounds a slow exchange should last, and how many bytes fit into them, if the host needs this time for each."""

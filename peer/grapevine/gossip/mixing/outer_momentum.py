@@ -43,6 +43,6 @@ def proposal(edge: SlicedEdge, given: float | None, num_peers: int, local_steps:
     if given is not None:
         return min(given, warm_up)
     steps = edge.rounds_per_model * local_steps
-    if steps < MIN_STEPS or edge.cause != "link" or edge.link.limit != "bandwidth" or edge.least_seconds < MIN_SECONDS:
+    if steps < MIN_STEPS or not edge.is_narrow or edge.least_seconds < MIN_SECONDS:
         return 0.0
     return max(min(warm_up, LARGEST, 1 - SPARE_PEERS / num_peers, steps / (steps + HALF_STEPS)), 0.0)

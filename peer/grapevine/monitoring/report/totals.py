@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from statistics import median_low
+from statistics import median_low, mode
 
 from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.gossip.core.algorithm import Bottleneck
+from grapevine.gossip.core.link_model import VERDICT_EXCHANGES, LinkModel
 from grapevine.gossip.core.round import RoundReport
 
 #: For this many rounds, a peer stores when each activity began. `grapevine compare` draws these times.
@@ -94,7 +97,8 @@ class Totals:
     #: The staleness of the recent exchanges, for each neighbour with a late one among them.
     _late: dict[int, deque[int]] = field(default_factory=dict)
     #: `LinkModel.limit` of each neighbour.
-    _limits: dict[int, str] = field(default_factory=dict)
+    _links: Mapping[int, LinkModel] = field(default_factory=dict)
+    _limits: dict[int, deque[str]] = field(default_factory=dict)
     #: (number of rounds, the value of `typical_round_seconds` for them).
     _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)
 
@@ -126,6 +130,7 @@ class Totals:
         while self._losses and self._losses[0][0] <= report.round - LOSS_ROUNDS:
             self._losses.popleft()
         self._losses.append((report.round, report.loss_sum, report.num_samples))
+        self._links = report.links
         self._add_times(report)
         self._add_staleness(report)
 
@@ -140,7 +145,7 @@ class Totals:
     def _add_staleness(self, report: RoundReport) -> None:
         for neighbor, staleness in report.mixed.items():
             if neighbor in report.links:
-                self._limits[neighbor] = report.links[neighbor].limit
+                self._limits.setdefault(neighbor, deque(maxlen=VERDICT_EXCHANGES)).append(report.links[neighbor].limit)
             if staleness or neighbor in self._late:
                 # It begins with one exchange on time, because a single late one may be due to a pause.
                 recent = self._late.setdefault(neighbor, deque([0], RECENT_EXCHANGES))
@@ -149,6 +154,11 @@ class Totals:
                     del self._late[neighbor]
         for neighbor in report.lost:
             self._late.pop(neighbor, None)
+
+    def transfer_seconds(self, num_bytes: int) -> float:
+        """Return how long the slowest link needs for these bytes. It is infinite during the first exchanges, and 0 without links."""
+        seconds = (num_bytes / link.bandwidth.per_second for link in self._links.values() if link.best_bandwidth)
+        return max(seconds, default=math.inf if self._links else 0.0)
 
     def slow_edge(self, peer: int) -> SlowEdge | None:
         """Return the edge of this peer that needs the most rounds for a model, or None if all get whole models on time."""
@@ -159,7 +169,7 @@ class Totals:
         edge = max((each for each in edges.values() if each.rounds > 1), key=lambda each: each.rounds, default=None)
         if edge is None or edge.cause not in ("link", "late"):
             return edge
-        limit = self._limits.get(edge.neighbor, "bandwidth")
+        limit = mode(self._limits.get(edge.neighbor, ["bandwidth"]))
         return edge if limit == "bandwidth" else edge._replace(cause=limit)
 
     def count_alone(self, is_alone: bool) -> None:

@@ -42,7 +42,7 @@ from grapevine.training.task import TaskError, overrides
 
 log = logging.getLogger("grapevine.evaluation")
 
-#: If the first mean takes longer than this, the default validations use a replica, and leave the links to the training.
+#: If the first mean would take longer than this, the default validations use a replica, and leave the links to the training.
 GATHER_SECONDS: Final = 5.0
 
 
@@ -55,6 +55,7 @@ class Validator:
         fail: Ends the training with an error.
         rests: Returns whether a peer is idle, so that its replica is old.
         on_replica: Gets all new values of `of_replica`.
+        transfer_seconds: Returns how long the gossip's slowest link would need for the model.
         epoch_samples: The samples of an epoch, or 0 if that is unknown.
         has_memory: Whether the host has room for the copies of the model in a validation. Otherwise only an option causes one.
 
@@ -78,6 +79,7 @@ class Validator:
         fail: Callable[[Fatal], None],
         rests: Callable[[int], bool],
         on_replica: Callable[[Validation], object],
+        transfer_seconds: Callable[[], float],
         epoch_samples: int,
         has_memory: bool,
     ) -> None:
@@ -86,7 +88,7 @@ class Validator:
         self.best_model = BestModel(config, replica, control)
         self.seconds = (0.0, 0)
         self.listeners: list[Callable[[Validation], object]] = []
-        self.rests, self._on_replica = rests, on_replica
+        self.rests, self._on_replica, self._transfer_seconds = rests, on_replica, transfer_seconds
         self.changed = Change()
         self.thread = EvaluationThread()
         self._config, self._replica, self._control, self._end = config, replica, control, end
@@ -252,10 +254,12 @@ class Validator:
 
     async def _model(self) -> tuple[Tensor, Outcome | None]:
         """Return the run's model and its description. If the links are too slow for that by default, return this peer's replica."""
-        if not self._has_slow_links:
-            is_optional = not (self._config.monitor or self._config.eval_steps or self._end.has_one_model)
+        is_optional = not (self._config.monitor or self._config.eval_steps or self._end.has_one_model)
+        is_optional = is_optional and not self._has_gathered
+        # The pieces of an abandoned mean would still occupy the link.
+        if not (self._has_slow_links or (is_optional and self._transfer_seconds() > GATHER_SECONDS)):
             with suppress(TimeoutError):
-                async with asyncio.timeout(GATHER_SECONDS if is_optional and not self._has_gathered else None):
+                async with asyncio.timeout(GATHER_SECONDS if is_optional else None):
                     found = await self._end.current_model()
                 self._has_gathered = True
                 return found
