@@ -7,7 +7,7 @@ code runs on the fake device of the tests, which counts the kernels, their opera
 assumed speeds in support/settings.py. The work of the host, such as checksums and copies to pinned memory, is measured.
 
 The simulator then runs GPT-2 at its real size with these costs, without a model. The extra time of a step is the time that the round
-spends outside the pass, plus that of all kernels which a plain loop lacks. It takes about three minutes, and needs an idle host.
+spends outside the pass, plus that of all kernels which a plain loop lacks. It takes less than a minute, and needs an idle host.
 """
 
 from __future__ import annotations
@@ -105,8 +105,8 @@ def costs_of(totals: Counter[str], device: torch.device) -> Iterator[None]:
     counts, own = fake.counts - before, kernels.counts
     copies = (counts["to_host_bytes"] + counts["to_device_bytes"]) / GPU.bus
     waits = own["launches"] * GPU.launch + counts["syncs"] * GPU.synchronization
-    totals["kernels"] += own["bytes"] / GPU.memory  # type: ignore[assignment]
-    totals["thread"] += own["host"] + checksums[0] + copies + waits + own["bytes"] / GPU.memory  # type: ignore[assignment]
+    totals["kernels"] += own["bytes"] / GPU.memory
+    totals["thread"] += own["host"] + checksums[0] + copies + waits + own["bytes"] / GPU.memory
 
 
 def make_end(x: Tensor, *, is_quantized: bool, is_iid: bool) -> Mixing:
@@ -141,7 +141,7 @@ def exchange_costs(device: torch.device, *, is_quantized: bool, is_iid: bool) ->
         assert not update.lost, update.lost
         runs.append(costs)
     best = min(runs, key=lambda run: run["encode"]["thread"] + run["mix"]["thread"])
-    return {part: Counter({name: 1e9 * each / span.size for name, each in best[part].items()}) for part in best}  # type: ignore[misc]
+    return {part: Counter({name: 1e9 * each / span.size for name, each in best[part].items()}) for part in best}
 
 
 class Square(Task):
@@ -176,7 +176,7 @@ def extra_step_bytes(device: torch.device) -> float:
             optimizer.zero_grad()
             task.loss(module(ones), ones).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
-    return (peer.counts["bytes"] - plain.counts["bytes"]) / len(x)
+    return float((peer.counts["bytes"] - plain.counts["bytes"]) / len(x))
 
 
 def simulate(peers: int, kernels: float, step_bytes: float, *, is_iid: bool) -> tuple[float, float]:

@@ -87,8 +87,8 @@ def test_one_odd_measurement_does_not_interrupt_the_default() -> None:
     assert proposal(edge, None, 8, 1) > 0.8 * before
 
 
-def with_momentum(momentum: float, **state: int) -> Peers:
-    peers = Peers(torch.zeros(2, D), **state)
+def with_momentum(momentum: float, num_params: int = D) -> Peers:
+    peers = Peers(torch.zeros(2, D), num_params=num_params)
     for i, mixing in enumerate(peers.mixings):
         mixing.momentum = {1 - i: momentum}
     return peers

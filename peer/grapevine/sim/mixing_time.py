@@ -11,8 +11,8 @@ from grapevine.options.scenario import MixingCosts
 from grapevine.wire.slice_header import SliceHeader
 
 #: The nanoseconds per element of one CPU core, from bench/mixing_costs.py. With non-IID data, they include moments and drift correction.
-IID: Final = MixingCosts(encode_fp32=0.0, mix_fp32=2.2, encode_quantized=3.5, mix_quantized=6.6)
-NON_IID: Final = MixingCosts(encode_fp32=4.7, mix_fp32=5.3, encode_quantized=4.9, mix_quantized=9.0)
+IID: Final = MixingCosts(encode_fp32=0.0, mix_fp32=3.5, encode_quantized=5.4, mix_quantized=9.6)
+NON_IID: Final = MixingCosts(encode_fp32=6.1, mix_fp32=9.6, encode_quantized=7.8, mix_quantized=14.9)
 
 
 class MixingTime:
