@@ -4,8 +4,8 @@
     python bench/outer_momentum.py --insert   # also write the table into the docs
 
 Eight simulated D-PSGD peers learn Fashion-MNIST for four transfers (bench/uplinks.py), with default options and with `--outer-momentum 0`.
-The losses are those of the mean model of the healthy peers, and of the worst one among them. It takes about 15 minutes of one core, and
-needs the packages of `make test-scripts`.
+The losses are those of the mean model of the healthy peers, and of the worst one among them. It takes about 20 minutes of one core, and
+needs timm and the Debian package dataset-fashion-mnist.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Row(NamedTuple):
     transfer: int = 500
 
 
-#: The rates are those of one machine with as many samples. That of the pretrained model is not tuned.
+#: The rate is that of one machine with as many samples. The other rates in `ROWS` are estimates.
 USUAL = {"task": "outer_momentum:Tested", "lr": 0.011}
 ROWS = {
     "CNN": Row({}),
