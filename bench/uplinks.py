@@ -115,9 +115,9 @@ def seeds_of(row: Row) -> range:
 
 
 def long_runs(row: Row) -> list[int]:
-    """Return the further lengths of one machine that a row needs: up to the first one with half of the peers' samples."""
+    """Return the further lengths of one machine that a row needs: up to the first one with 60 % of the peers' samples."""
     lengths = [max(tuned_runs(row.setting.stand_in)), *LONG_RUNS[row.setting.stand_in]]
-    return [longer for shorter, longer in pairwise(lengths) if shorter < PEERS * row.steps / 2]
+    return [longer for shorter, longer in pairwise(lengths) if shorter < 0.6 * PEERS * row.steps]
 
 
 def cell(runs: Mapping[str, Result], name: str, column: str) -> str:
