@@ -215,7 +215,8 @@ def name_of(options: dict[str, Any]) -> str:
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("options", nightly_except(CLUSTERS, CLUSTERS[0], CLUSTERS[5]), ids=name_of)
 def test_unequal_edges_keep_the_mean_and_reach_consensus(options: dict[str, Any], seed: int) -> None:
-    run = Links(unequal_edges(seed), **{"peers": 6, "max_rounds": 120, "seed": seed, **options})
+    options = {"peers": 6, "max_rounds": 120, "seed": seed, "outer_momentum": 0, **options}  # a momentum moves the mean
+    run = Links(unequal_edges(seed), **options)
     torch.testing.assert_close(run.after.mean(0), run.before.mean(0), rtol=0, atol=1e-5)
     assert run.distance_left() < 0.3
 

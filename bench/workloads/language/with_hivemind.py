@@ -24,7 +24,9 @@ from workloads.language.device import device, model_on_device
 from workloads.language.model import PEERS, adamw, backward, batches
 
 #: A complete group starts at once. After a kill, each group waits this long for the missing peer.
-MATCHMAKING_SECONDS = 1.0
+MATCHMAKING_SECONDS = 5.0
+#: The timeouts. With 16 bits, an all-reduce takes about 35 s on the links of the benchmark.
+CHUNK_SECONDS, ALL_REDUCE_SECONDS = 20.0, 60.0
 #: Smaller tensors always have 16 bits, because each quantized tensor has a codebook of 1 KB.
 MIN_QUANTIZED = 4096
 
@@ -72,8 +74,8 @@ def main(hosts: Sequence[str], *, lr: float, bits: int) -> None:
         min_matchmaking_time=MATCHMAKING_SECONDS,
         request_timeout=0.8 * MATCHMAKING_SECONDS,
         part_size_bytes=32768,
-        next_chunk_timeout=3.0,
-        allreduce_timeout=8.0,
+        next_chunk_timeout=CHUNK_SECONDS,
+        allreduce_timeout=ALL_REDUCE_SECONDS,
         allow_state_sharing=False,
         status_loglevel=logging.INFO,
         start=True,
@@ -87,7 +89,7 @@ def main(hosts: Sequence[str], *, lr: float, bits: int) -> None:
         averager.step(apply_delayed_updates=True)
         if not averager.pending_updates:
             # A straggler has fewer steps, and so a smaller weight.
-            options, averaged_at = {"weight": step - averaged_at, "timeout": 12.0}, step
+            options, averaged_at = {"weight": step - averaged_at, "timeout": 1.5 * ALL_REDUCE_SECONDS}, step
             averager.step(averaging_round=True, delay_averaging=True, averaging_opts=options)
 
 
