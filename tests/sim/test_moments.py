@@ -65,11 +65,18 @@ TUG: dict[str, Any] = {
     ],
     ids=["fast", "barrier", "matcha", "slices"],
 )
-def test_adam_finds_the_optimum_of_all_data_only_with_common_moments(seconds: float, options: dict[str, Any]) -> None:
+def test_adam_finds_the_optimum_of_all_data_only_with_common_moments(
+    seconds: float, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("grapevine.gossip.mixing.drift.QUANTIZED_ADAM_GAIN", 1.0)  # the next test has the default
     mixed, local = (Links(lambda i, j: seconds, **TUG | options, mix_moments=each) for each in (True, False))
-    # Quantized slices have a weaker drift correction.
-    assert float(mixed.after.mean()) == pytest.approx(2.0, abs=0.25 if seconds else 0.15)
+    assert float(mixed.after.mean()) == pytest.approx(2.0, abs=0.15)
     assert float(local.after.mean()) < 1.0
+
+
+@pytest.mark.slow
+def test_the_weaker_drift_correction_of_quantized_slices_leaves_a_small_bias() -> None:
+    assert float(Links(lambda i, j: 4.0, **TUG).after.mean()) == pytest.approx(2.0, abs=0.25)
 
 
 @pytest.mark.slow

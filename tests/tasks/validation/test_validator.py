@@ -17,6 +17,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 from grapevine.daemon.mean_model import MeanModel
 from grapevine.members.validation import Validation
+from grapevine.monitoring.report.totals import Totals
 from grapevine.system.exit_codes import ExitCode, Fatal
 from tests.daemon.rig import Rig, config
 from tests.daemon.tasks import NUM_INPUTS, NUM_SAMPLES, Linear
@@ -106,6 +107,18 @@ async def test_a_slow_mean_is_used_only_if_an_option_needs_it(monitor: str | Non
     with mock.patch.object(MeanModel, "gather", slowly):
         await run.rig.run()
     assert [each.model for each in run.seen[1]] == [model]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("monitor", "model"), [(None, "replica"), ("loss", "mean")])
+@in_virtual_time
+async def test_a_mean_that_a_link_would_delay_begins_only_if_an_option_needs_it(
+    monitor: str | None, model: str
+) -> None:
+    run = Running(algorithm="dpsgd", max_rounds=None, max_seconds=7.0, monitor=monitor)
+    with mock.patch.object(Totals, "transfer_seconds", return_value=60.0):
+        await run.rig.run()
+    assert {each.model for each in run.seen[1]} == {model}
 
 
 @pytest.mark.slow

@@ -96,8 +96,8 @@ class Totals:
     _bottlenecks: deque[Bottleneck] = field(default_factory=lambda: deque(maxlen=LOSS_ROUNDS))
     #: The staleness of the recent exchanges, for each neighbour with a late one among them.
     _late: dict[int, deque[int]] = field(default_factory=dict)
-    #: `LinkModel.limit` of each neighbour.
     _links: Mapping[int, LinkModel] = field(default_factory=dict)
+    #: The recent values of `LinkModel.limit` of each neighbour.
     _limits: dict[int, deque[str]] = field(default_factory=dict)
     #: (number of rounds, the value of `typical_round_seconds` for them).
     _typical: tuple[int, float] = field(default=(0, 0.0), compare=False)

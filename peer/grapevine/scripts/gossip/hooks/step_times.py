@@ -83,9 +83,8 @@ class StepTimes:
         if share.num_peers < pace.num_peers:
             return
         pace.edge_advice = edge_advice(reply.slow_edge, self._options)
-        num_batches = (
-            share.num_peers - share.lacking if self._has_own_batches else 1
-        )  # a sharded batch is the global one
+        # A sharded batch is the global one.
+        num_batches = share.num_peers - share.lacking if self._has_own_batches else 1
         pace.rate_advice = rate_advice(num_batches, self._options, reply.slow_edge)
 
     def add_wait(self, seconds: float, num_steps: int, num_bytes: int) -> None:
