@@ -68,14 +68,17 @@ TUG: dict[str, Any] = {
 def test_adam_finds_the_optimum_of_all_data_only_with_common_moments(
     seconds: float, options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("grapevine.gossip.mixing.drift.QUANTIZED_ADAM_GAIN", 1.0)  # the next test has the default
+    """Two safeguards of slices slow this run down. The next test has them."""
+    monkeypatch.setattr("grapevine.gossip.mixing.drift.QUANTIZED_ADAM_GAIN", 1.0)
+    monkeypatch.setattr("grapevine.gossip.exchange.instability.ALARM_COSINE", -2.0)
     mixed, local = (Links(lambda i, j: seconds, **TUG | options, mix_moments=each) for each in (True, False))
     assert float(mixed.after.mean()) == pytest.approx(2.0, abs=0.15)
     assert float(local.after.mean()) < 1.0
 
 
 @pytest.mark.slow
-def test_the_weaker_drift_correction_of_quantized_slices_leaves_a_small_bias() -> None:
+def test_the_safeguards_of_slices_leave_a_small_bias() -> None:
+    """The alarm for instability rings in this run, and the drift correction is weaker with Adam."""
     assert float(Links(lambda i, j: 4.0, **TUG).after.mean()) == pytest.approx(2.0, abs=0.25)
 
 
