@@ -31,7 +31,7 @@ def test_a_stand_in_needs_as_long_as_the_real_model() -> None:
 def test_a_run_exchanges_its_model_at_the_rate_of_its_setting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(time_to_loss.MODELS, "CNN", {**time_to_loss.MODELS["CNN"], "task": "digits"})
     monkeypatch.setattr(uplinks, "PEERS", 2)
-    row = uplinks.Row("", GPT2_HOME.with_transfer(300, "CNN"), 60, 1, ())
+    row = uplinks.Row("", GPT2_HOME.with_transfer(300, "CNN"), 60, 1)
     result = uplinks.train(row, "defaults", 0.01, 0)
     assert result["seconds"] == pytest.approx(60 * GPT2_HOME.step_seconds, rel=0.1)
     assert 1 < result["rounds"] / (300 / 2 / 14) < 1.5, "one neighbour, 14 times fewer bytes, and the round trips"
