@@ -159,14 +159,16 @@ async def test_hung_threads_are_reported_until_they_recover_and_do_not_block_sav
     rig, tasks = await start(peers=2, chunk_seconds=0.02, closing="barrier", metrics_eval_every=0.02)
     may_run, peer = threading.Event(), rig.peers[1]
 
-    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
-        may_run.wait()
-        return Linear().loss(outputs, targets)
+    healthy_loss = Linear.loss
 
-    monkeypatch.setattr(
-        rig.peers[0].replica.task, "repeatable", True
-    )  # in one process, it would need the same generators
-    monkeypatch.setattr(peer.replica.task, "loss", loss)
+    def loss(task: Linear, outputs: Tensor, targets: Tensor) -> Tensor:
+        if task is peer.replica.task:
+            may_run.wait()
+        return healthy_loss(task, outputs, targets)
+
+    # Patch the class, because a running evaluation undoes all changes to the task object.
+    monkeypatch.setattr(Linear, "repeatable", True)  # in one process, both peers would need the same generators
+    monkeypatch.setattr(Linear, "loss", loss)
     try:
         await until(lambda: problems(rig) == [[], ["trainer_hung", "evaluation_hung"]])
         assert "peer 1: its trainer has made no progress" in warnings_in([peer.status()])[1]
