@@ -63,11 +63,15 @@ class Host:
     def __init__(self) -> None:
         self.peer, self.end = 0, SimpleNamespace(check_target=lambda loss_of, seconds: loss_of(torch.zeros(7)))
         self.on_start: list[object] = []
-        self.fault_watch = SimpleNamespace(summary=list)
+        self.fault_watch = SimpleNamespace(summary=list, shortened=str)
+        self.limits = SimpleNamespace(applied=None)
         self.health = SimpleNamespace(watch=lambda name, work: None)
         final = Validation(1, 0, "mean", 40, 320, 1.0, 0.25, None, (("F1", 0.5),))
         self.validator = SimpleNamespace(
-            listeners=[], best_model=SimpleNamespace(described=lambda: None), validate_final=lambda *_: final
+            listeners=[],
+            best_model=SimpleNamespace(described=lambda: None),
+            validate_final=lambda *_, **__: final,
+            good_model=SimpleNamespace(lowest=None),
         )
         self.runner = SimpleNamespace(master=SimpleNamespace(rounds=40))
         self.stopped = asyncio.Event()
@@ -182,7 +186,7 @@ async def test_a_small_batch_loss_does_not_hide_the_divergence_of_a_model_with_b
     host.stopped.set()
     output = await output_of(save="none")
     assert "not checked for divergence" in output
-    assert "the final model has test loss 0.2500, F1 0.5" in output
+    assert "its replica has test loss 0.2500, F1 0.5" in output
     host.task = Linear()
     with pytest.raises(Fatal, match="has diverged"):
         await output_of(save="none")

@@ -58,6 +58,6 @@ def test_the_withheld_share_is_what_the_weighted_sum_lacks(updates: list[float])
 def test_an_update_that_is_not_finite_counts_like_an_average_one() -> None:
     deferral = Deferral()
     deferral.count("drop", math.inf, 0.0)
-    assert deferral.screened == (1, 1, 0, 0)
+    assert deferral.screened == (1, 1, 0, 0, 0)
     deferral.count("keep", 20.0, 20.0)
-    assert deferral.screened == (0.5, 1, 1, 20)
+    assert deferral.screened == (0.5, 1, 1, 20, 0)

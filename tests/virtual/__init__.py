@@ -19,4 +19,6 @@ Then the faults end, and the test checks the following:
 - Each exchange has counted at both ends or at none. Exceptions are exchanges at the time of a fault that affected one of the two peers or
   their connection.
 - Each peer ends when it is stopped, and leaves no task and no timer behind. Its report accounts for every sample.
+
+accidents.py instead runs a task to its end, with one accident, and checks the saved files.
 """

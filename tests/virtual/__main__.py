@@ -8,6 +8,7 @@ import sys
 import time
 
 from tests.scripts.forward_protocol import schedule as calls
+from tests.virtual import accidents
 from tests.virtual.cluster import simulate
 from tests.virtual.gossip import schedule as gossip
 from tests.virtual.schedule import ALGORITHMS, draw
@@ -25,7 +26,12 @@ def main() -> int:
     parser.add_argument("--algorithm", choices=ALGORITHMS, help="use this algorithm instead of a random one")
     parser.add_argument("--scripts", action="store_true", help="simulate scripts that share calls instead of tasks")
     parser.add_argument("--gossip-scripts", action="store_true", help="simulate gossip scripts instead of tasks")
+    parser.add_argument("--accidents", action="store_true", help="run tasks to their end, with one accident each")
     given = parser.parse_args()
+    if given.seed is not None and given.accidents:
+        _print(str(accidents.draw(given.seed, given.algorithm)))
+        accidents.check(accidents.draw(given.seed, given.algorithm), log=_print)
+        return 0
     if given.seed is not None and given.gossip_scripts:
         _print(str(gossip.draw(given.seed)))
         _print(f"checksum {gossip.check(gossip.draw(given.seed)):08x}")
@@ -42,7 +48,9 @@ def main() -> int:
     failures, began = 0, time.monotonic()
     for number, seed in enumerate(itertools.count(given.first), 1):
         try:
-            if given.gossip_scripts:
+            if given.accidents:
+                accidents.check(accidents.draw(seed, given.algorithm))
+            elif given.gossip_scripts:
                 gossip.check(gossip.draw(seed))
             elif given.scripts:
                 calls.simulate(calls.draw(seed))
@@ -51,7 +59,7 @@ def main() -> int:
         except Exception as error:
             failures += 1
             which = " --scripts" if given.scripts else f" --algorithm {given.algorithm}" if given.algorithm else ""
-            which += " --gossip-scripts" * given.gossip_scripts
+            which += " --gossip-scripts" * given.gossip_scripts + " --accidents" * given.accidents
             _print(f"{type(error).__name__}: {error}\n  to repeat it: python -m tests.virtual --seed {seed}{which}")
             if not given.keep_going:
                 break

@@ -7,7 +7,8 @@ import itertools
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -504,20 +505,26 @@ def simulate(schedule: Schedule, *, log: Callable[[str], object] = lambda line: 
     log: called with each line that a peer logs. Raise InvariantViolated if a condition is violated."""
 
     async def main(loop: VirtualLoop) -> int:
-        handler = _Log(loop, log)
-        logger = logging.getLogger("grapevine")
-        logger.addHandler(handler)
-        try:
+        with logging_to(log, loop):
             cluster = VirtualCluster(schedule, loop)
             try:
                 await cluster.play()
             finally:
                 await cluster.clean_up()
-        finally:
-            logger.removeHandler(handler)
         return loop.digest
 
     return run_peers(main, schedule.seed, off_loop=schedule.off_loop)
+
+
+@contextmanager
+def logging_to(write: Callable[[str], object], loop: VirtualLoop) -> Iterator[None]:
+    """Pass each line that a peer logs inside a `with` block to `write`, with its virtual time."""
+    logger, handler = logging.getLogger("grapevine"), _Log(loop, write)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
 
 
 class _Log(logging.Handler):

@@ -51,6 +51,10 @@ class Process:
 _process: ContextVar[Process | None] = ContextVar("process", default=None)
 
 
+def current_process() -> Process | None:
+    return _process.get()
+
+
 class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop with virtual time.
 

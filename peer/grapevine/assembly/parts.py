@@ -27,13 +27,14 @@ from grapevine.gossip.core.algorithm import (
     ScheduleOptions,
     SecondMoment,
 )
-from grapevine.gossip.core.run_length import RunLength, sample_limit
+from grapevine.gossip.core.run_length import Elapsed, RunLength, no_time_limit, sample_limit
 from grapevine.gossip.core.spare_memory import SpareMemory
 from grapevine.gossip.interpreter import RoundSettings
 from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.mixing.gradient_mixing import TaskGradientMixing
 from grapevine.gossip.round_closing.policies import Backups, ClosingPolicy, make_closing
 from grapevine.members.deadlines import PRESETS
+from grapevine.members.limits import LENGTHS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import (
     MAX_STALENESS,
@@ -305,11 +306,10 @@ def parameter_server_of(config: Config) -> int | None:
     return config.method.head if isinstance(config.method, HasParameterServer) else None
 
 
-def max_rounds(config: Config, peer: int) -> int | None:
-    """Return the number of rounds after which a peer stops, None for no limit."""
+def counts_rounds(config: Config, peer: int) -> bool:
+    """Return whether `--max-rounds` applies to the rounds of this peer. An asynchronous parameter server counts for its workers."""
     kind = algorithm_class(config.algorithm)
-    only_server_counts = kind.has_parameter_server and not kind.has_rounds
-    return None if only_server_counts and peer != parameter_server_of(config) else config.max_rounds
+    return kind.has_rounds or not kind.has_parameter_server or peer == parameter_server_of(config)
 
 
 def has_sites(config: Config) -> bool:
@@ -366,6 +366,11 @@ def planned_samples(config: Config, epoch: int = 0) -> int | None:
     return config.max_rounds * config.num_computing * config.batch_size * config.local_steps
 
 
+def make_length(config: Config, epoch: int = 0, elapsed: Elapsed = no_time_limit) -> RunLength:
+    """Return the length of a run whose peers all have these options. `epoch` is the result of `epoch_samples`."""
+    return RunLength(epoch_samples=epoch, elapsed=elapsed, **{name: getattr(config, name) for name in LENGTHS})
+
+
 def make_round_settings(config: Config) -> RoundSettings:
     method = config.method
     return RoundSettings(
@@ -374,7 +379,6 @@ def make_round_settings(config: Config) -> RoundSettings:
         start_timeout=config.start_timeout,
         bounds=PRESETS[config.preset],
         max_staleness=method.max_staleness if isinstance(method, MixingOptions) and config.closing != "barrier" else 0,
-        max_rounds=config.max_rounds or math.inf,
     )
 
 
@@ -444,7 +448,7 @@ def make_state(
     """
     task = optimizer if isinstance(optimizer, MasterOptimizer) else None
     plan = plan or plan_of(config, Workload(is_adam=bool(task and task.rule.is_adam), fits_device=not params.is_cpu))
-    length = length or RunLength(config.max_samples, config.max_epochs)
+    length = length or make_length(config)
     state = PeerState(
         peer=peer,
         num_peers=config.peers,
@@ -482,6 +486,7 @@ def make_state(
         num_params=task.num_params,
         tensor_sizes=task.tensor_sizes,
         base_learning_rate=task.rule.peak_rate,
+        descent=task.rule.descent,
         learning_rate_factor=task.learning_rate_factor,
         relative_rate=task.relative_rate,
         prepare_gradient=task.prepare_gradient,

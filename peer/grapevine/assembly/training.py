@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 
 import numpy as np
 import torch
@@ -12,20 +12,22 @@ from torch import Tensor
 
 from grapevine.assembly.algorithm_class import configured_class
 from grapevine.assembly.parts import (
-    counts_samples,
     epoch_samples,
     make_accumulator,
     make_algorithm,
+    make_length,
     make_optimizer,
     make_state,
     make_stream,
     parameter_server_of,
     planned_samples,
+    planned_steps,
     samples_per_step,
     steps_locally,
 )
 from grapevine.gossip.core.algorithm import Algorithm, Optimizer, PeerState
 from grapevine.gossip.core.run_length import TICKS, Elapsed, RunLength, no_time_limit
+from grapevine.members.limits import LENGTHS
 from grapevine.options.config import Config
 from grapevine.training.chunks.accumulator import Accumulator
 from grapevine.training.data.reading import batch_reader, first_samples
@@ -108,7 +110,7 @@ def make_training(
         num_elements: The size of the simulated model if `params` is empty, as with the task `timing`.
         epoch: The result of `epoch_samples`.
     """
-    length = RunLength(config.max_samples, config.max_epochs, epoch, elapsed=elapsed)
+    length = make_length(config, epoch, elapsed)
     clock = _schedule_clock(config, length, lambda: state, lambda: accumulator.local_step)
     accumulator: Accumulator = make_accumulator(
         config, params, lambda y: optimizer(y, clock), pool=pool, num_params=num_params
@@ -125,24 +127,34 @@ def _schedule_clock(
     config: Config, length: RunLength, state: Callable[[], PeerState], local_step: Callable[[], int]
 ) -> ScheduleClock:
     """Return a clock with which a learning-rate schedule ends at the run's limit, however many samples the rounds contain."""
-    samples, in_samples = samples_per_step(config), counts_samples(config)
-    rounds = 0 if in_samples or not planned_samples(config) else config.max_rounds
+    samples, epoch = samples_per_step(config), length.epoch_samples
     # The steps of a long round follow the own clock, because the peers' models differ during them anyway.
     step_ticks = length.own_ticks if steps_locally(config) else lambda: length.ticks
 
+    @lru_cache(1)
+    def totals_for(*limits: float | None) -> tuple[int | None, int | None]:
+        run = config.model_copy(update=dict(zip(LENGTHS, limits, strict=True)))
+        return planned_samples(run, epoch), planned_steps(run, epoch)
+
+    def totals() -> tuple[int | None, int | None]:
+        return totals_for(*(getattr(length, name) for name in LENGTHS))
+
+    def in_samples() -> bool:
+        return length.max_samples is not None or length.max_epochs is not None
+
     def planned() -> int:
-        if rounds:
-            return state().projected_clock(rounds)
+        if length.max_rounds and not in_samples() and totals()[0]:
+            return state().projected_clock(length.max_rounds)
         return int(length.sample_limit) if length.sample_limit < math.inf else 0
 
     def steps(in_ticks: bool) -> int:
         round, clock = state().round_start
-        if not in_samples:
+        if not in_samples():
             return step_ticks() - 1 if in_ticks else round * config.local_steps + local_step()
         clock = int(min(clock + samples * local_step(), length.sample_limit - 1))
         return int(clock * TICKS / length.sample_limit) if in_ticks else clock // samples
 
-    return ScheduleClock(planned, lambda: length.ticks, step_ticks, steps)
+    return ScheduleClock(planned, lambda: length.ticks, step_ticks, steps, totals)
 
 
 class _OuterOptimizer:

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from torch import Tensor
 
+from grapevine.checkpoints.good_checkpoint import CANDIDATE, good_folder, keep_good
 from grapevine.checkpoints.notes import END, START
 from grapevine.checkpoints.old_folders import link_or_copy, set_aside
 from grapevine.checkpoints.rotation import Rotation
@@ -158,6 +159,10 @@ class CheckpointFolder:
             rotation.write(path, path.with_suffix(".partial"), content.numpy().data)
         return path
 
+    def keep_good(self, samples_clock: int) -> None:
+        """Protect the newest checkpoint from before a good validation. Raises OSError."""
+        keep_good(self.path, _files_in(self.path), samples_clock)
+
     def keep_before(self, round: int, *, only_oldest: bool = False) -> Path | None:
         """Link the checkpoints that precede a round into FOLDER/before-round-N, and return that folder, or None without any.
 
@@ -193,13 +198,25 @@ class CheckpointFolder:
             model: The model file, which is kept with the moved checkpoints.
         """
         (self.path / END).unlink(missing_ok=True)
-        files = _files_in(self.path)
-        moved: Sequence[Path] = [file for file in files if file.stem > f"{samples_clock:015}"]
+        files, newest = _files_in(self.path), f"{samples_clock:015}"
+        moved: Sequence[Path] = [file for file in files if file.stem > newest]
         is_source = any(file.parent.resolve() == self.path.resolve() for file in sources)
         if not is_source or (is_late and moved) or (run is not None and run != _run_of(files)):
-            moved = files
+            moved, newest = files, ""
             (self.path / START).unlink(missing_ok=True)
+        moved = self._with_good(moved, sources, newest)
         return set_aside(moved, _run_of(moved), model, sources) if moved else None
+
+    def _with_good(self, moved: Sequence[Path], sources: Sequence[Path], newest: str) -> Sequence[Path]:
+        """Return `moved` and the good checkpoint, unless the training resumes from it, or from a later one named `newest`."""
+        folder, used = good_folder(self.path), {file.resolve() for file in sources}
+        for file in folder.glob(f"*{CANDIDATE}"):
+            file.unlink(missing_ok=True)
+        good = [file for file in _files_in(folder) if file.stem > newest and file.resolve() not in used]
+        for file in [file for file in good if self.path / file.name in moved]:
+            good.remove(file)
+            file.unlink()
+        return [*moved, *good]
 
     def close(self) -> None:
         if self._lock is not None:

@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 
 from grapevine.assembly.parts import parameter_server_of
-from grapevine.monitoring.report.divergence import divergence
+from grapevine.monitoring.report.divergence import Lowest, collapsed, divergence, has_collapsed
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.monitoring.report.observation import model_of
 from grapevine.monitoring.terminal.console import ProgressLine, Reporter
@@ -94,10 +94,16 @@ def _reporting_the_task() -> Iterator[None]:
 
 
 def _check_loss(report: dict[str, Any]) -> None:
-    """Mark the run as failed if it has diverged. The first point of the curve belongs to the untrained model."""
+    """Mark the run as failed if it has diverged or collapsed. The first point of the curve belongs to the untrained model."""
     if report["error"] is not None or report["train_loss"] is None or not report["curve"]:
         return
-    if fatal := divergence(report["train_loss"], lambda: report["curve"][0]["loss"]):
+    loss, first = report["train_loss"], report["curve"][0]["loss"]
+    best = min(report["curve"], key=lambda each: each["loss"])
+    lowest = Lowest(best["loss"], None, round(best["rounds"]), 0)
+    fatal = divergence(loss, lambda: first)
+    if fatal is None and has_collapsed(lowest, (loss, None), lambda: loss, lambda: first):
+        fatal = collapsed(lowest, loss)
+    if fatal is not None:
         report["error"], report["simulation"]["exit_code"] = fatal.message, int(fatal.code)
 
 

@@ -32,7 +32,7 @@ from grapevine.members.deadlines import PRESETS, start_seconds
 from grapevine.members.digest import Digest
 from grapevine.members.findings import finding_of, findings
 from grapevine.members.health import CheckpointHealth
-from grapevine.members.outcome import NO_LIMITS, Limits
+from grapevine.members.limits import NO_LIMITS, Limits
 from grapevine.members.records import Checkpoint, Member, State
 from grapevine.members.script_status import ScriptStatus
 from grapevine.members.validation import Validation

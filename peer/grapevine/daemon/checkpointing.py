@@ -287,6 +287,14 @@ class Checkpointing:
         if (spool := self._spool) and spool.held and spool.held + num_bytes > spool.nbytes + SMALL_BYTES:
             spool.cancel("the disk is too slow while another peer copies the state")
 
+    async def keep_good(self, samples_clock: int) -> None:
+        """Protect the newest checkpoint from before a good validation. After an error, the last protected one stays."""
+        if self._folder is not None:
+            try:
+                await detached(self._folder.keep_good, samples_clock)
+            except OSError as error:
+                log.info("peer %d did not keep the checkpoint of a good validation: %s", self._peer, error)
+
     def keep_before(self, round: int, *, is_own_round: bool) -> str:
         """Protect the checkpoints from before a fault. Return how to resume from them, or "" if there are none.
 

@@ -106,7 +106,7 @@ class MeanModel:
         received: The buffer in which incoming pieces of the mean are assembled.
         mean: The latest complete mean.
         num_left_out: How many peers are missing from the last mean that this peer computed.
-        num_summands: How many peers have contributed to it.
+        summands: The peers that have contributed to it.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class MeanModel:
     ) -> None:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
-        self.num_left_out = self.num_summands = 0
+        self.num_left_out, self.summands = 0, set[int]()
         self.quarantined, self.interim = quarantined, interim
         self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
         self._surveys: deque[int] = deque(maxlen=KEPT_SURVEYS)
@@ -140,12 +140,12 @@ class MeanModel:
         self.received, self.num_left_out = mean, len(others) - len(tree)
         return mean
 
-    async def gather(self, others: Collection[int], tail: Tensor) -> tuple[Tensor, int]:
-        """Like `compute` during the training, but only this peer gets the mean [d]. Return it, and the number of its summands."""
+    async def gather(self, others: Collection[int], tail: Tensor) -> Tensor:
+        """Like `compute` during the training, but only this peer gets the mean [d]."""
         mean = zeros(self._num_elements)
         own = Summand(lambda place: self._read(place, 0), lambda: mean, tail=tail)
         await self._all_reduce(others, "gather", 0, own)
-        return mean, self.num_summands
+        return mean
 
     async def compute_interim(self, others: Collection[int], steps: int) -> None:
         """Average the summands from `interim`. This can overlap with `compute`, and leaves its result unchanged."""
@@ -172,7 +172,7 @@ class MeanModel:
                 faults.update([broken.peer] if broken.peer in in_tree else in_tree)
                 await asyncio.sleep(RETRY_SECONDS)
             else:
-                self.num_summands = len(healthy)
+                self.summands = healthy
                 return tree
 
     async def fetch(self, neighbor: int) -> Tensor:

@@ -3,26 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import math
 import time
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Self
 
 from torch import Tensor
 
 from grapevine.assembly.non_iid import NonIidWatch
-from grapevine.assembly.parts import has_replicas, make_round_settings, max_rounds
+from grapevine.assembly.parts import counts_rounds, has_replicas, make_round_settings
 from grapevine.daemon.base_peer import BasePeer
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.joining import JoiningWithState, StartRules
 from grapevine.daemon.parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.run_clock import FOLLOW_SECONDS, RUN_SECONDS
+from grapevine.daemon.run_limits import RunLimits
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.time_left import TimeLeft
 from grapevine.daemon.watches.partition_watch import PartitionWatch
@@ -30,6 +32,7 @@ from grapevine.gossip.actions import Action, CatchUp, Stopped
 from grapevine.gossip.core.algorithm import RoundBroken
 from grapevine.gossip.core.outliers import CORRUPT, OUTLIER
 from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.core.run_length import RunLength
 from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import Digest
 from grapevine.monitoring.metrics import Validates
@@ -42,7 +45,7 @@ from grapevine.system.logs import event
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT, Samples, Verdict
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.transport.base import Transport
-from grapevine.wire.gossip_pb2 import StatusReply
+from grapevine.wire.gossip_pb2 import Invitation, StatusReply
 
 log = logging.getLogger("grapevine.peer")
 
@@ -65,6 +68,7 @@ class Peer(BasePeer):
 
     Attributes:
         has_reached_limit: Whether a limit for rounds, samples or seconds has ended the training, or the run is complete.
+        limits: Those of this peer and of the run.
     """
 
     #: See `Checkpointing`.
@@ -93,6 +97,7 @@ class Peer(BasePeer):
                 after_error.callback(self._spans.shut_down)
             health = self._checkpoints.health if self._checkpoints.are_written else None
             super().__init__(config, parts.identity, parts.schedule, make_transport, parts, self._spans, health)
+            self.limits = RunLimits(config, self.control.coordination.members, self._length)
             self.runner = RoundRunner(parts, self.control, make_round_settings(config), self._execute)
             self.totals, self.exchanges = self.runner.totals, self.runner.exchanges
             self.snapshots = self._make_snapshots()
@@ -138,8 +143,15 @@ class Peer(BasePeer):
         """The round and the model with which this process continued; "" for a new run."""
         return self.joining.resumed
 
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[None]:
+        self._background.append(asyncio.create_task(self.partitions.pauses.run()))
+        async with super()._running():
+            yield
+
     async def _train(self) -> None:
         trainer, is_late = self.parts.trainer, self.joining.is_late
+        self.limits.begin()
         self._checkpoints.begin(self.parts.algorithm.state.samples_clock, is_late=is_late)
         if self.joining.resumed:
             release_free_memory()  # that of the snapshot
@@ -177,16 +189,16 @@ class Peer(BasePeer):
             trainer.revoke(trainer.samples.applied - self.runner.totals.samples)
 
     async def _run_rounds(self) -> None:
-        control, limit = self.control, max_rounds(self.config, self.peer)
+        control = self.control
         self._check_samples()  # a checkpoint may have reached this limit already
-        while (limit is None or control.round < limit) and (not self.stop_reason or self._take_extra_round()):
+        while control.round < self._max_rounds and (not self.stop_reason or self._take_extra_round()):
             control.neighbors.update()
             if (report := await self.runner.run_round()) is not None:
                 self._record(report)
                 await self._after_round()
                 self._check_limits()
-                await self._between_rounds(is_last=control.round == limit or bool(self.stop_reason))
-        if control.round == limit:
+                await self._between_rounds(is_last=control.round >= self._max_rounds or bool(self.stop_reason))
+        if control.round >= self._max_rounds:
             self._reach_limit(f"{control.round} rounds are done", "max_rounds")
 
     async def _execute(self, action: Action) -> object:
@@ -254,17 +266,26 @@ class Peer(BasePeer):
     def _keep_checkpoints(self, anomaly: Anomaly) -> str:
         return self._checkpoints.keep_before(anomaly.since, is_own_round=self.parts.algorithm.has_rounds)
 
+    @property
+    def _max_rounds(self) -> float:
+        return self.limits.applied.of("max_rounds") if counts_rounds(self.config, self.peer) else math.inf
+
+    @property
+    def _own_length(self) -> RunLength:
+        """The run's limit in samples, or this peer's if that is lower."""
+        limits = self.limits.applied
+        return RunLength(int(limits.max_samples), limits.max_epochs, self._length.epoch_samples)
+
     def _check_samples(self) -> None:
-        if self.parts.algorithm.state.samples_clock >= (limit := self._length.sample_limit):
-            self._reach_limit(
-                self._length.stop_reason(limit), "max_epochs" if self._length.ends_by_epochs else "max_samples"
-            )
+        length = self._own_length
+        if self.parts.algorithm.state.samples_clock >= (limit := length.sample_limit):
+            self._reach_limit(length.stop_reason(limit), "max_epochs" if length.ends_by_epochs else "max_samples")
 
     def _progress(self) -> dict[str, float]:
         """Return the `epoch`, the `progress` and the `seconds_left` of the run, as far as they are known."""
         counts = self.control.round, self.parts.algorithm.state.samples_clock
-        limits = max_rounds(self.config, self.peer) or math.inf, self._length.sample_limit
-        seconds, max_seconds = self.snapshots.clock.seconds(), self.config.max_seconds or math.inf
+        limits = self._max_rounds, self._own_length.sample_limit
+        seconds, max_seconds = self.snapshots.clock.seconds(), self.limits.applied.of("max_seconds")
         known = self._estimate.estimate(self.seconds(), counts, limits, seconds, max_seconds)
         return known if (epoch := self._length.epochs(counts[1])) is None else known | {"epoch": epoch}
 
@@ -278,12 +299,12 @@ class Peer(BasePeer):
     def _set_time_limit(self) -> None:
         if self._time_limit is not None:
             self._time_limit.cancel()
-        if self.config.max_seconds is not None:
-            seconds = max(self.config.max_seconds - self.snapshots.clock.seconds(), 0.0)
+        if limit := self.limits.applied.max_seconds:
+            seconds = max(limit - self.snapshots.clock.seconds(), 0.0)
             self._time_limit = self._loop.call_later(seconds, self._reach_time_limit)
 
     def _reach_time_limit(self) -> None:
-        self._reach_limit(f"{self.config.max_seconds:g} s are over", "max_seconds")
+        self._reach_limit(f"{self.limits.applied.max_seconds:g} s are over", "max_seconds")
 
     def _reach_limit(self, reason: str, option: str = "") -> None:
         """End the training at the limit of an option, or without one because the run is complete."""
@@ -331,6 +352,8 @@ class Peer(BasePeer):
     # events of the links
 
     def on_membership(self) -> None:
+        if self.limits.update() and self.state == "training" and self._ended_at == math.inf and not self.stop_reason:
+            self._set_time_limit()
         self.runner.update_view()
 
     def on_broadcast(self) -> None:
@@ -362,6 +385,18 @@ class Peer(BasePeer):
 
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         return None if of_script else await self.snapshots.for_other_peer()
+
+    def invitation(self) -> Invitation:
+        """Return an invitation with the limits of the run, so that a new peer does not repeat a wrong one of this peer."""
+        invitation, limits = super().invitation(), self.limits
+        outvoted = {
+            name: value
+            for name, value in limits.agreed.lengths().items()
+            if limits.agreed.of(name) != limits.own.of(name)
+        }
+        if outvoted and limits.agreed.has_length:
+            invitation.options = json.dumps(json.loads(invitation.options) | outvoted)
+        return invitation
 
     def status(self) -> StatusReply:
         status = super().status()

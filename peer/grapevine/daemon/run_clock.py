@@ -7,11 +7,11 @@ sets it forward to the latest one of the others. This needs no synchronized wall
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable
 from typing import Final
 
 from grapevine.gossip.core.coordination import Coordination
+from grapevine.gossip.core.run_length import RunLength
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.records import State
 
@@ -26,22 +26,22 @@ class RunClock:
 
     Args:
         trained: Returns how long this process has trained.
+        length: Has the time limit of the run.
 
     Attributes:
         missed: How long the run has trained without this process.
     """
 
-    def __init__(self, coordination: Coordination, trained: Callable[[], float]) -> None:
+    def __init__(self, coordination: Coordination, trained: Callable[[], float], length: RunLength) -> None:
         self.missed = 0.0
-        self._run_limit = math.inf
-        self._coordination, self._trained = coordination, trained
+        self._coordination, self._trained, self._length = coordination, trained, length
 
     def seconds(self) -> float:
         return self.missed + self._trained()
 
     def elapsed(self) -> float | None:
         """Return the fraction of the run's time limit that has passed, or None without one. Any thread may call this."""
-        return self.seconds() / self._run_limit if self._run_limit < math.inf else None
+        return self.seconds() / limit if (limit := self._length.max_seconds) else None
 
     def of_others(self) -> float:
         """Return the latest clock of the reachable peers, or 0 if none has published one."""
@@ -57,14 +57,7 @@ class RunClock:
         return latest
 
     def follow(self) -> bool:
-        """Set this clock forward if it lags. Return whether it did.
-
-        This also updates the run's time limit: the highest of all peers, because the others only leave at theirs.
-        """
-        members = self._coordination.members
-        peers = (members.held[slot].member for slot in self._coordination.connected() - {members.slot})
-        active = [members.own, *(each for each in peers if each.state in (State.READY, State.TRAINING))]
-        self._run_limit = max(each.limits.max_seconds or math.inf for each in active)
+        """Set this clock forward if it lags. Return whether it did."""
         if (lag := self.of_others() - self.seconds()) > FOLLOW_SECONDS:
             self.missed += lag
         return lag > FOLLOW_SECONDS

@@ -95,7 +95,7 @@ class Snapshots(ABC):
         seconds: Callable[[], float],
         fetch_optimizer: Callable[[bool], Awaitable[Callable[[], dict[str, Any]]]] | None = None,
     ) -> None:
-        self.clock = RunClock(control.coordination, seconds)
+        self.clock = RunClock(control.coordination, seconds, parts.algorithm.state.length)
         self.max_bytes = 16 * runner.master.params.nbytes + parts.model_bytes + (64 << 20)
         if config.partition != "own":
             self.max_bytes += VARIABLE_BYTES
@@ -137,6 +137,9 @@ class Snapshots(ABC):
     async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
         """Call `pack` with `Snapshot.task_state`, off the event loop. Raises BadSnapshot."""
         return await self._runner.off_loop(partial(pack, {}))
+
+    def _more_settings(self) -> dict[str, Any]:
+        return {}
 
     def _load_trainer_state(self, state: Mapping[str, Any], integers: Mapping[str, Tensor]) -> None:  # noqa: B027
         """Load `Snapshot.task_state` and the integer buffers."""
@@ -247,7 +250,7 @@ class Snapshots(ABC):
         """
         algorithm = self._parts.algorithm
         fetched = None if self._fetch_optimizer is None else await self._fetch_optimizer(with_edges)
-        settings = {name: getattr(self._config, name) for name in SETTINGS}
+        settings = {name: getattr(self._config, name) for name in SETTINGS} | self._more_settings()
         if self._task_options:
             settings["task options"] = self._task_options
         if self._control.coordination.members.own.is_quarantined:
@@ -292,7 +295,7 @@ class Snapshots(ABC):
 
     @property
     def _own_ticks_key(self) -> str:
-        return f"ticks of {self._config.max_seconds} s"
+        return f"ticks of {self._parts.algorithm.state.length.max_seconds} s"
 
     def _continue_length(self, settings: Mapping[str, Any]) -> None:
         """Continue with the time of a snapshot's schedule, and with its epoch, which no absent or changed site may alter."""

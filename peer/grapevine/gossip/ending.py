@@ -93,11 +93,6 @@ class TaskEnding(Ending):
         self._progress: dict[int, LoopProgress] = {}
         self._progress_at = math.inf
 
-    def is_own_limit(self, option: str, own: Member, peers: Iterable[Member]) -> bool:
-        """Return whether other peers train on, because they have a higher value of this limit."""
-        others = (getattr(each.limits, option) or math.inf for each in peers if each.state is State.TRAINING)
-        return own.slot != self._server and max(others, default=0) > getattr(own.limits, option)
-
     def takes_part(self, other: Member, own: Member) -> bool:
         """Return whether a reachable peer gets the final model. A joining peer with other limits extends the run instead."""
         if other.state < State.TRAINING:
@@ -120,12 +115,11 @@ class TaskEnding(Ending):
         first = min(able, key=lambda each: (each.slot != self._server, each.is_quarantined, each.slot), default=None)
         return None if first is None else first.slot
 
-    def leader(self, peers: Iterable[Member], now: float) -> int | None:
-        """Return the peer that supplies the final model."""
+    def leader(self, peers: Iterable[Member], now: float, judge: int | None = None) -> int | None:
+        """Return the peer that supplies the final model. The `judge` is preferred, because it validates the model for all sites."""
         able = [each for each in peers if each.loop.num_ended and self._can_lead(each)]
-        able.sort(
-            key=lambda each: (each.is_quarantined, each.is_behind, -each.loop.round * self._has_one_model, each.slot)
-        )
+        able.sort(key=lambda each: (each.slot != judge, each.slot))
+        able.sort(key=lambda each: (each.is_quarantined, each.is_behind, -each.loop.round * self._has_one_model))
         turn = max(self._idle_periods(now) - 1, 0)
         return able[min(turn, len(able) - 1)].slot if able else None
 
@@ -170,8 +164,10 @@ def absence_of(site: Member | None, *, is_reached: bool, is_early: bool) -> str:
     """
     if site is None:
         return "absent"
-    if reported := [each.cause for each in site.outcome.missing if each.site == site.slot]:
+    if reported := [each.cause for each in site.outcome.missing if each.site == site.slot and each.cause]:
         return reported[0]
+    if site.is_behind and (is_reached or site.is_complete):
+        return "skipping"
     if site.is_complete:
         return ""
     if not is_reached:

@@ -128,7 +128,6 @@ class RoundSettings:
         start_timeout: The value of `--start-timeout`, in seconds.
         bounds: The shortest and the longest time to wait until a neighbour begins an exchange.
         max_staleness: For how many rounds an exchange of models may continue. With 0, it ends with its round.
-        max_rounds: The value of `--max-rounds`. The last round waits for all exchanges.
     """
 
     drains: bool
@@ -136,7 +135,6 @@ class RoundSettings:
     start_timeout: float
     bounds: DeadlineBounds
     max_staleness: int = 0
-    max_rounds: float = math.inf
 
     @property
     def agreement_timeout(self) -> float:
@@ -525,6 +523,8 @@ class RoundInterpreter:
             self.waits.check_stop()
             yield WaitForChange(until)
         self.waits.count(-1, started)
+        if screening.needs_justification():
+            yield Compute(partial(screening.justify, done))
         treatment = screening.judge(self._plan.round)
         state.is_withholding = treatment == "drop"
         if state.is_withholding:
@@ -645,4 +645,5 @@ class RoundInterpreter:
 
     def _is_last_round(self) -> bool:
         round, state = self._plan.round, self._algorithm.state
-        return round + 1 >= self.settings.max_rounds or state.clock_after(round) >= state.length.sample_limit
+        length = state.length
+        return round + 1 >= (length.max_rounds or math.inf) or state.clock_after(round) >= length.sample_limit

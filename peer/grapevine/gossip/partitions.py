@@ -12,12 +12,15 @@ from typing import Final, NamedTuple
 
 from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.interpreter import RoundInterpreter
+from grapevine.members.records import Member, Members, State
 from grapevine_topology import Schedule
 from grapevine_topology.directed import DirectedSchedule, missing_path
 
 #: An edge is stalled if no exchange completed on it for this many seconds and half of the training so far, and this many were dropped.
 STALLED_SECONDS: Final = 20.0
 STALLED_DROPS: Final = 3
+#: After a pause, the records that arrive within this many seconds may be old. A link that lasts for the second time is alive anyway.
+BUFFERED_SECONDS, CONFIRMED_SECONDS = 2.0, 15.0
 #: A message names at most this many peers of a part.
 MAX_NAMED: Final = 8
 
@@ -33,20 +36,63 @@ class Split(NamedTuple):
     Attributes:
         part: The peers that have mixed with this one, including itself.
         is_averaged: Whether the final mean reaches all peers nevertheless.
+        was_paused: Whether only this part fails, because it has slept while the others may have finished.
     """
 
     part: tuple[int, ...]
     cause: str
     is_averaged: bool = False
+    was_paused: bool = False
 
     @property
     def message(self) -> str:
+        if self.was_paused:
+            return f"the saved model is not the result of the run: {self.cause}"
         if self.is_averaged:
             return f"the final model is the mean of models that trained apart: {self.cause}"
         return f"the run ended without a common model: {self.cause}"
 
 
-def _names(peers: Collection[int]) -> str:
+@dataclass(slots=True)
+class Pause:
+    """A suspension of this process. To the other peers it looked lost, so they may have finished without it.
+
+    Attributes:
+        unconfirmed: The peers that were connected before the pause, and have shown no sign of life since.
+    """
+
+    woke_at: float
+    seconds: float
+    unconfirmed: set[int]
+
+    def is_over(self, members: Members, connected: Collection[int], now: float) -> bool:
+        """Return whether this peer is part of a majority again."""
+        is_late = now >= self.woke_at + CONFIRMED_SECONDS
+        self.unconfirmed -= {
+            j for j in connected if is_late or members.held[j].published_at >= self.woke_at + BUFFERED_SECONDS
+        }
+        return len(self.unconfirmed) <= len(set(connected) - self.unconfirmed)
+
+    def split(self, members: Members, connected: Collection[int]) -> Split | None:
+        """Return the split if the peers that may have another final model are at least as many as those that are left."""
+        own = members.own.loop
+
+        def may_differ(other: Member) -> bool:
+            if other.loop.mean and other.loop.mean >= other.loop.num_ended and other.is_complete:
+                return (other.loop.mean, other.loop.checksum) != (own.mean, own.checksum)
+            return other.state is not State.DRAINING
+
+        records = [members.held[j].member for j in sorted(self.unconfirmed.difference(connected))]
+        missed, part = [*filter(may_differ, records)], (*sorted({members.slot, *connected}),)
+        if len(missed) < len(part) + sum(each.is_complete for each in records if not may_differ(each)):
+            return None
+        cause = f"peer {members.slot} was paused for {self.seconds:.0f} s, and has not reached {names_of([m.slot for m in missed])} since"
+        return Split(
+            part, f"{cause}; look for the final model on peer {missed[0].slot}, at {missed[0].address}", was_paused=True
+        )
+
+
+def names_of(peers: Collection[int]) -> str:
     more = f" and {len(peers) - MAX_NAMED} more" if len(peers) > MAX_NAMED else ""
     return f"peer{'s' * (len(peers) > 1)} {', '.join(map(str, sorted(peers)[:MAX_NAMED]))}{more}"
 
@@ -69,10 +115,10 @@ def partitioned(part: Collection[int], running: Collection[int], silent: Collect
         silent: Lost peers whose hosts do not answer. They may be off, so a majority ignores them.
     """
     if running:
-        cause = f"it is partitioned, and no links lead from {_names(part)} to {_names(running)}"
+        cause = f"it is partitioned, and no links lead from {names_of(part)} to {names_of(running)}"
         return Split((*sorted(part),), f"{cause}; check the network, or use a topology with more edges")
     if len(silent) >= len(part):
-        cause = f"it may be partitioned, because {_names(part)} got no answer from the hosts of {_names(silent)}"
+        cause = f"it may be partitioned, because {names_of(part)} got no answer from the hosts of {names_of(silent)}"
         return Split((*sorted(part),), f"{cause}; check the network")
     return None
 
@@ -101,7 +147,7 @@ def unmixed(
     if not (others := whole - part):
         return None
     why = next((_CAUSES.get(each, f"the exchanges were dropped ({each}); check their links") for each in reasons), "")
-    cause = f"{_names(part)} could not mix with {_names(others)} in the second half of the training"
+    cause = f"{names_of(part)} could not mix with {names_of(others)} in the second half of the training"
     return Split((*sorted(part),), f"{cause}: {why or 'no exchange between them completed; check their links'}", True)
 
 
@@ -121,7 +167,7 @@ def one_way(schedule: Schedule, peers: Iterable[int], stalled: Callable[[int], C
 
 def slow_warning(peer: int, neighbors: Collection[int]) -> str:
     """Return the warning for `StalledEdges.slow`."""
-    what = f"no exchange with {_names(neighbors)} has finished in the second half of the training so far"
+    what = f"no exchange with {names_of(neighbors)} has finished in the second half of the training so far"
     return f"peer {peer}: {what}; train for longer, or use a faster link"
 
 

@@ -62,11 +62,13 @@ class Screened(NamedTuple):
     num_limited: int = 0
     num_large: int = 0
     ratio: float = 0.0
+    num_shortened: int = 0
 
     @property
     def is_notable(self) -> bool:
         """Whether the user gets a warning."""
-        return self.num_limited > 0 or self.num_large >= NOTABLE_COUNT or self.ratio >= NOTABLE_RATIO
+        is_frequent = self.num_large >= NOTABLE_COUNT or (self.num_shortened >= NOTABLE_COUNT and self.ratio > 0)
+        return self.num_limited > 0 or is_frequent or self.ratio >= NOTABLE_RATIO
 
     @property
     def is_valid(self) -> bool:
@@ -74,7 +76,11 @@ class Screened(NamedTuple):
 
     def describe(self, name: str) -> str:
         """Return a sentence about the peer with this name."""
-        counts = {"capped or dropped": self.num_limited, "unusually large but used in full": self.num_large}
+        counts = {
+            "capped or dropped": self.num_limited,
+            "shortened to what the loss justified": self.num_shortened,
+            "unusually large but used in full": self.num_large,
+        }
         details = [f"{count:,} {'was' if count == 1 else 'were'} {what}" for what, count in counts.items() if count]
         if self.ratio:
             details.append(f"the largest was {format_ratio(self.ratio)} times the usual size")

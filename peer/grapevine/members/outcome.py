@@ -11,16 +11,6 @@ from grapevine.members.digest import MAX_COUNT
 MAX_MISSING: Final = 16
 
 
-class Limits(NamedTuple):
-    """The options that end the training of a peer. 0 means that an option is not set."""
-
-    max_rounds: float = 0.0
-    max_samples: float = 0.0
-    max_seconds: float = 0.0
-    target_loss: float = 0.0
-    max_epochs: float = 0.0
-
-
 class Outcome(NamedTuple):
     """Describes the final model of a run."""
 
@@ -33,6 +23,7 @@ class Outcome(NamedTuple):
     missing: tuple[Absence, ...] = ()
     has_state: bool = False
     is_stopped_early: bool = False
+    has_collapsed: bool = False
 
     @property
     def is_early(self) -> bool:
@@ -40,11 +31,8 @@ class Outcome(NamedTuple):
         return self.target_loss > 0 or self.is_stopped_early
 
     def is_valid(self, num_slots: int) -> bool:
-        has_sites = len(self.missing) <= MAX_MISSING and all(
-            each.cause and each.is_valid(num_slots) for each in self.missing
-        )
+        has_sites = len(self.missing) <= MAX_MISSING and all(each.is_valid(num_slots) for each in self.missing)
         return has_sites and self.target_loss >= 0 and self.batch_loss >= 0 and 0 <= self.seconds <= MAX_COUNT
 
 
-NO_LIMITS: Final = Limits()
 NO_OUTCOME: Final = Outcome()

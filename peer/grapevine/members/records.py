@@ -21,8 +21,9 @@ from typing import Final, NamedTuple
 
 from grapevine.members.anomaly import ALL_NORMAL, Anomaly, Screened
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
+from grapevine.members.limits import NO_LIMITS, Limits
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
-from grapevine.members.outcome import NO_LIMITS, NO_OUTCOME, Limits, Outcome
+from grapevine.members.outcome import NO_OUTCOME, Outcome
 from grapevine.members.validation import Best, Validation
 
 #: The maximum number of peers' records in one message.
@@ -65,6 +66,7 @@ _urgent_fields = attrgetter(
         "loop.checksum",
         "outcome",
         "validation",
+        "kept",
         "is_validating",
         "loop.rounds",
         "loop.measured",
@@ -171,6 +173,7 @@ class Member(NamedTuple):
     progress: int = 0
     validation: Validation | None = None
     best: Best | None = None
+    kept: Best | None = None
     is_validating: bool = False
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
@@ -270,6 +273,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "outcome": member.outcome is NO_OUTCOME or member.outcome.is_valid(num_slots),
         "validation": member.validation is None or member.validation.is_valid(num_slots),
         "best": member.best is None or member.best.is_valid(num_slots),
+        "kept": member.kept is None or member.kept.is_valid(num_slots),
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),
         "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
     }

@@ -29,6 +29,7 @@ class Validation(NamedTuple):
     loss: float
     accuracy: float | None
     metrics: tuple[tuple[str, float], ...] = ()
+    counts: bool = True
 
     def values(self) -> dict[str, float]:
         """Return the loss, the accuracy and the task's metrics by name. A metric of the task does not replace the first two."""
@@ -74,11 +75,24 @@ class Best(NamedTuple):
     improved_value: float
     improved_round: int
     improved_samples: int
+    series: int = 0
+
+    def is_same(self, other: Best | None) -> bool:
+        """Return whether both describe the same model."""
+        return other is not None and (self.value, self.round) == (other.value, other.round)
+
+    def postponed(self, last: Validation, seen: Validation) -> Best:
+        """Return a copy whose patience excludes the training between two validations."""
+        return self._replace(
+            improved_round=min(
+                self.improved_round + max(seen.round - last.round, 0), max(seen.round, self.improved_round)
+            ),
+            improved_samples=min(self.improved_samples + max(seen.samples - last.samples, 0), MAX_COUNT),
+        )
 
     def is_valid(self, num_slots: int) -> bool:
-        has_counts = all(
-            0 <= each <= MAX_COUNT for each in (self.round, self.samples, self.improved_round, self.improved_samples)
-        )
+        counts = self.round, self.samples, self.improved_round, self.improved_samples, self.series
+        has_counts = all(0 <= each <= MAX_COUNT for each in counts)
         return self.peer < num_slots and has_counts and math.isfinite(self.value) and math.isfinite(self.improved_value)
 
 
@@ -96,15 +110,19 @@ class Monitor(NamedTuple):
     threshold: float = 0.0
 
     def choose(self, *candidates: Best | None) -> Best | None:
-        """Return the best candidate, and the earliest one of equals."""
-        known = (each for each in candidates if each is not None)
-        return min(known, key=lambda each: (self.sign * each.value, each.round, each.peer), default=None)
+        """Return the best candidate of the latest series, and the earliest one of equals."""
 
-    def improved(self, best: Best | None, seen: Validation, value: float) -> Best | None:
+        def rank(each: Best) -> tuple[float, ...]:
+            return -each.series, self.sign * each.value, each.round, each.peer, -each.improved_samples
+
+        return min((each for each in candidates if each is not None), key=rank, default=None)
+
+    def improved(self, best: Best | None, seen: Validation, value: float, series: int = 0) -> Best | None:
         """Return the description of the validated model if its `value` is better than `best`, otherwise None."""
+        best = None if best is None or best.series < series else best
         if not math.isfinite(value) or (best is not None and self.sign * (best.value - value) <= 0):
             return None
-        new = Best(value, seen.peer, seen.round, seen.samples, value, seen.round, seen.samples)
+        new = Best(value, seen.peer, seen.round, seen.samples, value, seen.round, seen.samples, series)
         if best is None or self.sign * (best.improved_value - value) > self.threshold:
             return new
         return new._replace(

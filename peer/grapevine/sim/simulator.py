@@ -19,6 +19,7 @@ from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.elasticity import can_heal
 from grapevine.assembly.non_iid import NonIidWatch, warn_about_batch_norm
 from grapevine.assembly.parts import (
+    counts_rounds,
     has_replicas,
     has_sites,
     make_policy,
@@ -29,7 +30,6 @@ from grapevine.assembly.parts import (
     make_stragglers,
     make_stream,
     make_wire,
-    max_rounds,
     nominal_chunk_seconds,
     num_train_samples,
     parameter_server_of,
@@ -133,7 +133,7 @@ class Simulation:
         self.rounds = 0
         self._progress = progress
         self._checks_split = has_replicas(config)
-        self._max_rounds = [max_rounds(config, peer) for peer in range(config.peers)]
+        self._max_rounds = [config.max_rounds if counts_rounds(config, peer) else None for peer in range(config.peers)]
         self._redraws_graph = config.method.redraws_graph
         self._linked: list[set[int]] = [set() for _ in range(config.peers)]
         self._num_running = config.peers

@@ -17,7 +17,6 @@ from grapevine.daemon.control_links import Progress
 from grapevine.daemon.joining import StartRules
 from grapevine.daemon.peer import LAST_ROUND_SECONDS, TRAINER_SECONDS, Peer
 from grapevine.daemon.run_clock import RunClock
-from grapevine.daemon.snapshots import Snapshots
 from grapevine.gossip.actions import Action, Stopped
 from grapevine.gossip.core.algorithm import RoundBroken
 from grapevine.gossip.core.effects import AllReduceGradient, ComputeShard
@@ -42,6 +41,8 @@ from grapevine.tasks.snapshots import TaskSnapshots
 from grapevine.tasks.task_end import COMPLETE, TaskEnd
 from grapevine.tasks.task_steps import TaskSteps
 from grapevine.tasks.validation.best_model import QUESTION as OF_BEST
+from grapevine.tasks.validation.good_model import GoodModel
+from grapevine.tasks.validation.quorum import Quorum
 from grapevine.tasks.validation.validator import Validator
 from grapevine.training.chunks.gradient_process import GradientWorkerDied, GradientWorkerFailed, lower_priority
 from grapevine.training.chunks.trainer import ChunkEvent
@@ -79,6 +80,7 @@ class TaskPeer(Peer):
     """
 
     parts: TaskParts
+    snapshots: TaskSnapshots
 
     def __init__(
         self,
@@ -108,7 +110,7 @@ class TaskPeer(Peer):
         rules = StartRules(begins, is_patient="start_timeout" not in config.model_fields_set)
         super().__init__(config, parts, make_transport, rules)
 
-    def _make_snapshots(self) -> Snapshots:
+    def _make_snapshots(self) -> TaskSnapshots:
         return TaskSnapshots(self.config, self.parts, self.control, self.runner, self._checkpoints, self.seconds)
 
     def _build(self) -> Validator:
@@ -117,18 +119,22 @@ class TaskPeer(Peer):
         self._steps = (
             TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
         )
+        self._quorum = quorum = Quorum(config, control, self.partitions, self.limits)
         self.end = TaskEnd(
-            *(config, parts, control, runner, self.partitions),
+            *(config, parts, control, runner, self.partitions, self.limits, quorum),
             stop=self._end_with_run,
             drain=self._checkpoints.drain,
             is_behind=lambda: self._steps is not None and self._steps.is_behind,
             before_final=lambda source, model: self.validator.before_final(source, model),
         )
+        good_model = GoodModel(
+            self.snapshots, self._checkpoints, control.coordination.members, has_sites=has_sites(config)
+        )
         epoch = 0
         if config.monitor:  # with private data, this peer assumes that all sites have its size
             epoch = state.length.epoch_samples or config.peers * num_train_samples(config, self.replica.train_data)
         self.validator: Validator = Validator(
-            *(config, self.replica, control, self.end),
+            *(config, self.replica, control, self.end, quorum, good_model),
             progress=lambda: (master.rounds, state.samples_clock, self.snapshots.clock.seconds()),
             snapshot=runner.snapshot,
             fail=self._fail,
@@ -179,9 +185,17 @@ class TaskPeer(Peer):
     async def _join_run(self, address_book: AddressBook) -> None:
         """Join the run. With private data, also learn the size of an epoch."""
         config = self.config
-        size = num_train_samples(config, self.replica.train_data) if config.max_epochs and has_sites(config) else 0
-        await self._join(address_book, self._checkpoints.found, self.end.limits, size)
-        if size and not (self._length.epoch_samples or self.stop_reason):
+        size = num_train_samples(config, self.replica.train_data) if has_sites(config) else 0
+        await self._join(address_book, self._checkpoints.found, self.limits.own, size if config.max_epochs else 0)
+        members = self.control.coordination.members
+        if self.stop_reason or not (
+            has_sites(config) and any(each.member.limits.max_epochs for each in members.held.values())
+        ):
+            return
+        if not config.max_epochs:
+            self.control.announce(members.own.state, site_samples=size, revision=members.own.revision + 1)
+        self.limits.update()
+        if self.limits.applied.max_epochs and not self._length.epoch_samples:
             with suppress(Interrupted):
                 total = sum_of_sites(config, self.control, self.joining)
                 self._length.epoch_samples = await unless_stopped(self._stop_requested, total)
@@ -263,7 +277,7 @@ class TaskPeer(Peer):
     def _reach_limit(self, reason: str, option: str = "") -> None:
         self.has_own_limit = bool(option and not self._is_complete and self.end.is_own_limit(option))
         self.has_reached_limit, self._is_complete = True, not self.has_own_limit
-        self._end(reason)
+        self._end(reason + ", the limit of the run" * bool(option and self.limits.is_outvoted(option)))
 
     def _reach_time_limit(self) -> None:
         """All peers get the model of the peer that ends the run. So a peer with a stale model waits briefly, and then stops only itself."""
@@ -274,7 +288,7 @@ class TaskPeer(Peer):
 
     def _end_with_old_model(self, steps: TaskSteps) -> None:
         if not steps.is_ending:  # otherwise this peer is getting the final model
-            self._end(f"{self.config.max_seconds:g} s are over")
+            self._end(f"{self.limits.applied.max_seconds:g} s are over")
 
     def _end_without(self, broken: RoundBroken) -> None:
         if self.end.has_begun:
@@ -364,8 +378,9 @@ class TaskPeer(Peer):
 
     def on_membership(self) -> None:
         super().on_membership()
+        self._quorum.see()
         self.end.changed.set()
-        self.validator.changed.set()
+        self.validator.on_membership()
 
     def uses_link(self, peer: int) -> bool:
         return self.end.means.uses(peer)

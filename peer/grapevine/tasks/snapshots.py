@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -13,6 +14,8 @@ from torch import Tensor
 
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
 from grapevine.daemon.snapshots import Snapshots, T, fits
+from grapevine.monitoring.report.divergence import Lowest
+from grapevine.options.task_names import is_same_task
 from grapevine.system.stopping import detached
 from grapevine.tasks.parts import TaskParts
 from grapevine.training.model.replica import StateInUse
@@ -20,12 +23,22 @@ from grapevine.training.task import TaskError
 
 
 class TaskSnapshots(Snapshots):
+    """The snapshots of a task's peer.
+
+    Attributes:
+        lowest: The lowest test loss of the run. A resume forgets it if the name of the run or the task has changed.
+    """
+
+    lowest: Lowest | None = None
     private_part, _copies = "task_state", ("task_state.",)
     _parts: TaskParts
 
     @property
     def _integers(self) -> Mapping[str, Tensor]:
         return self._parts.replica.integers
+
+    def _more_settings(self) -> dict[str, Any]:
+        return {} if self.lowest is None else {"lowest loss": [*self.lowest]}
 
     async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
         def task_state(seconds: float) -> dict[str, Any]:
@@ -53,6 +66,11 @@ class TaskSnapshots(Snapshots):
 
     async def restore(self, snapshot: Snapshot) -> None:
         await super().restore(self._with_offsets(snapshot))
+        old, self.lowest = snapshot.settings, None
+        is_same_run = old.get("run") == self._config.run and is_same_task(old.get("task"), self._config.task)
+        match old.get("lowest loss") if is_same_run and old.get("task options", {}) == self._task_options else None:
+            case [float(loss), float() | None as accuracy, int(round), int(peer)] if math.isfinite(loss):
+                self.lowest = Lowest(loss, accuracy, round, peer)
 
     def _with_offsets(self, snapshot: Snapshot) -> Snapshot:
         """Migrate a snapshot of an earlier release, whose vectors have offsets for other parameters. Format 1 has none."""

@@ -25,13 +25,15 @@ from grapevine.daemon.final_model import FinalModel
 from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.piece_streams import StreamBroken
 from grapevine.daemon.round_runner import RoundRunner
+from grapevine.daemon.run_clock import RUN_SECONDS
+from grapevine.daemon.run_limits import RunLimits
 from grapevine.daemon.watches.partition_watch import PartitionWatch
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.core.algorithm import is_finite, zeros
 from grapevine.gossip.ending import TaskEnding, absence_of, holders, is_hung
 from grapevine.members.absence import CAUSES, Absence
 from grapevine.members.loop_progress import LoopProgress
-from grapevine.members.outcome import MAX_MISSING, Limits, Outcome
+from grapevine.members.outcome import MAX_MISSING, Outcome
 from grapevine.members.records import Member, State
 from grapevine.monitoring.report.totals import LOSS_ROUNDS
 from grapevine.options.config import Config
@@ -39,6 +41,7 @@ from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.final_state import FinalState
 from grapevine.tasks.parts import TaskParts
+from grapevine.tasks.validation.quorum import Quorum
 from grapevine.transport.base import ExchangeKey
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
 
@@ -74,7 +77,8 @@ class TaskEnd(FinalModel):
         stop: Ends the training of this peer with a reason, because the run is complete.
         drain: Waits until a checkpoint has freed its copy of the state, so that the mean does not add to that memory.
         is_behind: Returns whether this peer lacks steps of the common model.
-        before_final: Gets the source of the final model, and the model unless this peer has just evaluated it.
+        before_final: Gets the source of the final model, and the model unless this peer has just evaluated it. Returns
+            `Outcome.has_collapsed`.
 
     Attributes:
         final_state: The state of the final model that is not in its vector.
@@ -90,14 +94,17 @@ class TaskEnd(FinalModel):
         control: ControlLinks,
         runner: RoundRunner,
         partitions: PartitionWatch,
+        limits: RunLimits,
+        quorum: Quorum,
         *,
         stop: Callable[[str], None],
         drain: Callable[[], Awaitable[None]],
         is_behind: Callable[[], bool],
-        before_final: Callable[[int | None, Tensor | None], Awaitable[None]],
+        before_final: Callable[[int | None, Tensor | None], Awaitable[bool]],
     ) -> None:
         self._config, self._parts, self._stop, self._drain = config, parts, stop, drain
-        self._is_behind, self._before_final, self._is_busy = is_behind, before_final, False
+        self._is_behind, self._before_final, self._is_busy, self._limits = is_behind, before_final, False, limits
+        self._quorum, self._has_collapsed = quorum, False
         self._size, self._server = len(runner.master.params), parameter_server_of(config)
         one = not has_replicas(config) or isinstance(parts.algorithm, RingAlgorithm)
         ending = TaskEnding(max(config.round_timeout, MIN_PATIENCE_SECONDS), self._server, has_one_model=one)
@@ -106,7 +113,6 @@ class TaskEnd(FinalModel):
         self.final_state = FinalState(
             parts.replica, control, config.round_timeout, is_private=config.partition == "own"
         )
-        self.limits = Limits(*(getattr(config, name) or 0.0 for name in Limits._fields))
         self.changed = asyncio.Event()
         self._has_begun, self._is_missed, self._has_finished = asyncio.Event(), asyncio.Event(), asyncio.Event()
         self._complete_sites: set[int] = set()  # a later restart replaces their records
@@ -130,8 +136,17 @@ class TaskEnd(FinalModel):
     def missing_sites(self) -> str:
         """Return the error message for a complete run that lacks the private data of a site, or ""."""
         missing = self._missing(is_early=True) if self.outcome is None else self.outcome.missing
-        names = " and ".join(f"peer {each.site} ({CAUSES[each.cause]})" for each in missing)
+        names = " and ".join(
+            f"peer {each.site} ({CAUSES[each.cause]})" for each in missing if not self.is_allowed(each)
+        )
         return names and f"the run ended without {names}; the saved model is that of the remaining sites"
+
+    def is_allowed(self, missing: Absence) -> bool:
+        """Return whether the options of the run or of that site permit its absence, or it has returned."""
+        config = self._config
+        return missing.cause in ("", "ended") or (
+            missing.cause == "absent" and (config.min_peers or config.peers) < config.peers
+        )
 
     # during the training
 
@@ -142,10 +157,11 @@ class TaskEnd(FinalModel):
 
     def is_own_limit(self, option: str) -> bool:
         """Return whether the run continues after this peer has reached its limit, for instance `max_seconds`."""
-        return self._ending.is_own_limit(option, self._members.own, self._peers().values())
+        others = (each.limits.of(option) for each in self._peers().values() if each.state is State.TRAINING)
+        return self._limits.is_lower(option) and max(others, default=0) > self._limits.own.of(option)
 
     def leave_at_own_limit(self) -> None:
-        """Publish that this peer's training has ended normally, so that its data do not count as missing."""
+        """Publish that this peer's training has ended normally, so that its missing data are no error."""
         self._publish(outcome=Outcome(missing=(Absence(self._control.peer, cause="ended"),)))
 
     async def until_missed(self) -> None:
@@ -217,8 +233,10 @@ class TaskEnd(FinalModel):
 
     async def _try_target(self, loss_of: Callable[[Tensor], Awaitable[float]], seconds: float) -> None:
         model, outcome = await self.current_model()
-        if await loss_of(model[: self._size]) <= self.limits.target_loss:
-            await self.stop_with(model, outcome._replace(target_loss=self.limits.target_loss, seconds=seconds))
+        if self._quorum.objection(self.summands, needs_judge=False) and not self._quorum.is_overdue:
+            return
+        if await loss_of(model[: self._size]) <= (target := self._limits.agreed.target_loss):
+            await self.stop_with(model, outcome._replace(target_loss=target, seconds=seconds))
 
     def is_evaluator(self, is_able: Callable[[Member], bool]) -> bool:
         """Return whether this peer is now the one among the able peers that evaluates the run's model."""
@@ -227,14 +245,19 @@ class TaskEnd(FinalModel):
         peer = self._control.peer
         return self._ending.evaluator(filter(is_able, self._peers().values()), peer) == peer
 
+    @property
+    def summands(self) -> Collection[int] | None:
+        """The peers in the last mean that this peer has computed, or None if all peers train one model."""
+        return None if self.has_one_model else self.means.summands
+
     async def current_model(self) -> tuple[Tensor, Outcome]:
         """Return the run's model during the training, followed by its integer buffers, and its description."""
         await self._drain()
         if self.has_one_model:
             return await self._copy(0), self._outcome(is_early=True)
         others = self._peers().keys() - {self._control.peer}
-        model, count = await self.means.gather(others, pack_integers(self._parts.replica.integers))
-        return model, self._outcome(is_early=True)._replace(num_peers=count)
+        model = await self.means.gather(others, pack_integers(self._parts.replica.integers))
+        return model, self._outcome(is_early=True)
 
     async def stop_with(self, model: Tensor, outcome: Outcome) -> None:
         """Make a result of `current_model` the final model, which ends the training of all peers."""
@@ -289,7 +312,8 @@ class TaskEnd(FinalModel):
         own, held = self._members.own, self._members.held
         others = (held[slot].member for slot in self._control.coordination.connected())
         peers = {each.slot: each for each in others if self._ending.takes_part(each, own)} | {own.slot: own}
-        self._complete_sites.update(j for j, each in peers.items() if each.is_complete and not each.outcome.missing)
+        complete = (each for each in peers.values() if each.is_complete and not each.is_behind)
+        self._complete_sites.update(each.slot for each in complete if not each.outcome.missing)
         return peers
 
     def _publish(self, **changes: Any) -> None:
@@ -301,14 +325,23 @@ class TaskEnd(FinalModel):
         if config.partition != "own":
             return ()
         excused = {*self._complete_sites, *self._control.evictions.orders, config.method.idle_peer}
-        allowed = ("", "ended", "absent") if (config.min_peers or config.peers) < config.peers else ("", "ended")
         sites = (j for j in range(config.peers) if j not in excused)
         causes = {j: absence_of(self._members.get(j), is_reached=j in peers, is_early=is_early) for j in sites}
-        return tuple(Absence(j, cause=cause) for j, cause in causes.items() if cause not in allowed)[:MAX_MISSING]
+        missing = [self._absence(j, cause) for j, cause in causes.items() if cause]
+        missing += [each for each in self._quorum.recent_gaps() if not causes.get(each.site)]
+        return (*sorted(missing, key=self.is_allowed)[:MAX_MISSING],)
+
+    def _absence(self, site: int, cause: str) -> Absence:
+        """Describe for how long the run has trained since the last record of a site."""
+        own, last = self._members.own, self._members.get(site) or Member(site)
+        now, then = (each.digest.further.get(RUN_SECONDS, 0.0) for each in (own, last))
+        steps = max(self._runner.master.rounds - last.round, 0) * self._config.local_steps
+        seconds = now - then if 0 <= then <= now else 0.0
+        return Absence(site, seconds, steps, cause, seconds, steps)
 
     def _outcome(self, *, is_early: bool) -> Outcome:
         """Describe the model that this peer has just computed."""
-        count = len(self._peers()) if self.has_one_model else self.means.num_summands
+        count = len(self._peers()) if self.has_one_model else len(self.means.summands)
         rounds, samples = self._runner.master.rounds, self._parts.algorithm.state.samples_clock
         if not self.has_one_model:
             rounds = max(rounds, *(each.loop.round for each in self._peers().values()))
@@ -326,7 +359,7 @@ class TaskEnd(FinalModel):
     # `FinalModel`
 
     def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int | None:
-        return self._ending.leader(self._peers().values(), self._events.time())
+        return self._ending.leader(self._peers().values(), self._events.time(), self._quorum.judge())
 
     def _holders(self, number: int, others: Mapping[int, LoopProgress]) -> Collection[int]:
         found = holders(self._peers().values())
@@ -339,7 +372,7 @@ class TaskEnd(FinalModel):
     async def _complete(self, source: Member | None, mean: Tensor | None) -> bool:
         self.final_state.num_transfers += 1
         try:
-            await self._before_final(None if source is None else source.slot, mean)
+            self._has_collapsed = await self._before_final(None if source is None else source.slot, mean)
         finally:
             self.final_state.num_transfers -= 1
         if source is not None:
@@ -351,7 +384,7 @@ class TaskEnd(FinalModel):
         if source is not None:
             self._keep(mean, checksum, source.outcome)
         elif self._partitions.is_settled():  # otherwise a loss during the all-reduce may have cut off live peers
-            self._keep(mean, checksum, self._outcome(is_early=False))
+            self._keep(mean, checksum, self._outcome(is_early=False)._replace(has_collapsed=self._has_collapsed))
 
     async def _average(self, others: Collection[int], round: int) -> Tensor:
         mean = await self.means.compute(others, round, pack_integers(self._parts.replica.integers))

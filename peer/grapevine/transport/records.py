@@ -8,9 +8,10 @@ from typing import NamedTuple
 from grapevine.members.absence import Absence
 from grapevine.members.anomaly import ALL_NORMAL, Anomaly, Screened
 from grapevine.members.digest import MAX_AGE_SECONDS, NUMBERS, Digest
+from grapevine.members.limits import NO_LIMITS, Limits
 from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
-from grapevine.members.outcome import NO_LIMITS, NO_OUTCOME, Limits, Outcome
+from grapevine.members.outcome import NO_OUTCOME, Outcome
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
 from grapevine.members.script_status import ScriptStatus
 from grapevine.members.validation import Best, Validation
@@ -111,6 +112,7 @@ def _encode(member: Member) -> wire.Member:
         outcome=None if member.outcome == NO_OUTCOME else _encode_outcome(member.outcome),
         validation=None if member.validation is None else _encode_validation(member.validation),
         best=None if member.best is None else wire.Best(**member.best._asdict()),
+        kept=None if member.kept is None else wire.Best(**member.kept._asdict()),
         checksums=member.checksums,
         digest=_encode_digest(member.digest),
     )
@@ -150,7 +152,8 @@ def _decode(member: wire.Member) -> Member:
         limits=Limits(*member.limits[: len(NO_LIMITS)]),
         outcome=_decode_outcome(member.outcome) if member.HasField("outcome") else NO_OUTCOME,
         validation=_decode_validation(member.validation) if member.HasField("validation") else None,
-        best=Best(*(getattr(member.best, name) for name in Best._fields)) if member.HasField("best") else None,
+        best=_decode_best(member.best) if member.HasField("best") else None,
+        kept=_decode_best(member.kept) if member.HasField("kept") else None,
         checksums=tuple(member.checksums),
         digest=_decode_digest(member.digest),
     )
@@ -171,7 +174,7 @@ def _decode_anomaly(peer: int, message: wire.Anomaly) -> Anomaly:
 
 
 def _decode_screened(message: wire.Screened) -> Screened:
-    return Screened(message.withheld, message.num_limited, message.num_large, message.ratio)
+    return Screened(*(getattr(message, name) for name in Screened._fields))
 
 
 def _encode_outcome(outcome: Outcome) -> wire.Outcome:
@@ -195,6 +198,10 @@ def _decode_validation(message: wire.Validation) -> Validation:
     fields = {name: getattr(message, name) for name in Validation._fields if name != "metrics"}
     fields["accuracy"] = message.accuracy if message.HasField("accuracy") else None
     return Validation(**fields, metrics=tuple(zip(message.names, message.values, strict=False)))
+
+
+def _decode_best(message: wire.Best) -> Best:
+    return Best(*(getattr(message, name) for name in Best._fields))
 
 
 def _decode_loop(message: wire.LoopProgress) -> LoopProgress:

@@ -1280,6 +1280,7 @@ class Member(_message.Message):
     VALIDATION_FIELD_NUMBER: _builtins.int
     BEST_FIELD_NUMBER: _builtins.int
     IS_VALIDATING_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1315,7 +1316,7 @@ class Member(_message.Message):
     peer/grapevine/gossip/core/catching_up.py.
     """
     site_samples: _builtins.int
-    """The size of the member's private training set, if it has --max-epochs."""
+    """The size of the member's private training set, if any member has --max-epochs."""
     is_validating: _builtins.bool
     """With shared batches: whether the member is making a validation, which lets it look idle."""
     @_builtins.property
@@ -1383,6 +1384,10 @@ class Member(_message.Message):
     def best(self) -> Global___Best:
         """With --monitor: the best model of which the member knows."""
 
+    @_builtins.property
+    def kept(self) -> Global___Best:
+        """With --monitor: the model in the best file on the member's host."""
+
     def __init__(
         self,
         *,
@@ -1419,10 +1424,11 @@ class Member(_message.Message):
         validation: Global___Validation | None = ...,
         best: Global___Best | None = ...,
         is_validating: _builtins.bool = ...,
+        kept: Global___Best | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_validating", b"is_validating", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1444,6 +1450,7 @@ class Validation(_message.Message):
     ACCURACY_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
+    COUNTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Greater than that of each earlier validation."""
     peer: _builtins.int
@@ -1460,6 +1467,8 @@ class Validation(_message.Message):
     """The mean loss."""
     accuracy: _builtins.float
     """From 0 to 1, if the task measures it."""
+    counts: _builtins.bool
+    """Whether the model is the run's; see peer/grapevine/tasks/validation/quorum.py."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the task's own metrics: at most 64, of at most 100 bytes."""
@@ -1481,10 +1490,11 @@ class Validation(_message.Message):
         accuracy: _builtins.float | None = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
         values: _abc.Iterable[_builtins.float] | None = ...,
+        counts: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy", "accuracy", b"accuracy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy", "accuracy", b"accuracy", "loss", b"loss", "model", b"model", "names", b"names", "number", b"number", "peer", b"peer", "round", b"round", "samples", b"samples", "seconds", b"seconds", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy", "accuracy", b"accuracy", "counts", b"counts", "loss", b"loss", "model", b"model", "names", b"names", "number", b"number", "peer", b"peer", "round", b"round", "samples", b"samples", "seconds", b"seconds", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__accuracy: _TypeAlias = _typing.Literal["accuracy"]  # noqa: Y015
     _WhichOneofArgType__accuracy: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy"]  # noqa: Y015
@@ -1505,6 +1515,7 @@ class Best(_message.Message):
     IMPROVED_VALUE_FIELD_NUMBER: _builtins.int
     IMPROVED_ROUND_FIELD_NUMBER: _builtins.int
     IMPROVED_SAMPLES_FIELD_NUMBER: _builtins.int
+    SERIES_FIELD_NUMBER: _builtins.int
     value: _builtins.float
     """That value."""
     peer: _builtins.int
@@ -1516,9 +1527,11 @@ class Best(_message.Message):
     improved_value: _builtins.float
     """The value after the last improvement by more than --early-stopping-threshold."""
     improved_round: _builtins.int
-    """The round of that improvement."""
+    """The round of that improvement, plus the rounds whose validations did not count."""
     improved_samples: _builtins.int
-    """The samples of the cluster at that time."""
+    """The same in samples of the cluster."""
+    series: _builtins.int
+    """Grows when another site's test set takes over, whose values are not comparable. The later series wins."""
     def __init__(
         self,
         *,
@@ -1529,10 +1542,11 @@ class Best(_message.Message):
         improved_value: _builtins.float = ...,
         improved_round: _builtins.int = ...,
         improved_samples: _builtins.int = ...,
+        series: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["improved_round", b"improved_round", "improved_samples", b"improved_samples", "improved_value", b"improved_value", "peer", b"peer", "round", b"round", "samples", b"samples", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["improved_round", b"improved_round", "improved_samples", b"improved_samples", "improved_value", b"improved_value", "peer", b"peer", "round", b"round", "samples", b"samples", "series", b"series", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1553,6 +1567,7 @@ class Outcome(_message.Message):
     BATCH_LOSS_FIELD_NUMBER: _builtins.int
     HAS_STATE_FIELD_NUMBER: _builtins.int
     IS_STOPPED_EARLY_FIELD_NUMBER: _builtins.int
+    HAS_COLLAPSED_FIELD_NUMBER: _builtins.int
     rounds: _builtins.int
     """The rounds of the run."""
     samples: _builtins.int
@@ -1569,9 +1584,11 @@ class Outcome(_message.Message):
     """Whether the model has state outside its vector, which each peer copies from a neighbour."""
     is_stopped_early: _builtins.bool
     """Whether early stopping has ended the run."""
+    has_collapsed: _builtins.bool
+    """With private data: whether the model has lost most of the run's gain, on the data of the site that has validated the run."""
     @_builtins.property
     def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___Absence]:
-        """The sites whose private data the run lacks, at most 16."""
+        """The sites whose private data the run lacks, or has lacked until shortly before its end; at most 16."""
 
     def __init__(
         self,
@@ -1585,10 +1602,11 @@ class Outcome(_message.Message):
         batch_loss: _builtins.float = ...,
         has_state: _builtins.bool = ...,
         is_stopped_early: _builtins.bool = ...,
+        has_collapsed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_loss", b"batch_loss", "has_state", b"has_state", "is_stopped_early", b"is_stopped_early", "missing", b"missing", "num_peers", b"num_peers", "rounds", b"rounds", "samples", b"samples", "seconds", b"seconds", "target_loss", b"target_loss"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch_loss", b"batch_loss", "has_collapsed", b"has_collapsed", "has_state", b"has_state", "is_stopped_early", b"is_stopped_early", "missing", b"missing", "num_peers", b"num_peers", "rounds", b"rounds", "samples", b"samples", "seconds", b"seconds", "target_loss", b"target_loss"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1644,6 +1662,7 @@ class Screened(_message.Message):
     NUM_LIMITED_FIELD_NUMBER: _builtins.int
     NUM_LARGE_FIELD_NUMBER: _builtins.int
     RATIO_FIELD_NUMBER: _builtins.int
+    NUM_SHORTENED_FIELD_NUMBER: _builtins.int
     withheld: _builtins.float
     """The share of its updates, weighted by their norms, that was dropped or is still held back."""
     num_limited: _builtins.int
@@ -1652,6 +1671,8 @@ class Screened(_message.Message):
     """How many updates exceeded the warning level, but were used in full."""
     ratio: _builtins.float
     """The size of its largest finite update, divided by the usual size; 0 if none exceeded the warning level."""
+    num_shortened: _builtins.int
+    """How many updates were shortened, because their loss did not justify their size."""
     def __init__(
         self,
         *,
@@ -1659,10 +1680,11 @@ class Screened(_message.Message):
         num_limited: _builtins.int = ...,
         num_large: _builtins.int = ...,
         ratio: _builtins.float = ...,
+        num_shortened: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_large", b"num_large", "num_limited", b"num_limited", "ratio", b"ratio", "withheld", b"withheld"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_large", b"num_large", "num_limited", b"num_limited", "num_shortened", b"num_shortened", "ratio", b"ratio", "withheld", b"withheld"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

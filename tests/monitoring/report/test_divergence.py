@@ -11,8 +11,8 @@ import pytest
 import torch
 from rich.console import Console
 
+from grapevine.cli.peer_results import _check_final_loss
 from grapevine.cli.simulate import run_simulation
-from grapevine.cli.standalone import _check_final_loss
 from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.divergence import divergence
 from grapevine.options.config import validated

@@ -11,7 +11,7 @@ from grapevine.members.anomaly import Anomaly, format_ratio
 from grapevine.members.findings import Finding, findings, name_of
 from grapevine.members.records import Member, Members
 from grapevine.system.logs import event
-from grapevine.system.own_process import print_warning
+from grapevine.system.own_process import print_notice, print_warning
 
 log = logging.getLogger("grapevine.peer")
 
@@ -62,6 +62,8 @@ class FaultWatch:
                 self._printing.remove(self)
                 for message in () if self._printing else self.summary():
                     print_warning(message)
+                if shortened := self.shortened():
+                    print_notice(shortened)
 
     def summary(self) -> list[str]:
         """Return the warnings for the end of a run. The updates of a dispute stay in the model after that dispute has ended."""
@@ -72,6 +74,13 @@ class FaultWatch:
             if peer not in ongoing
         ]
         return verdicts + [each.screened.describe(name_of(each)) for each in self._notable()]
+
+    def shortened(self) -> str:
+        """Return a sentence with the number of this peer's shortened steps, unless `summary` has it, or there are none."""
+        own = self._members.own
+        if not (count := own.screened.num_shortened) or own in self._notable():
+            return ""
+        return f"peer {own.slot}: {count:,} large step{' was' if count == 1 else 's were'} shortened to what the loss justified"
 
     def check(self) -> None:
         before, self._current = self._current, {each.peer: each for each in findings(self._members)}
@@ -95,7 +104,9 @@ class FaultWatch:
 
     def _report_large(self, member: Member) -> None:
         ratio = member.screened.ratio
-        effect = "some were capped or dropped" if member.screened.num_limited else "so far they are used in full"
+        effect = "so far they are used in full"
+        if member.screened.num_limited or member.screened.num_shortened:
+            effect = "some were capped or dropped" if member.screened.num_limited else "some were shortened"
         text = f"{name_of(member)} has updates of up to {format_ratio(ratio)} times the usual size; {effect}"
         self._note("large", member.slot, text)
         advice = "A rare class can cause this; otherwise check its data and its options"

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Literal
 
+from grapevine.daemon.watches.pause_watch import PauseWatch
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.interpreter import RoundInterpreter
@@ -60,6 +61,9 @@ class PartitionWatch:
 
     Args:
         prints: Whether to also print the warning about slow edges, because scripts hide the log.
+
+    Attributes:
+        pauses: The owner runs it with every algorithm, and already before the training.
     """
 
     def __init__(
@@ -81,6 +85,7 @@ class PartitionWatch:
         self._unmixed: Split | None = None
         self._one_way: Split | None = None
         self._is_running = False
+        self.pauses = PauseWatch(coordination)
 
     async def run(self, seconds_before: float) -> None:
         """Ask the lost peers, and log when a split begins. Never returns.
@@ -133,11 +138,13 @@ class PartitionWatch:
     def split(self) -> Split | None:
         """Return why the run fails if it ends now, or None."""
         self._update()
-        return self._partitioned() or self._unmixed or self._one_way
+        return self.pauses.split() or self._partitioned() or self._unmixed or self._one_way
 
     def is_settled(self) -> bool:
         """Return whether all lost peers were asked, and a partition has had time to heal."""
         self._update()
+        if self.pauses.split() and self.pauses.pause and self._now() < self.pauses.pause.woke_at + SETTLE_SECONDS:
+            return False
         if not all(each.finding for each in self._losses.values()):
             return False
         return not self._partitioned() or self._now() >= SETTLE_SECONDS + max(

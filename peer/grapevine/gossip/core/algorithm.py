@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.core.broadcast import Broadcast
+from grapevine.gossip.core.descent import UNKNOWN, Descent
 from grapevine.gossip.core.effects import Accumulated, Effects
 from grapevine.gossip.core.outliers import Outliers
 from grapevine.gossip.core.run_length import RunLength
@@ -124,6 +125,7 @@ class PeerState:
         drift_gain: The gain of the drift correction on the current graph. 0 if the run has none, or if none is stable.
         relative_rate: Maps a sample clock to a number that is proportional to a task's learning rate, including its scheduler.
         length: The limit in samples, and the time that the learning-rate schedule sees.
+        descent: The step size of a task's optimizer, for the check of large steps.
     """
 
     peer: int
@@ -161,6 +163,7 @@ class PeerState:
     drift_gain: float = 0.0
     relative_rate: Callable[[int], float] = lambda samples_clock: 1.0
     length: RunLength = field(default_factory=RunLength)
+    descent: Descent = UNKNOWN
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
 

@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import torch
 from torch import Tensor
 
+from grapevine.gossip.core.descent import UNKNOWN, Descent
 from grapevine.gossip.core.link_model import LinkModel
 from grapevine.wire.slice_header import SliceHeader
 from grapevine_topology import RoundPlan
@@ -327,6 +328,8 @@ class Accumulated(NamedTuple):
         gradient_norm: With a task's local steps, the norm of the first step's gradient sum, divided by the batch size. For a script
             that mixes Adam's second moments, the norm of the first moments. Otherwise 0.
         learning_rate: The largest learning rate with which a script has made the `displacement`. Otherwise 0.
+        losses: The mean loss of each step in the `displacement`. Empty if they are unknown or private.
+        descent: The step size of a script's optimizer.
     """
 
     grad_sum: Tensor
@@ -340,6 +343,8 @@ class Accumulated(NamedTuple):
     weight: float = 1.0
     gradient_norm: float = 0.0
     learning_rate: float = 0.0
+    losses: tuple[float, ...] = ()
+    descent: Descent = UNKNOWN
 
     def without_samples(self) -> Accumulated:
         """Return the same report without the samples. Use it if they are in no update of the model."""

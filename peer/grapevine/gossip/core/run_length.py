@@ -30,7 +30,7 @@ def sample_limit(max_samples: int | None, max_epochs: float | None, epoch_sample
 
 @dataclass(slots=True)
 class RunLength:
-    """One peer's view of the length of its run.
+    """One peer's view of the length of its run. Its four limits are those of the majority, and can change during the training.
 
     Attributes:
         epoch_samples: The size of the training set; with private data, that of all sites together. 0 means unknown.
@@ -44,6 +44,8 @@ class RunLength:
     has_schedule: bool = False
     elapsed: Elapsed = no_time_limit
     ticks: int = 0
+    max_rounds: int | None = None
+    max_seconds: float | None = None
 
     @property
     def sample_limit(self) -> float:

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from grapevine.allreduce.pending import PRESENT, AccumulatedGradients
 from grapevine.gossip.core.algorithm import is_finite, zeros
+from grapevine.gossip.core.descent import Descent
 from grapevine.gossip.core.effects import Exchange
 from grapevine.gossip.robustness.deferral import Deferral, norm
 from grapevine.gossip.robustness.gradient_screen import NOT_FINITE, GradientScreen, Screens, Sizes, measure
@@ -89,6 +90,20 @@ class NeighborGradients:
     def has_received(self) -> bool:
         """Whether `mix_` would use the gradient of a neighbour."""
         return any(self._received)
+
+    def shorten_(
+        self, slots: Sequence[Tensor], flags: Sequence[float], weight: float, losses: Sequence[float], descent: Descent
+    ) -> None:
+        """Shorten a script's large gradient to what its loss justifies, before `add`. Only the sender knows that loss."""
+        if not losses or (screen := self.screens.get(_key(torch.tensor(flags)))) is None:
+            return
+        screen.shortening.add(losses)
+        parts = [slots[slot] for slot, flag in enumerate(flags) if flag]
+        sizes = Sizes(norm(parts), weight)
+        # An outlier is sent as it is, so that all peers limit it, and name this one.
+        if not screen.exceeds_limit(sizes) and (factor := screen.justified(self._peer, sizes, parts, descent)) < 1:
+            self._deferrals[self._peer].count("shorten", (1 - factor) * sizes.norm, screen.excess(sizes), weight)
+            self._deferrals[self._peer].shorten_(parts, factor, sizes.norm, weight)
 
     def add(self, slots: Sequence[Tensor], flags: Sequence[float], weight: float) -> None:
         """Add a local gradient to the next payload.
@@ -177,7 +192,7 @@ class NeighborGradients:
         deferral.count("scale" if is_limited else "keep", sizes.norm, screen.excess(sizes), sizes.weight)
         if is_limited:
             deferral.scale_down_(
-                parts, judge.factor(sizes.norm), judge.warning_level, sizes.weight, drops_remainder=drops
+                parts, judge.factor(sizes.norm, sender), judge.warning_level, sizes.weight, drops_remainder=drops
             )
             return []
         return deferral.release_(parts, judge.warning_level, sizes.weight)

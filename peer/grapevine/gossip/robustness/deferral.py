@@ -7,7 +7,7 @@ it is sent. A faulty peer with small batches has some normal updates too. So the
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Literal
 
 import torch
@@ -17,7 +17,7 @@ from grapevine.gossip.core.algorithm import blocks_beside
 from grapevine.gossip.robustness.quarantine import STREAK
 from grapevine.members.anomaly import ALL_NORMAL, Screened
 
-Treatment = Literal["keep", "scale", "drop"]
+Treatment = Literal["keep", "shorten", "scale", "drop"]
 
 #: BLAS counts the elements of a dot product in 32 bits.
 MAX_DOT: Final = 1 << 30
@@ -33,23 +33,26 @@ class Deferral:
     def __init__(self) -> None:
         self._remainder: dict[int, Tensor] = {}
         self._streak = 0
-        self._num_updates = self._num_nonfinite = self._num_limited = self._num_large = 0
+        self._num_updates = self._num_nonfinite = self._num_limited = self._num_large = self._num_shortened = 0
         self._ratio = 0.0
         self._total = self._dropped = self._held = 0.0  # weighted norms
 
     @property
     def screened(self) -> Screened:
         """The statistics of the counted updates. One that is not finite has no norm, so it counts like an average one."""
-        if not (self._num_limited or self._num_large):
+        if not (self._num_limited or self._num_large or self._num_shortened):
             return ALL_NORMAL
         share = (self._dropped + self._held) / self._total if self._total else 0.0
         share += (1 - share) * self._num_nonfinite / self._num_updates
-        return Screened(share if share < 1 else 1.0, self._num_limited, self._num_large, self._ratio)
+        return Screened(
+            share if share < 1 else 1.0, self._num_limited, self._num_large, self._ratio, self._num_shortened
+        )
 
     def count(self, treatment: Treatment, size: float, excess: float, weight: float = 1.0) -> None:
         """Count an update with the norm `size`, before it is changed. `excess` is the result of `Quarantine.excess`."""
         self._num_updates += 1
-        self._num_limited += treatment != "keep"
+        self._num_limited += treatment in ("scale", "drop")
+        self._num_shortened += treatment == "shorten"
         self._num_large += treatment == "keep" and excess > 0
         self._ratio = max(self._ratio, excess)
         if size < math.inf:
@@ -62,6 +65,12 @@ class Deferral:
     def is_idle(self) -> bool:
         """Whether `release_` would have no effect."""
         return not (self._streak or self._remainder)
+
+    def shorten_(self, parts: Collection[Tensor], factor: float, size: float, weight: float = 1.0) -> None:
+        """Multiply an update with the norm `size` by `factor`. Its remainder is dropped, because that would overshoot later too."""
+        self._dropped += (1 - factor) * size * weight
+        for part in parts:
+            part.mul_(factor)
 
     def scale_down_(
         self, parts: Mapping[int, Tensor], factor: float, portion: float, weight: float = 1.0, *, drops_remainder: bool

@@ -6,15 +6,17 @@ All sizes are computed from what a site sends, after its clipping and noise.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from statistics import median_high, median_low
 from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
 
+from grapevine.gossip.core.descent import Descent
 from grapevine.gossip.robustness import deferral
 from grapevine.gossip.robustness.quarantine import SMALL_GRADIENT, WINDOW, Quarantine
+from grapevine.gossip.robustness.shortening import Shortening
 from grapevine.members.anomaly import Anomaly
 
 #: Stands for an infinite size, which an all-reduce would refuse.
@@ -69,12 +71,14 @@ class GradientScreen:
     Attributes:
         round: The last round that it observed.
         late: Contributions that arrived after `observe`. They count in its next call.
+        shortening: Has the losses of this peer.
     """
 
     def __init__(self) -> None:
         self.round = 0
         self.late: dict[int, Sizes] = {}
         self.detectors = Quarantine("gradient"), Quarantine("statistics")
+        self.shortening = Shortening()
         self._latest: dict[int, Sizes] = {}
         self._usual = Sizes()
 
@@ -90,6 +94,14 @@ class GradientScreen:
         gradients, buffers = self.detectors
         limited = gradients.observe(round, {j: self._size(each) for j, each in sizes.items()})
         return nonfinite | limited | buffers.observe(round, {j: each.change for j, each in sizes.items()})
+
+    def justified(self, peer: int, sizes: Sizes, parts: Collection[Tensor], descent: Descent) -> float:
+        """Return the factor that shortens this peer's gradient to what its last loss justifies."""
+        judge, size = self.detectors[0], self._size(sizes)
+        if not (judge.is_questioned(size, peer) and size < math.inf):
+            return 1.0
+        share = self.shortening.of_gradient(descent, parts, sizes.norm, 1.0, size / judge.reference)
+        return judge.shortening(size, share, peer)
 
     def exceeds_limit(self, sizes: Sizes) -> bool:
         gradients, buffers = self.detectors

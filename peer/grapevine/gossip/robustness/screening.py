@@ -1,8 +1,9 @@
 """Each peer screens its own update before any algorithm sees it. This guards against mistakes, not against a peer that lies.
 
 A peer publishes the size of its recent updates, and compares each new one with those of some other peers, its witnesses (quarantine.py).
-It scales an outlier down to the usual size, and defers the remainder (deferral.py). So the peers need no agreement, and the algorithms
-need no support for it. An optimizer that takes local steps has seen the large gradients, so it is reset when a quarantine ends.
+It shortens a large update to what its loss justifies (shortening.py). It scales an outlier down to the usual size, and defers the remainder
+(deferral.py). So the peers need no agreement, and the algorithms need no support for it. An optimizer that takes local steps has seen the
+large gradients, so it is reset when a quarantine ends.
 
 Parameters and buffers have separate sizes, because BatchNorm hides unnormalized inputs from the gradients. So do the gradients of a
 task's local steps, because Adam hides their scale from the update. An outlier does not change the buffers: running statistics are
@@ -22,7 +23,15 @@ from grapevine.gossip.core.algorithm import Algorithm
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.gossip.robustness.deferral import Deferral, Treatment, norm
-from grapevine.gossip.robustness.quarantine import MULTIPLE, SMALL_GRADIENT, WARNING_MULTIPLE, WINDOW, Quarantine
+from grapevine.gossip.robustness.quarantine import (
+    MIN_SHARE,
+    MULTIPLE,
+    SMALL_GRADIENT,
+    WARNING_MULTIPLE,
+    WINDOW,
+    Quarantine,
+)
+from grapevine.gossip.robustness.shortening import Shortening
 from grapevine.members.anomaly import Anomaly, Screened
 from grapevine.members.records import State
 
@@ -80,7 +89,7 @@ class Witnesses:
 
 
 class Screening:
-    """Judges the updates of one peer. For each one, call `measure`, `publish`, `judge` once `is_in_doubt` is false, and `apply`."""
+    """Judges the updates of one peer. For each one, call `measure`, `publish`, `justify`, `judge` and `apply`, in this order."""
 
     def __init__(self, algorithm: Algorithm, witnesses: Witnesses) -> None:
         self.witnesses = witnesses
@@ -97,6 +106,7 @@ class Screening:
         self._norms: Sizes = ()  # of the model's parameters and buffers at the first update
         self._early_and_large: list[int] = []
         self._norm = 0.0  # of the last update of the parameters
+        self._shortening, self._share = Shortening(), math.inf  # the share of the last update that its loss justifies
         self._was_outlier = False
         self._outlier_steps = 0  # the script's steps when the outliers began; 0 if they began with its first update
 
@@ -129,6 +139,26 @@ class Screening:
         """Record the sizes of an update with samples."""
         sizes, self._early_and_large, self._norm = self._sizes_of(done)
         self._recent.append(sizes)
+        self._shortening.add(done.losses if done.displacement is not None else (done.loss_sum / done.num_samples,))
+
+    def needs_justification(self) -> bool:
+        """Return whether to call `justify` before `judge`. At first, the usual size is known only from the witnesses."""
+        self._share, judge, size = math.inf, self._judges[0], self._recent[-1][0]
+        return judge.is_questioned(size, self._state.peer) if judge.reference else bool(self.witnesses.sizes())
+
+    def justify(self, done: Accumulated) -> None:
+        """Compare the last update with its loss."""
+        state, size = self._state, self._recent[-1][0]
+        descent = state.descent if state.controls_optimizer else done.descent
+        if done.displacement is not None:
+            if descent.rate and done.learning_rate:
+                descent = descent._replace(rate=done.learning_rate)
+            self._share = self._shortening.of_steps(descent, self._norm / done.weight)
+            return
+        others = [each[0] for each in self.witnesses.sizes().values() if each and each[0]]
+        excess = size / (self._judges[0].reference or median_low([size, *others]))
+        parts = [done.grad_sum[: state.num_parameters]]
+        self._share = self._shortening.of_gradient(descent, parts, self._norm, 1 / done.num_samples, excess)
 
     def is_usual(self, done: Accumulated) -> bool:
         """Return whether an unfinished update is within the current limits. It does not count towards a verdict."""
@@ -136,7 +166,10 @@ class Screening:
             (verdict := self.verdict) and not verdict.is_quarantined
         ):  # disputed updates are used
             return True
-        return all(size < judge.limit for size, judge in zip(self._sizes_of(done)[0], self._binding, strict=False))
+        peer = self._state.peer
+        return all(
+            size < judge.limit_of(peer) for size, judge in zip(self._sizes_of(done)[0], self._binding, strict=False)
+        )
 
     def is_usual_gradient(self, norm: float) -> bool:
         """Return whether a local gradient is below a known warning level, and this peer is under no suspicion."""
@@ -219,14 +252,16 @@ class Screening:
         for kind, judge in enumerate(self._judges):
             if judge.is_quarantined(peer) or (others and own[kind]):
                 sizes = {j: each[kind] if each else 0.0 for j, each in others.items()}
-                outliers = judge.observe(round, {**sizes, peer: own[kind]}, behind)
+                outliers = judge.observe(
+                    round, {**sizes, peer: own[kind]}, behind, None if kind else {peer: self._share}
+                )
                 is_normal &= peer not in outliers or judge not in self._binding
                 for j in others:  # each judges itself
                     judge.clear(j)
         has_no_limit = len(others) > 1 and not all(self._judges[kind].reference for kind in self._early_and_large)
         self._was_outlier = any(judge.is_suspect(peer) for judge in self._binding) or has_no_limit or not is_normal
         if is_normal and not (has_no_limit or self._is_quarantined):
-            return "keep"
+            return "shorten" if self._judges[0].shortening(own[0], self._share, peer) < 1 else "keep"
         # Scaling the gradient does not undo a wrong learning rate: Adam normalizes it, and gradient tracking adds those of other peers.
         cannot_scale = has_no_limit or (has_wrong_rate and self._state.controls_optimizer) or own[0] == math.inf
         return "drop" if cannot_scale else "scale"
@@ -244,11 +279,14 @@ class Screening:
         if treatment == "drop":
             vector.zero_()
             return done.without_samples()
-        judge, own, p = self._judges[0], self._recent[-1], self._state.num_parameters
+        judge, own, p, peer = self._judges[0], self._recent[-1], self._state.num_parameters, self._state.peer
         pending_rate = own[RATE] if done.displacement is None else 0.0
         parts, portion = {0: vector[:p]}, judge.warning_level * self._divisor(done) / (pending_rate or 1.0)
-        if treatment == "scale":
-            self.deferral.scale_down_(parts, judge.factor(own[0]), portion, drops_remainder=self._is_quarantined)
+        if treatment == "shorten":
+            self.deferral.shorten_(parts.values(), judge.shortening(own[0], self._share, peer), self._norm)
+        elif treatment == "scale":
+            drops_remainder = self._is_quarantined or self._share < MIN_SHARE
+            self.deferral.scale_down_(parts, judge.factor(own[0], peer), portion, drops_remainder=drops_remainder)
             vector[p:].zero_()
         else:
             self.deferral.release_(parts, portion)

@@ -8,6 +8,7 @@ from contextlib import suppress
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.checkpoints import notes
 from grapevine.checkpoints.checkpoints import files_of
+from grapevine.members.limits import Limits
 from grapevine.options.config import Config, options_of_run
 from grapevine.system.exit_codes import Fatal
 from grapevine.system.logs import event
@@ -56,8 +57,13 @@ class Restarts:
             with suppress(OSError):  # the first checkpoint reports the disk
                 notes.record_start(self._folder, self._peer, self._command)
 
-    def note_end(self, error: Fatal | None = None) -> None:
-        """Record that the run has reached its limits, so that a restarted peer exits at once."""
+    def note_end(self, error: Fatal | None = None, reached: Limits | None = None) -> None:
+        """Record that the run has reached its limits, so that a restarted peer exits at once.
+
+        Args:
+            reached: The limits that this peer has applied. If its own ones are higher, its restart waits to continue the run.
+        """
+        config = self._config if reached is None else self._config.model_copy(update=reached.lengths())
         if self._folder is not None:
             with suppress(OSError):  # without this note, a restarted peer waits for the others until its timeout
-                notes.record_end(self._folder, self._peer, notes.limits_of(self._config), error)
+                notes.record_end(self._folder, self._peer, notes.limits_of(config), error)

@@ -10,10 +10,11 @@ import json
 import logging
 import os
 import re
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from safetensors import SafetensorError, safe_open
 
@@ -33,16 +34,12 @@ COMPARABLE: Final = ("monitor", "monitor_mode", "eval_samples", "seed")
 IN_CHECKPOINTS: Final = "best/model.safetensors"
 
 
-def best_path(save: Path | None) -> Path | None:
+def best_path(save: Path | None, kind: str = "best") -> Path | None:
     """Return the path of the best model, given that of the final one. Default names lose the peer's id, as a run has one best model."""
     if save is None or str(save) == "none" or (save.exists() and not save.is_file()) or save.parent == Path("/dev"):
         return None
     stem = re.sub(r"^grapevine-model-peer-\d+", "grapevine-model", save.stem)
-    return save.with_name(f"{stem}.best{save.suffix}")
-
-
-def _is_same(found: Best | None, best: Best) -> bool:
-    return found is not None and (found.value, found.round) == (best.value, best.round)
+    return save.with_name(f"{stem}.{kind}{save.suffix}")
 
 
 class BestFile:
@@ -62,6 +59,8 @@ class BestFile:
         self._copy = None if config.checkpoint is None else config.checkpoint / f"peer-{peer}" / IN_CHECKPOINTS
         self.path = best_path(config.save) or self._copy
         self._initial: Best | None = None
+        self._sent: tuple[int, BinaryIO] | None = None  # the round and the file that other peers are copying
+        self._lock = threading.Lock()
 
     def begin(self, *, continues: bool) -> Best | None:
         """Return the best model that this peer has saved earlier in the run, if the run `continues`."""
@@ -99,36 +98,55 @@ class BestFile:
         except OSError as error:
             raise Fatal(ExitCode.CONFIG, f"--monitor: can't write the best model {path}: {error.strerror}") from None
         finally:
-            self.drop_pieces()
+            with suppress(OSError):
+                self._temporary(target).unlink()
         if packed.error:
             raise Fatal(ExitCode.TASK, packed.error)
 
     def restore(self, best: Best) -> bool:
         """Return whether `path` has this model, after copying it from the checkpoint folder if necessary."""
-        if not self.has(best) and self._copy is not None and self._read(self._copy) == best:
+        if not self.has(best) and self._copy is not None and best.is_same(self._read(self._copy)):
             with suppress(OSError):
                 self._link(self._copy, self.path)
         return self.has(best)
 
     def has(self, best: Best) -> bool:
         """Return whether `path` has this model, whichever peer has written it."""
-        return _is_same(self._read(self.path), best)
+        return best.is_same(self._read(self.path))
 
     # copies between hosts (tasks/validation/best_model.py)
 
-    def read_piece(self, best: Best, offset: int, size: int) -> bytes | None:
-        """Return at most `size` bytes of the file of `best`, or None if this peer does not have it."""
-        if self.path is not None and self.restore(best):
-            with suppress(OSError), self.path.open("rb") as file:
-                file.seek(offset)
-                return file.read(size)
+    def read_piece(self, kept: Best | None, round: int, offset: int, size: int) -> bytes | None:
+        """Return at most `size` bytes of the file from this round, or None if this peer does not have it.
+
+        The file stays open until its last piece. So a slow copy finishes, although a better model replaces the file meanwhile.
+
+        Args:
+            kept: The model that `path` should have now.
+        """
+        with self._lock, suppress(OSError):
+            if self._sent is None or self._sent[0] != round:
+                if self.path is None or kept is None or kept.round != round or not self.restore(kept):
+                    return None
+                self.end_sending()
+                self._sent = round, self.path.open("rb")
+            self._sent[1].seek(offset)
+            piece = self._sent[1].read(size)
+            if len(piece) < size or os.name == "nt":  # Windows can't replace an open file
+                self.end_sending()
+            return piece
         return None
+
+    def end_sending(self) -> None:
+        sent, self._sent = self._sent, None
+        if sent is not None:
+            sent[1].close()
 
     def write_piece(self, offset: int, piece: memoryview) -> None:
         """Append a piece of another peer's file to a temporary one. Raises OSError."""
         assert self.path is not None
         self.path.resolve().parent.mkdir(parents=True, exist_ok=True)
-        with self._temporary(self.path.resolve()).open("ab" if offset else "wb") as file:
+        with self._pieces(self.path).open("ab" if offset else "wb") as file:
             file.write(piece)
             file.flush()
             os.fsync(file.fileno())
@@ -136,15 +154,14 @@ class BestFile:
     def accept_pieces(self, best: Best) -> None:
         """Give the temporary file its name. Raises OSError, also if it is not the file of `best`."""
         assert self.path is not None
-        target = self.path.resolve()
-        if not _is_same(self._read(self._temporary(target)), best):
+        if not best.is_same(self._read(self._pieces(self.path))):
             raise OSError("it has sent another model")
-        self._link(self._temporary(target).replace(target), self._copy)
+        self._link(self._pieces(self.path).replace(self.path.resolve()), self._copy)
 
     def drop_pieces(self) -> None:
         if self.path is not None:
             with suppress(OSError):
-                self._temporary(self.path.resolve()).unlink()
+                self._pieces(self.path).unlink()
 
     def _read(self, path: Path | None, run: list[str] | None = None) -> Best | None:
         """Return the description in a file, or None if it is missing, damaged, not comparable, or not from this `run`."""
@@ -161,6 +178,9 @@ class BestFile:
             target.parent.mkdir(parents=True, exist_ok=True)
             link_or_copy(source, self._temporary(target))
             self._temporary(target).replace(target)
+
+    def _pieces(self, path: Path) -> Path:
+        return self._temporary(path.resolve().with_suffix(f"{path.suffix}.copy"))
 
     def _temporary(self, path: Path) -> Path:
         return path.with_name(f"{path.name}.{self._peer}.partial")  # peers may share the folder

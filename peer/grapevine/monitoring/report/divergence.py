@@ -1,4 +1,4 @@
-"""Decides whether a run has diverged.
+"""Decides whether a run has diverged or collapsed.
 
 The final model is compared with the untrained one. So the result depends neither on the unit or the sign of the loss, nor on a resume.
 """
@@ -7,12 +7,61 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from grapevine.system.exit_codes import ExitCode, Fatal
 
 #: A loss has exploded if it exceeds this number, and this multiple of the untrained model's loss in magnitude.
 EXPLOSION: Final = 1000.0
+#: A loss is worse than another one if it exceeds that by this fraction of its magnitude.
+LOSS_TOLERANCE: Final = 0.1
+#: A model that keeps this fraction of its accuracy has not collapsed, whatever its loss is.
+KEPT_ACCURACY: Final = 0.98
+
+
+class Lowest(NamedTuple):
+    """The validation with the lowest loss, and the peer that has made it."""
+
+    loss: float
+    accuracy: float | None
+    round: int
+    peer: int
+
+
+def is_worse(loss: float, lowest: float) -> bool:
+    """Return whether a loss is clearly higher than `lowest`, or is not finite."""
+    return not (math.isfinite(loss) and loss <= lowest + LOSS_TOLERANCE * abs(lowest))
+
+
+def has_collapsed(
+    lowest: Lowest,
+    test: tuple[float, float | None],
+    train_loss: Callable[[], float],
+    untrained_loss: Callable[[], float],
+) -> bool:
+    """Return whether a final model has lost more than half of the run's gain. The functions are called only if that is possible.
+
+    Overfitting raises only the test loss, so the training loss must have risen too.
+
+    Args:
+        test: The loss and the accuracy of the final model on the test set.
+    """
+    loss, accuracy = test
+    is_accurate = bool(lowest.accuracy) and (accuracy or 0.0) >= KEPT_ACCURACY * (lowest.accuracy or 0.0)
+    if is_accurate or not is_worse(loss, lowest.loss) or not is_worse(train := train_loss(), lowest.loss):
+        return False
+    first = untrained_loss()
+    middle = (first + lowest.loss) / 2
+    return math.isfinite(first) and is_worse(first, lowest.loss) and not (loss <= middle or train <= middle)
+
+
+def collapsed(lowest: Lowest, loss: float | None) -> Fatal:
+    """Return the error for a collapse. `loss` is that of the final model, if it is comparable."""
+    before = f"the loss was {lowest.loss:.3g} in round {lowest.round}" + (
+        "" if loss is None else f", and is {loss:.3g} now"
+    )
+    advice = "check the learning-rate schedule and the data"
+    return Fatal(ExitCode.NONFINITE, f"the final model has lost most of what the run had learned: {before}; {advice}")
 
 
 def is_suspicious(loss: float) -> bool:

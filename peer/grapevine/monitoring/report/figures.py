@@ -124,6 +124,9 @@ class PeerSummary:
     updates_limited: int = figure(
         "Updates that the quarantine capped at the usual size, or dropped", lambda of: of.screened.num_limited
     )
+    updates_shortened: int = figure(
+        "Large updates that were shortened to what their loss justified", lambda of: of.screened.num_shortened
+    )
     updates_large: int = figure(
         "Updates that exceeded the quarantine's warning level, but were used in full", lambda of: of.screened.num_large
     )

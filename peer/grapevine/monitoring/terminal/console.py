@@ -119,7 +119,8 @@ def results_text(values: Mapping[str, float | None]) -> str:
 
 def validation_text(seen: Validation) -> str:
     model = "the mean model" if seen.model == MEAN else f"peer {seen.peer}'s replica"
-    return f"validation of {model} in round {seen.round}: {results_text(seen.values())}"
+    note = "" if seen.counts else " (not the model of the whole run)"
+    return f"validation of {model} in round {seen.round}: {results_text(seen.values())}{note}"
 
 
 class Reporter:
@@ -174,6 +175,13 @@ class Reporter:
             else "not saved without a file for --save"
         )
         place = best["path"] or absent
+        if lost := best.get("lost"):
+            text = f"peer {lost['peer']} had a better model ({best['monitor']} {lost['value']:.4g} in round {lost['round']})"
+            self.emit(
+                f"{text}, but its file did not reach this host; the next best takes its place",
+                "best-model-replaced",
+                style="yellow",
+            )
         self.emit(
             f"best model ({value}): {place}", "best-model", path=best["path"], value=best["value"], round=best["round"]
         )

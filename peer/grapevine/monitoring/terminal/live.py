@@ -301,7 +301,8 @@ def _faults(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
 
 def _withheld(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     """Yield the largest share of a peer's updates that the quarantine withheld, with details on the most affected peers."""
-    config, names = report["config"], ("withheld_fraction", "updates_limited", "updates_large", "max_update_ratio")
+    config = report["config"]
+    names = "withheld_fraction", "updates_limited", "updates_large", "max_update_ratio", "updates_shortened"
     if not (report["peers"] and config["quarantine"]) or traits_of(config["algorithm"]).shares_batches:
         return
     peers = sorted(((Screened(*(row[name] for name in names)), row["peer"]) for row in report["peers"]), reverse=True)
@@ -309,7 +310,13 @@ def _withheld(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if len(lines) > MAX_LOST:
         lines[MAX_LOST:] = [f"and {len(lines) - MAX_LOST} more; --report lists all peers"]
     share = Text(format_share(peers[0][0].withheld), style="yellow" if lines else "")
-    yield "withheld updates", share, Text("\n".join(lines) or "the quarantine changed no update")
+    count = sum(each.num_shortened for each, _ in peers)
+    usual = (
+        f"{count:,} large step{' was' if count == 1 else 's were'} shortened"
+        if count
+        else "the quarantine changed no update"
+    )
+    yield "withheld updates", share, Text("\n".join(lines) or usual)
 
 
 def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:

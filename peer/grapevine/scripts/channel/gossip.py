@@ -11,6 +11,7 @@ from typing import Final, NamedTuple, TypeAlias
 from grapevine.allreduce.contribution import AllReduceResult, Shapes
 from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.balancing.shards import ShardAssignment
+from grapevine.gossip.core.descent import UNKNOWN, Descent
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.memory import Footprint
@@ -119,6 +120,19 @@ SumKey: TypeAlias = tuple[int, int]
 NUM_MARKS: Final = 16
 
 
+class Evidence(NamedTuple):
+    """What the daemon needs to shorten a large update (gossip/robustness/shortening.py).
+
+    A site with private data sends none. The length of its update would reveal its loss, which its noise does not cover.
+
+    Attributes:
+        losses: The loss of each step in the update.
+    """
+
+    losses: tuple[float, ...] = ()
+    descent: Descent = UNKNOWN
+
+
 class MixGradient(NamedTuple):
     """From the loop: mix the gradient in shared memory with those of the neighbours. The daemon replies with the same message.
 
@@ -126,11 +140,13 @@ class MixGradient(NamedTuple):
         round_id: The round id from the last `MixedModel`.
         samples: The number of samples behind the gradient; 0 only reports that the loop dropped a non-finite one.
         is_first: Whether it is the first gradient of a step.
+        evidence: What may justify a large gradient.
     """
 
     round_id: int
     samples: float
     is_first: bool
+    evidence: Evidence = Evidence()
 
 
 class BaseSettings(NamedTuple):
@@ -162,6 +178,7 @@ class GradientReady(NamedTuple):
         stride: This site contributes a batch to one in this many steps.
         should_freeze: Whether the site requests freezing BatchNorm, because its features differ too much from those of all sites.
         base: The configuration of the optimizer.
+        evidence: What may justify a large gradient.
     """
 
     key: SumKey
@@ -175,6 +192,7 @@ class GradientReady(NamedTuple):
     stride: float = 1.0
     should_freeze: bool = False
     base: BaseSettings = BaseSettings()
+    evidence: Evidence = Evidence()
 
 
 class SpeedupReport(NamedTuple):
@@ -216,6 +234,7 @@ class StepsReport(NamedTuple):
         step_seconds: The typical duration of these steps. The longest is excluded, because it can include a validation.
         num_ahead: How many batches its loaders have requested in advance.
         gradient_norm: If it wrote a part of Adam's second moments, the norm of the first moments. Otherwise 0.
+        evidence: What may justify a large change of the model.
     """
 
     steps: int = 0
@@ -239,6 +258,7 @@ class StepsReport(NamedTuple):
     step_seconds: float = 0.0
     num_ahead: int = 0
     gradient_norm: float = 0.0
+    evidence: Evidence = Evidence()
 
 
 class MeanReport(NamedTuple):

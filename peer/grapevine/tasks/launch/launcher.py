@@ -72,6 +72,7 @@ class Child:
         has_final_model: Whether it has the model on which the peers have agreed. None until its part in the run is over.
         missing_sites: The error message if the run lacks the private data of a site.
         validation: Its latest validation, as in the report.
+        lowest: The fields of `Lowest`, at its end.
         best: Describes the best model of which it knows at its end.
         ended: The peer has ended, and all its messages were read. Its process may still answer requests.
         is_released: The process has ended, or was told to.
@@ -93,10 +94,11 @@ class Child:
     is_hung: bool = False
     silence: float = 0.0
     progress: Sequence[int] = ()
-    split: tuple[Sequence[int], str, bool] | None = None
+    split: tuple[Sequence[int], str, bool, bool] | None = None
     has_final_model: bool | None = None
     missing_sites: str = ""
     validation: dict[str, Any] | None = None
+    lowest: Sequence[Any] | None = None
     best: dict[str, Any] | None = None
     fatal: Fatal | None = None
     ended: bool = False

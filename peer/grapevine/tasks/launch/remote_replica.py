@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar, cast
 
 from torch import Tensor
 
+from grapevine.assembly.parts import has_sites, parameter_server_of
 from grapevine.checkpoints.snapshot import unpack_tree
 from grapevine.monitoring.report.model_file import NotSaved, PackedModel, SourceLost, pack_model, restore_replica
 from grapevine.monitoring.report.observation import RemoteModel
@@ -19,7 +20,6 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.launch.launcher import STOP_SECONDS, Child, Launcher
 from grapevine.tasks.launch.replica_service import ReplicaService
 from grapevine.tasks.launch.results import code_of_task
-from grapevine.tasks.validation.validator import only_validator
 from grapevine.training.evaluate import Cancelled
 from grapevine.training.loading import device_of_task
 from grapevine.training.model.replica import Replica
@@ -73,8 +73,12 @@ class RemoteReplica:
 
     def validate(self, vector: Tensor, facts: Mapping[str, int], cancelled: IsCancelled) -> dict[str, Any] | None:
         """Save the final model [d] as the best one if it is. Return `BestModel.described`, or None if no peer answers."""
-        only = only_validator(self._launcher.config)
-        children = [each for each in self._launcher.children if only in (None, each.peer)]
+        children = self._launcher.children
+        if has_sites(self._launcher.config):  # only the site that has judged the run can compare it
+            judges = {each.best["peer"] for each in children if each.best} or {
+                parameter_server_of(self._launcher.config) or 0
+            }
+            children = [each for each in children if each.peer in judges]
         found = self._wait(lambda: self._ask(children, {"method": "validate", **facts}, vector), cancelled)
         return None if found is None else cast("dict[str, Any] | None", self._checked(found[1])[0])
 

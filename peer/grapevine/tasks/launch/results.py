@@ -7,13 +7,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
 from grapevine.members.validation import History, Validation
-from grapevine.monitoring.report.divergence import diverged, divergence
+from grapevine.monitoring.report.divergence import Lowest, collapsed, diverged, divergence, has_collapsed
 from grapevine.monitoring.report.model_file import (
     OPTION,
     ModelFile,
@@ -143,6 +144,20 @@ class Results:
         """Fail the run if the loss of its final model shows that it has diverged. Raise Fatal if the code of the task fails."""
         with suppress(Cancelled), code_of_task():
             self.fatal = self.fatal or divergence(loss, lambda: evaluator.untrained_loss(cancelled))
+
+    def check_collapse(
+        self,
+        lowest: Lowest,
+        model: Tensor,
+        test: tuple[float, float | None],
+        evaluator: Evaluates,
+        cancelled: IsCancelled,
+    ) -> None:
+        """Fail the run if its final model [d], with this test loss and accuracy, has collapsed. Raise Fatal if the task fails."""
+        with suppress(Cancelled), code_of_task():
+            losses = partial(evaluator.loss, model, cancelled), partial(evaluator.untrained_loss, cancelled)
+            if self.fatal is None and has_collapsed(lowest, test, *losses):
+                self.fatal = collapsed(lowest, test[0])
 
     def save_model(self, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> None:
         """Write the final model, unless the user does not want it, or an earlier call has written it. `pack` returns the file's

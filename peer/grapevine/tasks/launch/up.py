@@ -32,6 +32,7 @@ from grapevine.daemon.base_peer import STOP_REQUESTED
 from grapevine.daemon.checkpointing import check_checkpoints
 from grapevine.launch.addresses import address_here, check_page_ports, page_address
 from grapevine.launch.slots.process import check_open_files
+from grapevine.monitoring.report.divergence import Lowest
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.report.report import Run, make_report, totals, with_data_shares
 from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
@@ -444,12 +445,23 @@ class LocalRun:
         report = make_report(run, evaluator, cancelled)
         if report["train_loss"] is not None:
             self.results.check_loss(report["train_loss"], evaluator, cancelled)
+        known = [Lowest(*child.lowest) for child in self.launcher.children if child.lowest]
+        is_monitored = (run.best or {}).get("samples") == self._facts().get("samples", -1)  # it is the best model
+        if (
+            known
+            and run.final is not None
+            and report["test_loss"] is not None
+            and not (self.stop.is_set() or is_monitored)
+        ):
+            lowest, test = max(known, key=lambda each: each.round), (report["test_loss"], report["test_accuracy"])
+            self.results.check_collapse(lowest, run.final, test, evaluator, cancelled)
         return report
 
 
 def _best_of(launcher: Launcher) -> dict[str, Any] | None:
-    """Return the report's entry for the best model of which any peer knows."""
+    """Return the report's entry for the best model of which any peer knows. Those that have its file come first."""
     known = [child.best for child in launcher.children if child.best is not None]
+    known = [each for each in known if each["path"]] or known
     return (min if launcher.config.monitor_mode == "min" else max)(known, key=lambda each: each["value"], default=None)
 
 

@@ -1,6 +1,8 @@
-"""Keeps the best model of a run (`--monitor`), and gives its file to every host at the end.
+"""Keeps the best model of a run (`--monitor`), and gives its file to the other hosts.
 
-A peer copies the file before it accepts the final model, so the peers that have the file still wait for it (tasks/task_end.py).
+During the training, one other peer copies each new file in the background. If no reachable peer has the best file, the next best one
+takes its place. At the end, each peer copies the file before it accepts the final model, so its sources still wait for it
+(tasks/task_end.py).
 """
 
 from __future__ import annotations
@@ -8,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import re
+import threading
 from functools import partial
 from itertools import chain
 from typing import Any, Final
@@ -15,23 +19,29 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from grapevine.assembly.parts import has_sites
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
+from grapevine.gossip.ending import is_hung
+from grapevine.members.records import State
 from grapevine.members.validation import Best, Monitor, Validation
 from grapevine.monitoring.report.best_model import BestFile
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
+from grapevine.system.stopping import detached
 from grapevine.training.model.replica import Replica
 from grapevine.training.task import overrides, suggest
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.evaluation")
 
-#: The request for a piece of the file. The offset of the piece follows.
+#: The request for a piece of the file. The round of the model and the offset of the piece follow.
 QUESTION: Final = b"best model "
 PIECE_BYTES: Final = 1 << 24
+#: A copy tries this many peers.
+MAX_SOURCES: Final = 3
 #: Precedes each piece, so that the reply is never empty.
 MARK: Final = b"+"
 #: Limit the size of a file that another peer sends. `saved_state` may return several copies of the weights, in another dtype.
@@ -42,12 +52,18 @@ class BestModel:
     """What one peer knows of the best model, and its file on this host.
 
     Attributes:
-        best: The best validation so far, by any peer.
+        best: The best validation so far, by any peer. The patience counts from it.
+        kept: The model in the file on this host.
+        is_final: Whether the choice of the file is fixed, because its sources are about to exit.
         monitor: The rule that compares validations.
     """
 
     def __init__(self, config: Config, replica: Replica, control: ControlLinks) -> None:
         self.best: Best | None = None
+        self.kept: Best | None = None
+        self.is_final = False
+        self._available: Best | None = None  # the best file of any reachable peer
+        self._writing = threading.Lock()
         sign = 1 if config.monitor_mode == "min" else -1
         self.monitor = Monitor(sign, config.early_stopping_patience, config.early_stopping_threshold)
         self._config, self._replica, self._control = config, replica, control
@@ -60,19 +76,36 @@ class BestModel:
 
     def described(self) -> dict[str, Any] | None:
         """Return the report's entry. Its `path` is None if this host does not have the file. This blocks."""
-        if (best := self.best) is None:
+        if (best := self._available or self.best) is None:
             return None
-        fields = {name: getattr(best, name) for name in ("value", "round", "samples", "peer")}
         path = str(self._file.path) if self._file.has(best) else None
-        return {"monitor": self._config.monitor, "mode": self._config.monitor_mode, **fields, "path": path}
+        lost = None if self.best is None or self.best.is_same(best) else _fields(self.best)
+        return {
+            "monitor": self._config.monitor,
+            "mode": self._config.monitor_mode,
+            **_fields(best),
+            "path": path,
+            "lost": lost,
+        }
 
     async def begin(self, *, continues: bool) -> None:
         """Find the best model that this peer has saved, if the run `continues`."""
-        self.best = await asyncio.to_thread(self._file.begin, continues=continues)
+        self.best = self.kept = await asyncio.to_thread(self._file.begin, continues=continues)
+        self.read_records()
+        if continues:
+            await self._find(self.best)
 
-    def adopt(self, *others: Best | None) -> None:
-        """Take over what other peers have found, if it is better."""
-        self.best = self.monitor.choose(self.best, *others)
+    def read_records(self) -> None:
+        """Take over what the other peers have found, and note which of their files are within reach."""
+        held, choose = self._control.coordination.members.held, self.monitor.choose
+        self.best = choose(self.best, *(each.member.best for each in held.values()))
+        if not self.is_final:
+            self._available = choose(self.kept, *(held[j].member.kept for j in self._control.coordination.connected()))
+
+    def postpone(self, last: Validation | None, seen: Validation) -> None:
+        """Exclude the training since the last validation from the patience."""
+        if self.best is not None and last is not None:
+            self.best = self.best.postponed(last, seen)
 
     def keep_if_best(self, model: Tensor, seen: Validation) -> None:
         """Save an evaluated model [d] if it is the best one so far. This blocks. Raises Fatal."""
@@ -87,57 +120,113 @@ class BestModel:
             self._was_not_finite = True
             message = "--monitor: %s is %s in round %d, so this model is not saved as the best one, and counts as no improvement"
             log.warning(message, name, values[name], seen.round, extra=event("monitor-not-finite"))
-        self.adopt(self._file.written())  # the record of its peer may not have arrived
-        if (best := self.monitor.improved(self.best, seen, values[name])) is not None:
-            self._file.write(best, partial(pack_model, self._config, self._replica, model, is_final=False))
-            self.best = best
+        with self._writing:
+            if (written := self._file.written()) is not None:  # the record of its peer may not have arrived
+                self._keep(written)
+            best, value = self.best, values[name]
+            series = 0 if best is None else best.series + (has_sites(self._config) and best.peer != seen.peer)
+            # If the best file is out of reach, a worse model may be the next best one.
+            new = self.monitor.improved(best, seen, value, series) or self.monitor.improved(
+                self._available, seen, value, series
+            )
+            if new is not None:
+                self._file.write(new, partial(pack_model, self._config, self._replica, model, is_final=False))
+                self._keep(new)
+
+    def _keep(self, kept: Best) -> None:
+        self.kept, self.best = kept, self.monitor.choose(self.best, kept)
+        self._available = self.monitor.choose(self._available, kept)
+
+    async def _find(self, best: Best | None) -> bool:
+        """Return whether this host has that model, in its file or in its checkpoint folder."""
+        if best is None or not await asyncio.to_thread(self._file.restore, best):
+            return False
+        self._keep(best)
+        return True
 
     async def check_file(self) -> None:
-        """Restore the file from the checkpoint folder if necessary, and warn if the model that this peer has saved is lost."""
-        if (best := self.best) is None or (path := self._file.path) is None:
+        """After the run, restore the file from the checkpoint folder if necessary, and warn if this peer's file is gone."""
+        self._file.end_sending()
+        self.is_final, kept = True, self.kept
+        if self._file.path is None or await self._find(self.best) or await self._find(self._available):
             return
-        if not await asyncio.to_thread(self._file.restore, best) and best.peer == self._control.peer:
-            lost = event("best-model-lost", path=str(path))
-            log.warning("%s no longer has the best model, from round %d", path, best.round, extra=lost)
+        if kept is not None and kept.is_same(self._available):
+            lost = event("best-model-lost", path=str(self._file.path))
+            log.warning("%s no longer has the best model, from round %d", self._file.path, kept.round, extra=lost)
+            self.kept = self._available = None
 
     # copies between hosts
 
-    async def copy(self, neighbor: int | None) -> None:
-        """Copy the file if this host lacks it: from a `neighbor` that has the final model, else from its writer."""
-        control, best = self._control, self.best
-        if best is None or self._file.path is None or self._is_file_private:
-            return
-        for source in dict.fromkeys((neighbor, best.peer)):
-            is_reachable = source is not None and source != control.peer and source in control.coordination.connected()
-            if (
-                is_reachable
-                and source in control.neighbors.addresses
-                and not await asyncio.to_thread(self._file.restore, best)
-            ):
-                await self._fetch(best, source)
+    @property
+    def needs_backup(self) -> bool:
+        """Whether this peer is the one that has to copy the best file now. A peer on another host than its source is preferred."""
+        coordination, best = self._control.coordination, self._available
+        if best is None or best.is_same(self.kept) or not (sources := self._sources(best)):
+            return False
+        held = coordination.members.held
+        host = held[sources[0]].member.address.rpartition(":")[0]
+        peers = (held[j].member for j in {self._control.peer, *coordination.connected()} - {sources[0]})
+        able = (each for each in peers if each.state is State.TRAINING and not is_hung(each))
+        first = min(able, key=lambda each: (each.address.rpartition(":")[0] == host, each.slot), default=None)
+        return first is not None and first.slot == self._control.peer
+
+    async def copy(self, neighbor: int | None = None) -> bool:
+        """Copy the best file within reach, preferably from `neighbor`. Return whether this host has it now."""
+        if self._file.path is None or (best := self._available) is None:
+            return False
+        if await self._find(self.best) or await self._find(best):
+            return True
+        for source in sorted(self._sources(best), key=lambda j: j != neighbor)[:MAX_SOURCES]:
+            if await self._fetch(best, source):
+                return True
+        return False
+
+    def _sources(self, best: Best) -> list[int]:
+        """Return the other peers that can send this model, first the one that has evaluated it."""
+        control, held = self._control, self._control.coordination.members.held
+        peers = () if self._is_file_private else control.coordination.connected() & control.neighbors.addresses.keys()
+        return sorted((j for j in peers if best.is_same(held[j].member.kept)), key=lambda j: (j != best.peer, j))
 
     async def answer(self, question: bytes) -> Tensor | None:
         """Return the piece that another peer's `copy` requests, or None if this peer does not give the file."""
-        offset = question.removeprefix(QUESTION)
-        if self.best is None or self._is_file_private or not offset.isdigit() or len(offset) > 15:
+        numbers = re.fullmatch(rb"(\d{1,15}) (\d{1,15})", question.removeprefix(QUESTION))
+        if self._is_file_private or numbers is None:
             return None
-        piece = await asyncio.to_thread(self._file.read_piece, self.best, int(offset), PIECE_BYTES)
+        piece = await asyncio.to_thread(self._file.read_piece, self.kept, int(numbers[1]), int(numbers[2]), PIECE_BYTES)
         return None if piece is None else torch.frombuffer(bytearray(MARK + piece), dtype=torch.uint8)
 
-    async def _fetch(self, best: Best, source: int) -> None:
-        """Try to copy the file of `best` from a peer. If that fails, the report says that this host does not have it."""
+    async def _fetch(self, best: Best, source: int) -> bool:
+        """Try to copy the file of `best` from a peer. Return whether that succeeded."""
         file, timeout = self._file, self._config.round_timeout
         try:
             async with copying_from(self._control, source) as donor:
                 offset, size = 0, PIECE_BYTES
                 while size == PIECE_BYTES:
-                    reply = await donor.ask_script(QUESTION + b"%d" % offset, len(MARK) + PIECE_BYTES, timeout)
+                    question = QUESTION + b"%d %d" % (best.round, offset)
+                    reply = await donor.ask_script(question, len(MARK) + PIECE_BYTES, timeout)
                     if offset + len(reply) - len(MARK) > self._max_file_bytes:
                         raise OSError(f"its file has more than {self._max_file_bytes:,} bytes")
                     await asyncio.to_thread(file.write_piece, offset, piece := memoryview(reply)[len(MARK) :])
                     offset, size = offset + len(piece), len(piece)
-            await asyncio.to_thread(file.accept_pieces, best)
+            await detached(self._accept, best)
         except (PeerUnreachable, OSError) as error:
             log.info("the best model was not copied from peer %d: %s", source, error)
+            return False
         finally:
             file.drop_pieces()
+        return True
+
+    def _accept(self, best: Best) -> None:
+        """Use the received file, unless this host has got a better one meanwhile. Raises OSError."""
+        if not self._writing.acquire(timeout=self._config.round_timeout):  # the task's `saved_state` may hang
+            raise OSError("this peer is still writing its own file")
+        try:
+            if best.is_same(self.monitor.choose(best, self._file.written())):
+                self._file.accept_pieces(best)
+                self._keep(best)
+        finally:
+            self._writing.release()
+
+
+def _fields(best: Best) -> dict[str, float]:
+    return {name: getattr(best, name) for name in ("value", "round", "samples", "peer")}

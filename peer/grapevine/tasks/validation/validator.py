@@ -4,8 +4,9 @@ One peer, usually that with the lowest id, evaluates the model of the run on the
 peers show the same values. That model is the mean of all replicas, or the peer's own replica if the algorithm has only one model. The
 other peers keep training. If that peer is lost, the next one takes over.
 
-With `--monitor`, the same peer saves each model that is the best so far, and the others copy the last one at the end (best_model.py).
-For early stopping, it declares the last evaluated model the final one, which ends the training of all peers (tasks/task_end.py).
+Every validation is shown, but only those of the run's model count (quorum.py). They select the checkpoint that is kept (good_model.py).
+With `--monitor`, the evaluating peer saves each such model that is the best so far (best_model.py). For early stopping, it declares the
+last one the final model, which ends the training of all peers (tasks/task_end.py).
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.assembly.parts import parameter_server_of
+from grapevine.assembly.parts import has_sites
 from grapevine.daemon.control_links import Change, ControlLinks
+from grapevine.gossip.ending import is_hung
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.outcome import Outcome
 from grapevine.members.records import State
 from grapevine.members.validation import MEAN, REPLICA, Best, Validation
+from grapevine.monitoring.report.divergence import has_collapsed
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -35,7 +38,9 @@ from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
 from grapevine.tasks.task_end import TaskEnd
 from grapevine.tasks.validation.best_model import BestModel
-from grapevine.tasks.validation.evaluation import MIN_PAUSE, EvaluationThread, Pace, pause_after
+from grapevine.tasks.validation.evaluation import MIN_PAUSE, STOP_SECONDS, EvaluationThread, Pace, pause_after
+from grapevine.tasks.validation.good_model import GoodModel
+from grapevine.tasks.validation.quorum import Quorum
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.model.replica import Replica
 from grapevine.training.task import TaskError, overrides
@@ -44,6 +49,8 @@ log = logging.getLogger("grapevine.evaluation")
 
 #: If the first mean would take longer than this, the default validations use a replica, and leave the links to the training.
 GATHER_SECONDS: Final = 5.0
+#: The pause after a failed copy of the best model.
+RETRY_SECONDS: Final = 5.0
 
 
 class Validator:
@@ -73,6 +80,8 @@ class Validator:
         replica: Replica,
         control: ControlLinks,
         end: TaskEnd,
+        quorum: Quorum,
+        good_model: GoodModel,
         *,
         progress: Callable[[], tuple[int, int, float]],
         snapshot: Callable[[], Awaitable[tuple[int, Tensor]]],
@@ -86,16 +95,18 @@ class Validator:
         self.newest: Validation | None = None
         self.of_replica: Validation | None = None
         self.best_model = BestModel(config, replica, control)
+        self.good_model, self._quorum = good_model, quorum
         self.seconds = (0.0, 0)
         self.listeners: list[Callable[[Validation], object]] = []
         self.rests, self._on_replica, self._transfer_seconds = rests, on_replica, transfer_seconds
-        self.changed = Change()
+        self.changed, self._records_changed = Change(), Change()
         self.thread = EvaluationThread()
         self._config, self._replica, self._control, self._end = config, replica, control, end
         self._progress, self._snapshot, self._fail, self._epoch_samples = progress, snapshot, fail, epoch_samples
         self._evaluator = Evaluator(replica, config.eval_samples, config.batch_size)
         self._loop, self._pace = asyncio.get_running_loop(), Pace(4 * replica.model.layout.dim)
-        self._has_gathered = self._has_slow_links = self._is_validator_absent = False
+        self._has_gathered = self._has_slow_links = self._has_objected = False
+        self._final_competes = True
         self._is_automatic = config.eval_steps is None and has_memory
         self._due_at = self._next_position = math.inf
         self._tasks: list[asyncio.Task[None]] = []
@@ -123,7 +134,7 @@ class Validator:
         """Find the best model so far if the run `continues`. Call this before the peer announces its training."""
         if self._config.checkpoint is not None or self._config.monitor:
             await self.best_model.begin(continues=continues)
-            self._read_records()
+        self._read_records()
 
     def start(self) -> None:
         if self._config.eval_steps is None and not (self._is_automatic or self._config.monitor):
@@ -131,8 +142,14 @@ class Validator:
             log.warning(message, self._control.peer, extra=event("validation-skipped"))
         self._schedule()
         self._tasks.append(asyncio.create_task(self._until_error(self._keep_validating), name="validation"))
+        if self._config.monitor:
+            self._tasks.append(asyncio.create_task(self._keep_backup(), name="copy of the best model"))
         if self._config.metrics_eval_every:
             self._tasks.append(asyncio.create_task(self._until_error(self._keep_evaluating_replica), name="evaluation"))
+
+    def on_membership(self) -> None:
+        self.changed.set()
+        self._records_changed.set()
 
     def round_ended(self) -> None:
         if self._position(*self._progress()[:2]) >= self._next_position:
@@ -151,31 +168,64 @@ class Validator:
         self.cancel()
         if self._stopping is not None:
             await self._stopping
+            self._read_records()
 
     async def finish(self) -> None:
         """After the training, read the last results of the others, and check the file of the best model."""
         self._read_records()
         await self.best_model.check_file()
+        await self.good_model.finish(STOP_SECONDS)
 
-    async def before_final(self, neighbor: int | None, model: Tensor | None) -> None:
-        """Get the best model before this peer accepts the final one [d], which comes from `neighbor` or from this peer."""
-        if model is not None and only_validator(self._config) == self._control.peer:
-            # The other sites can't compare the final model themselves, so they must learn the result before they exit.
+    async def before_final(self, neighbor: int | None, model: Tensor | None) -> bool:
+        """Get the best model before this peer accepts the final one [d], which comes from `neighbor` or from this peer.
+
+        Other sites can't compare the final model with the earlier ones, so their judge does that for them now. Return whether it has
+        found a collapse.
+        """
+        best_model, has_collapsed = self.best_model, False
+        best_model.is_final = False
+        self._read_records()
+        if self._config.monitor:
+            await best_model.copy(neighbor)
+        best_model.is_final = True
+        self._final_competes = not has_sites(self._config)
+        is_judge = model is not None and neighbor is None and self._quorum.judge() == self._control.peer
+        if is_judge and (self._config.monitor or self.good_model.lowest):
+            assert model is not None
+            counts = not self._quorum.objection(self._end.summands)
+            judge = partial(self._judge_final, model[: self._replica.model.layout.dim], counts=counts)
             with suppress(TimeoutError, TaskError, Fatal):  # the validation after the run reports errors
                 async with asyncio.timeout(self._config.round_timeout):
-                    vector = model[: self._replica.model.layout.dim]
-                    await self.thread.run(partial(self.validate_final, vector, *self._progress()[:2]))
-            self._control.announce(self._control.coordination.members.own.state, best=self.best)
+                    has_collapsed = await self.thread.run(judge)
         self._read_records()
-        await self.best_model.copy(neighbor)
+        return has_collapsed
 
-    def validate_final(self, model: Tensor, round: int, samples: int, cancelled: IsCancelled) -> Validation:
-        """Evaluate the final model [d], which may be the best one. This blocks. Raises TaskError, Fatal and Cancelled."""
-        competes = bool(self._config.monitor) and only_validator(self._config) in (None, self._control.peer)
+    def _judge_final(self, model: Tensor, cancelled: IsCancelled, *, counts: bool) -> bool:
+        competes = bool(self._config.monitor) and (counts or self.best is None)
+        seen = self._evaluate(model, self._begin(MEAN, *self._progress()[:2]), cancelled, competes=competes)
+        return self.has_collapsed(model, seen, cancelled)
+
+    def validate_final(
+        self, model: Tensor, round: int, samples: int, cancelled: IsCancelled, *, is_of_run: bool = True
+    ) -> Validation:
+        """Evaluate the model [d] that this peer saves, which may be the best one. This blocks. Raises TaskError, Fatal and Cancelled."""
+        is_healthy = not self._control.coordination.members.own.is_quarantined
+        competes = bool(self._config.monitor) and is_of_run and is_healthy and self._final_competes
         is_mean = not self._end.has_one_model and self._end.outcome is not None and self._end.outcome.num_peers > 1
         return self._evaluate(
             model, self._begin(MEAN if is_mean else REPLICA, round, samples), cancelled, competes=competes
         )
+
+    def has_collapsed(self, model: Tensor, seen: Validation, cancelled: IsCancelled) -> bool:
+        """Return whether a validated model [d] has lost most of the run's gain. This blocks. Raises TaskError and Cancelled."""
+        lowest, best, evaluator = self.good_model.lowest, self.best, self._evaluator
+        is_best = best is not None and (best.round, best.samples) == (seen.round, seen.samples)
+        is_comparable = lowest is not None and (lowest.peer == seen.peer or not has_sites(self._config))
+        if lowest is None or is_best or not is_comparable or self._control.coordination.members.own.is_quarantined:
+            return False
+        losses = partial(evaluator.loss, model, cancelled), partial(evaluator.untrained_loss, cancelled)
+        with _errors_of_task():
+            return has_collapsed(lowest, (seen.loss, seen.accuracy), *losses)
 
     # the periodic validation
 
@@ -197,7 +247,6 @@ class Validator:
             has_interval_ended = self._position(*self._progress()[:2]) >= self._next_position
             is_due = has_interval_ended or self._loop.time() >= self._due_at
             if not (is_due and self._is_validator()):
-                self._check_only_validator()
                 await self.changed.next(MIN_PAUSE / 4 if is_due else self._due_at - self._loop.time())
                 continue
             began = self._loop.time()
@@ -210,6 +259,14 @@ class Validator:
                 self._pace.interrupted(self._loop.time() - began)
                 self._due_at = self._loop.time() + self._pace.pause
                 self._check_duration()
+
+    async def _keep_backup(self) -> None:
+        while True:
+            self._read_records()
+            if not self.best_model.needs_backup:
+                await self._records_changed.next()
+            elif not await self.best_model.copy():
+                await asyncio.sleep(RETRY_SECONDS)
 
     @contextmanager
     def _announced(self) -> Iterator[None]:
@@ -233,9 +290,11 @@ class Validator:
 
     async def _validate(self, limit: float | None) -> bool:
         """Make one validation, whose evaluation may take `limit` seconds. Return whether it has finished."""
-        (round, samples, _), competes = self._progress(), bool(self._config.monitor)
-        begun = self._begin(REPLICA, round, samples)
+        begun, last = self._begin(REPLICA, *self._progress()[:2]), self.newest
         model, outcome = await self._model()
+        # With IID data, a replica is a fair sample of the run's model. No option that selects a model uses one.
+        begun = begun._replace(counts=self._config.is_iid if outcome is None else self._counts(begun.round))
+        competes = bool(self._config.monitor) and begun.counts
         if outcome is not None and outcome.num_peers > 1 and not self._end.has_one_model:
             begun = begun._replace(model=MEAN)
         vector, overdue = model[: self._replica.model.layout.dim], None if limit is None else threading.Event()
@@ -245,12 +304,25 @@ class Validator:
             seen = await self.thread.run(partial(self._evaluate, vector, begun, competes=competes, overdue=overdue))
         except Cancelled:
             return False
+        if not (may_stop := seen.counts or self._quorum.is_overdue):
+            self.best_model.postpone(last, seen)
         self._show(seen)
         state = self._control.coordination.members.own.state
-        self._control.announce(state, validation=seen.shortened(), best=self.best)
-        if outcome is not None and competes and self.best_model.monitor.should_stop(self.best, seen, self._position):
-            await self._end.stop_with(model, outcome._replace(is_stopped_early=True, seconds=seen.seconds))
+        self._control.announce(state, validation=seen.shortened(), best=self.best, kept=self.best_model.kept)
+        if outcome is not None and may_stop and self.best_model.monitor.should_stop(self.best, seen, self._position):
+            has_collapsed = has_sites(self._config) and await self.thread.run(partial(self.has_collapsed, vector, seen))
+            outcome = outcome._replace(is_stopped_early=True, seconds=seen.seconds, has_collapsed=has_collapsed)
+            await self._end.stop_with(model, outcome)
         return True
+
+    def _counts(self, round: int) -> bool:
+        """Return whether the model that this peer has just gathered is the run's. Warn at the first one that is not."""
+        objection = self._quorum.objection(self._end.summands)
+        if objection and self._config.monitor and not self._has_objected:
+            message = "from round %d on, validations set neither the best model nor the patience for now: %s"
+            log.warning(message, round, objection, extra=event("validation-not-counted", round=round))
+        self._has_objected = bool(objection)
+        return not objection
 
     async def _model(self) -> tuple[Tensor, Outcome | None]:
         """Return the run's model and its description. If the links are too slow for that by default, return this peer's replica."""
@@ -300,12 +372,8 @@ class Validator:
         began = time.monotonic()
         # The training must not change the state outside the vector, such as an EMA teacher, before the file is written.
         with self._evaluator.exclusive(should_end) if competes else nullcontext():
-            try:
+            with _errors_of_task():
                 result = self._evaluator.evaluate(model, should_end, may_interrupt=overdue is not None)
-            except (Cancelled, TaskError):
-                raise
-            except (Exception, SystemExit) as error:
-                raise TaskError(f"the task failed in a validation: {describe_error(error)}") from error
             seen = begun._replace(loss=result.loss, accuracy=result.accuracy, metrics=(*result.metrics.items(),))
             self.seconds = self.seconds[0] + time.monotonic() - began, self.seconds[1] + 1
             if competes:
@@ -319,19 +387,23 @@ class Validator:
         members = self._control.coordination.members
         records = [held.member for held in members.held.values()]
         if self._config.monitor:
-            self.best_model.adopt(*(each.best for each in records))
+            self.best_model.read_records()
         published = (each.validation for each in records if each.validation is not None)
         newest = max(published, key=lambda each: (each.number, -each.peer), default=None)
         if newest is not None and (self.newest is None or newest.number > self.newest.number):
             self._show(newest)
             self._schedule()
-        own = members.own
+        judged = self.best or self.good_model.lowest
+        own, kept, self._quorum.last_judge = members.own, self.best_model.kept, judged and judged.peer
         is_replaced = own.validation is not None and newest is not None and own.validation.number < newest.number
-        if (own.best != self.best or is_replaced) and own.state <= State.TRAINING:
-            self._control.announce(own.state, best=self.best, validation=None if is_replaced else own.validation)
+        if ((own.best, own.kept) != (self.best, kept) or is_replaced) and own.state <= State.FINISHED:
+            self._control.announce(
+                own.state, best=self.best, kept=kept, validation=None if is_replaced else own.validation
+            )
 
     def _show(self, seen: Validation) -> None:
         self.newest = seen
+        self.good_model.see(seen)
         for listener in self.listeners:
             listener(seen)
 
@@ -349,27 +421,25 @@ class Validator:
         self._next_position = math.floor(self._position(*last)) + 1
         self._due_at = self._loop.time() + self._pace.pause if self._is_automatic else math.inf
 
-    def _check_only_validator(self) -> None:
-        only, coordination = only_validator(self._config), self._control.coordination
-        is_absent = only not in (None, self._control.peer, *coordination.connected())
-        if is_absent and not self._is_validator_absent:
-            message = "peer %d: there are no validations and no early stopping until peer %d returns, because --monitor needs its test set"
-            log.warning(message, self._control.peer, only, extra=event("validator-absent", member=only))
-        self._is_validator_absent = is_absent
-
     def _is_validator(self) -> bool:
-        if (only := only_validator(self._config)) is not None:
-            return self._end.is_evaluator(lambda each: each.slot == only)
-        coordination = self._control.coordination
-        others = (coordination.members.held[j].member for j in coordination.connected() - {self._control.peer})
-        working = (
+        coordination, judge = self._control.coordination, self._quorum.judge()
+        held = coordination.members.held
+        others = (held[j].member for j in coordination.connected() - {self._control.peer})
+        working = [
             each for each in others if each.state is State.TRAINING and "evaluation_hung" not in each.digest.problems
-        )
+        ]
+        if judge == self._control.peer or any(each.slot == judge and not is_hung(each) for each in working):
+            return self._end.is_evaluator(lambda each: each.slot == judge)
         if any(each.is_validating for each in working):
             return False
         return self._end.is_evaluator(lambda each: not self.rests(each.slot))
 
 
-def only_validator(config: Config) -> int | None:
-    """Return the one peer whose values count for `--monitor` if each site has its own test set, otherwise None."""
-    return (parameter_server_of(config) or 0) if config.monitor and config.partition == "own" else None
+@contextmanager
+def _errors_of_task() -> Iterator[None]:
+    try:
+        yield
+    except (Cancelled, TaskError):
+        raise
+    except (Exception, SystemExit) as error:
+        raise TaskError(f"the task failed in a validation: {describe_error(error)}") from error

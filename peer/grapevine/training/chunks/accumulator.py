@@ -108,6 +108,8 @@ class _Pending:
         read_rounds: For each chunk, the round in which its parameters were read.
         num_failed: The number of chunks with non-finite gradients that are not replaced.
         num_extra: The number of chunks that do not count towards the quota.
+        batch_loss: The sum of the losses of `batch_samples`.
+        losses: The mean loss of each local step.
     """
 
     batch_chunks: int = 0
@@ -118,6 +120,8 @@ class _Pending:
     num_failed: int = 0
     num_extra: int = 0
     gradient_norm: float = 0.0
+    batch_loss: float = 0.0
+    losses: list[float] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -413,6 +417,7 @@ class Accumulator:
         pending.batch_samples += chunk.num_samples
         pending.num_samples += chunk.num_samples
         pending.loss_sum += chunk.loss_sum
+        pending.batch_loss += chunk.loss_sum
         pending.read_rounds += read_rounds
         if read_rounds[0] < self.round:
             pending.num_extra += len(read_rounds) - self.carried_quota(len(read_rounds))
@@ -429,7 +434,8 @@ class Accumulator:
             local.step(self._nothing if total is None else total, pending.batch_samples, pending.num_samples)
             self._stream.record_input()
             self._pool.give_back(total)
-            pending.batch_chunks = pending.batch_samples = 0
+            pending.losses.append(pending.batch_loss / max(pending.batch_samples, 1))
+            pending.batch_chunks, pending.batch_samples, pending.batch_loss = 0, 0, 0.0
 
     def drop(self) -> Verdict:
         """Drop the gradient that is being computed, or that was just finished. The caller must compute its samples again."""
@@ -463,7 +469,9 @@ class Accumulator:
         staleness = (0,) * num_chunks if fresh else tuple([round - read for read in done.read_rounds])
         grad_sum, displacement = (vector, None) if self._local is None else (self._nothing, vector)
         work = done.num_samples, num_chunks, done.loss_sum, staleness
-        result = Accumulated(grad_sum, *work, reason, displacement, gradient_norm=done.gradient_norm)
+        result = Accumulated(
+            grad_sum, *work, reason, displacement, gradient_norm=done.gradient_norm, losses=(*done.losses,)
+        )
         if self._spreader is None or (vector is self._nothing and self._spreader.held_samples and self._dim):
             return result
         return self._spreader.portion(result, has_late_batch=done.num_extra > 0)

@@ -28,12 +28,14 @@ class ScheduleClock(NamedTuple):
         ticks: Returns how many of the TICKS of a time limit have passed, or 0. Without planned samples, the schedule follows them.
         step_ticks: The same for an optimizer step.
         steps: Returns how many steps the run has finished. If its argument is True, it divides the run into TICKS steps.
+        totals: Returns the current values of `planned` and `num_steps` for `RateSchedule`, because the run's limits can change.
     """
 
     planned: Callable[[], int] = int
     ticks: Callable[[], int] = int
     step_ticks: Callable[[], int] = int
     steps: Callable[[bool], int] | None = None
+    totals: Callable[[], tuple[int | None, int | None]] | None = None
 
 
 class RateSchedule:
@@ -44,33 +46,42 @@ class RateSchedule:
         num_steps: The number of `run_steps` at the end of the run. None if unknown.
 
     Attributes:
-        steps_in_ticks: Whether the task gets TICKS as `num_training_steps`, because the number of steps is unknown.
+        takes_steps: Whether the task's optimizer depends on `num_steps`.
         follows_length: Whether the task's learning rate can depend on the length of the run.
     """
 
     def __init__(self, task: Task, planned: int | None, num_steps: int | None, clock: ScheduleClock) -> None:
-        self.clock, self.num_steps, self.num_own_steps = clock, num_steps or TICKS, 0
-        self._task, self._planned, self._takes_planned, self._takes_steps = task, planned, True, takes_num_steps(task)
+        self.clock, self.num_own_steps, self.takes_steps = clock, 0, takes_num_steps(task)
+        self._task, self._takes_planned, self._totals = task, True, clock.totals or (lambda: (planned, num_steps))
         try:
             inspect.signature(task.learning_rate_factor).bind(0, planned)
         except TypeError:  # the schedule of a task for Grapevine 0.1 has no parameter `planned`
             self._takes_planned = False
-        self.steps_in_ticks = self._takes_steps and num_steps is None
-        self.follows_length = self._takes_steps or (self._takes_planned and overrides(task, "learning_rate_factor"))
+        self.follows_length = self.takes_steps or (self._takes_planned and overrides(task, "learning_rate_factor"))
+
+    @property
+    def num_steps(self) -> int:
+        """The task's `num_training_steps`."""
+        return self._totals()[1] or TICKS
+
+    @property
+    def steps_in_ticks(self) -> bool:
+        """Whether the task gets TICKS as `num_training_steps`, because the number of steps is unknown."""
+        return self.takes_steps and self._totals()[1] is None
 
     def factor(self, samples_clock: int, ticks: int) -> float:
         by_time = ticks and (round(samples_clock * TICKS / ticks) or TICKS)
         with explained("learning_rate_factor() of the task failed"):
             if not self._takes_planned:
                 return self._task.learning_rate_factor(samples_clock)
-            if planned := self.clock.planned() or self._planned or by_time:
+            if planned := self.clock.planned() or self._totals()[0] or by_time:
                 return self._task.learning_rate_factor(min(samples_clock, planned), planned)
-            return self._task.learning_rate_factor(samples_clock, self._planned)
+            return self._task.learning_rate_factor(samples_clock, None)
 
     def run_steps(self) -> int:
         """Return how many steps the run has finished, but less than the `num_training_steps` of the task."""
         steps = self.num_own_steps if self.clock.steps is None else self.clock.steps(self.steps_in_ticks)
-        return min(steps, self.num_steps - 1) if self._takes_steps else steps
+        return min(steps, self.num_steps - 1) if self.takes_steps else steps
 
 
 def rates_of(optimizer: Optimizer) -> list[float | None]:
@@ -124,6 +135,10 @@ class Schedulers:
         self._origins = [getattr(each, "last_epoch", 0) for each in own]
         if returned is not None:  # it skips the steps that this peer has missed, also before the peer's first step
             warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
+
+    @property
+    def has_stepped(self) -> bool:
+        return self._num_steps > 0
 
     def advance_to(self, step: int) -> None:
         """Prepare the optimizer step that follows this many steps of the run."""

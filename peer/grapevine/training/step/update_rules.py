@@ -6,19 +6,21 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
 from grapevine.gossip.core.algorithm import SecondMoment, blocks_beside
+from grapevine.gossip.core.descent import Descent, descent_of
 from grapevine.system.torch_internals import tree_map_only
 from grapevine.training.devices import CPU, has_streams, is_out_of_memory
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.step.host_step import HostFallback
 from grapevine.training.step.learning_rates import RateSchedule, Schedulers, rates_of, scaled_step
 from grapevine.training.step.optimizer_reset import reset_state
-from grapevine.training.step.own_optimizer import build_optimizer, is_plain_torch, replace_parameters
+from grapevine.training.step.own_optimizer import OwnOptimizer, build_optimizer, is_plain_torch, replace_parameters
 from grapevine.training.step.step_view import StepView
 from grapevine.training.task import Optimizer, Task, TaskError, overrides
 
@@ -36,6 +38,7 @@ class UpdateRule:
     Attributes:
         lr: The given rate, or else the default of the task's optimizer.
         peak_rate: The largest learning rate of any parameter, at any step.
+        descent: The size of its steps.
         scheduled_rate: The largest one in the last step of a task's own optimizer; otherwise 1.
         scales_with_gradient: Whether the update is linear in the gradient, as with SGD with or without momentum.
         is_adam: Whether it is Adam or AdamW, with its moments beside the peer's model.
@@ -46,6 +49,7 @@ class UpdateRule:
     def __init__(self, view: StepView, lr: float) -> None:
         self._view, self._whole = view, nn.Parameter(view.vector[: view.num_params])
         self.lr = self.peak_rate = lr
+        self.descent = Descent(lr)
 
     def begin_step(self) -> None:
         """Prepare a step that runs code of the task, before its hook."""
@@ -96,6 +100,7 @@ class _TorchRule(UpdateRule, ABC):
 
     def _use(self, optimizer: Optimizer) -> None:
         self._optimizer, self.scales_with_gradient = optimizer, isinstance(optimizer, torch.optim.SGD)
+        self.descent = descent_of(optimizer)
         self.is_adam = not self._view.is_copy and type(optimizer) in (torch.optim.Adam, torch.optim.AdamW)
 
     def step(self, gradient: Tensor, unused: set[str], factor: float, scale: float) -> None:
@@ -237,30 +242,51 @@ class OwnRule(_TorchRule):
         *,
         is_lr_given: bool,
     ) -> None:
+        self._task, self._model, self._schedule, self._is_reset = task, model, schedule, False
+        self._build_for = partial(build_optimizer, task, view.parameters, name)
+        self._replacements: dict[Tensor, Tensor] = {}
         with view.entered():
-            made = build_optimizer(task, view.parameters, name, lr, schedule.num_steps, is_lr_given=is_lr_given)
-        if schedule.steps_in_ticks and made.returned is None:
-            raise TaskError(
-                f"optimizer() of task {task.name!r} takes num_training_steps, but the number of steps is not known in advance; "
-                "return the pair (optimizer, scheduler), so that Grapevine can step the scheduler."
-            )
-        self._schedule, self._is_reset = schedule, False
-        self._schedulers = Schedulers(made.optimizer, made.returned, made.schedulers)
-        if model is not None:
-            model.optimizers[:] = [made.optimizer, made.returned, *made.schedulers]
+            made = self._build(lr, is_lr_given=is_lr_given)
         # A task that keeps its optimizer may look up the state of a parameter.
         is_kept = any(each is made.optimizer for each in vars(task).values())
         if not (is_kept or overrides(task, "before_optimizer_step")) and is_plain_torch(made.optimizer):
-            replace_parameters(made.optimizer, view.leave_module())
+            self._replacements = view.leave_module()
+            replace_parameters(made.optimizer, self._replacements)
         super().__init__(task, view, model, made.lr)  # after `leave_module`, which may change the vector
         self._use(made.optimizer)
         peaks = [group.get(key) for group in made.optimizer.param_groups for key in ("lr", "initial_lr", "max_lr")]
         self.peak_rate = max((float(each) for each in peaks if each is not None), default=0.0) or self.lr
 
+    def _build(self, lr: float, *, is_lr_given: bool = True) -> OwnOptimizer:
+        self._num_steps = self._schedule.num_steps
+        made = self._build_for(lr, self._num_steps, is_lr_given=is_lr_given)
+        if self._schedule.steps_in_ticks and made.returned is None:
+            raise TaskError(
+                f"optimizer() of task {self._task.name!r} takes num_training_steps, but the number of steps is not known in advance; "
+                "return the pair (optimizer, scheduler), so that Grapevine can step the scheduler."
+            )
+        self._schedulers = Schedulers(made.optimizer, made.returned, made.schedulers)
+        if self._model is not None:
+            self._model.optimizers[:] = [made.optimizer, made.returned, *made.schedulers]
+        return made
+
+    def _rebuild(self) -> None:
+        """Build the optimizer for the run's new length, and load the state of the old one, as a resume with another limit does."""
+        state = self._state() if self._schedulers.has_stepped or self._optimizer.state else None
+        optimizer = self._build(self.lr).optimizer
+        if self._replacements:
+            replace_parameters(optimizer, self._replacements)
+        self._use(optimizer)
+        if state is not None and not self._try_to_load(state):
+            self.make_room()
+            self._try_to_load(state)
+
     def begin_step(self) -> None:
         if self._is_reset:
             reset_state(self._optimizer)
             self._is_reset = False
+        if self._schedule.takes_steps and self._num_steps != self._schedule.num_steps:
+            self._rebuild()
         self._schedulers.advance_to(self._schedule.run_steps())
         self.scheduled_rate = max((each for each in rates_of(self._optimizer) if each is not None), default=1.0)
 

@@ -84,7 +84,7 @@ def test_a_large_gradient_counts_in_full(offer: Any) -> None:
     step(sites := [*map(Site, range(3))])
     for _ in range(6):
         torch.testing.assert_close(step(sites, scaled(90), [offer, {}, {}]).mean.values, scaled(90).mean(0))
-    assert sites[0].ring.screened == pytest.approx((0, 0, 6, 90), rel=1e-4)
+    assert sites[0].ring.screened == pytest.approx((0, 0, 6, 90, 0), rel=1e-4)
     assert not any((*reasons(sites), *sites[1].ring.screened))
 
 
@@ -94,7 +94,7 @@ def test_the_steps_after_an_outlier_get_its_bounded_remainder(offer: Any) -> Non
     means = torch.stack([step(sites, each, [offer, {}, {}]).mean.values.clone() for each in batches])
     torch.testing.assert_close(means[1], LIMITED)
     torch.testing.assert_close(means.sum(0)[:-3], (7 * VALUES + scaled(51)).mean(0)[:-3])
-    assert sites[0].ring.screened == pytest.approx((100 / 158, 1, 0, 151), rel=1e-4)
+    assert sites[0].ring.screened == pytest.approx((100 / 158, 1, 0, 151, 0), rel=1e-4)
     assert not any(reasons(sites))
 
 

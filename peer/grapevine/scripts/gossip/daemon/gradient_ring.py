@@ -37,9 +37,9 @@ from grapevine.gossip.core.algorithm import (
     zeros,
 )
 from grapevine.gossip.core.effects import Accumulate, Accumulated, Effects, GetView, View
-from grapevine.gossip.robustness.deferral import Deferral, norm
+from grapevine.gossip.robustness.deferral import Deferral, Treatment, norm
 from grapevine.gossip.robustness.gradient_screen import NOT_FINITE, Sizes, measure
-from grapevine.scripts.channel.gossip import NUM_MARKS, BaseSettings, GradientReady, SumKey
+from grapevine.scripts.channel.gossip import NUM_MARKS, BaseSettings, Evidence, GradientReady, SumKey
 from grapevine.scripts.gossip.daemon.gradient_log import Entry, SumLog
 from grapevine.scripts.gossip.protocol.pacing import Pace
 from grapevine.scripts.gossip.protocol.settings_vote import Dissent, Vote, outvoted
@@ -165,6 +165,7 @@ class GradientRing(RingAllReduce):
         self.paces: tuple[SumKey, dict[int, Pace]] = (0, 0), {}
         self._stride, self._base = 1.0, BaseSettings()  # from the script's last `GradientReady`
         self._votes: dict[int, Dissent] = {}  # by the index of the all-reduce within its step
+        self._evidence: dict[int, Evidence] = {}  # of the last gradient, by the same index
         self._number = 0  # the index of the script's last all-reduce
         self._agreed: dict[int, str] = {}  # the last settings of the cluster, by the same index
         self._shapes, self._ratio, self._pending, self._log = shapes, ratio, pending, log
@@ -189,6 +190,7 @@ class GradientRing(RingAllReduce):
     def see(self, offer: GradientReady) -> None:
         """Note the configuration of the script. A straggler votes with it, although it may never wait for a round."""
         self._stride, self._base, self._number = offer.stride, offer.base, offer.key[1]
+        self._evidence[offer.key[1]] = offer.evidence
 
     def round(self, plan: RoundPlan) -> RoundGenerator:
         done: Accumulated = yield Accumulate()
@@ -320,17 +322,25 @@ class GradientRing(RingAllReduce):
         # The sizes of a straggler reach `observe` in the next round, so its result is about the previous gradient.
         is_outlier = peer in limited if peer in waiting else screen.is_outlier(late)
         is_limited, weight = is_outlier or is_quarantined, sizes.weight if self.state.weighting == "samples" else 1.0
+        factor = 1.0
         if 0 < sizes.norm < NOT_FINITE:
-            self._deferral.count("scale" if is_limited else "keep", sizes.norm, screen.excess(sizes), weight)
+            evidence = self._evidence.get(next(iter(waiting.values())).key[1], Evidence())
+            screen.shortening.add(evidence.losses)
+            gradients = [own.values[: len(own.values) - self._pending.sizes[own.slots[-1]]]]
+            factor = 1.0 if is_limited else screen.justified(peer, sizes, gradients, evidence.descent)
+            treatment: Treatment = "scale" if is_limited else "shorten" if factor < 1 else "keep"
+            self._deferral.count(treatment, sizes.norm, screen.excess(sizes), weight)
         if sizes.norm >= NOT_FINITE:
             self._deferral.count("drop", math.inf, 0.0)
             for each in (own.values, own.weights, own.present):
                 each.zero_()
+        elif factor < 1:
+            self._deferral.shorten_(gradients, factor, sizes.norm, weight)
         elif sizes.norm and (is_limited or not self._deferral.is_idle):
             *gradients, buffers = self._pending.parts(own.slots, own.values)
             parts, judge = dict(zip(own.slots, gradients, strict=False)), screen.detectors[0]
             if is_limited:
-                factor = judge.factor(norm(gradients))
+                factor = judge.factor(norm(gradients), peer)
                 self._deferral.scale_down_(parts, factor, judge.warning_level, weight, drops_remainder=is_quarantined)
                 for each in (buffers, own.weights[-1], own.present[-1]):
                     each.zero_()

@@ -76,6 +76,7 @@ class NeighborTrainer(ScriptTrainer):
             self.gradients.has_nonfinite = True
             return
         weight = request.samples if self._counts_samples else 1.0
+        self.gradients.shorten_(self._slots, self._flags.tolist(), weight, *request.evidence)
         self.gradients.add(self._slots, self._flags.tolist(), weight)
         if request.is_first and self.is_open and request.round_id == self.round_id and not self._has_exchanged:
             self.waiting = weight

@@ -22,6 +22,7 @@ from torch import Tensor
 
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.gossip.core.algorithm import is_finite, scaled, zeros
+from grapevine.gossip.core.descent import UNKNOWN, Descent
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.scripts.channel.gossip import StepsReport
 from grapevine.scripts.gossip.daemon.shared_moments import SharedMoments
@@ -38,6 +39,7 @@ class _Pending:
         weight: The largest weight of their reports.
         rate: Their largest learning rate.
         gradient_norm: The largest one of their reports.
+        losses: Those of the steps whose reports have any.
     """
 
     samples: int = 0
@@ -48,11 +50,14 @@ class _Pending:
     rate: float = 0.0
     gradient_norm: float = 0.0
     reached: tuple[int, int] = (0, 0)
+    losses: list[float] = field(default_factory=list)
+    descent: Descent = UNKNOWN
 
     def as_update(self, displacement: Tensor, reason: str) -> Accumulated:
         work = self.samples, len(self.staleness), self.loss_sum, tuple(self.staleness)
         done = Accumulated(zeros(0), *work, reason, displacement, weight=self.weight or 1.0, learning_rate=self.rate)
-        return done._replace(gradient_norm=self.gradient_norm)
+        losses = (*self.losses,) if len(self.losses) >= len(self.staleness) else ()
+        return done._replace(gradient_norm=self.gradient_norm, losses=losses, descent=self.descent)
 
 
 class ScriptTrainer:
@@ -151,6 +156,8 @@ class ScriptTrainer:
             pending.staleness += [max(self.round_id + (not self.is_open) - report.round_id, 0)] * num_steps
             pending.rate = max((pending.rate, *report.rates))
             pending.gradient_norm = max(pending.gradient_norm, report.gradient_norm)
+            pending.losses += report.evidence.losses
+            pending.descent = report.evidence.descent
             pending.is_full |= is_last
             pending.reached = report.steps, report.num_stepped
         else:

@@ -86,7 +86,7 @@ class CommonSteps(Participant):
             settings, rate = self._settings(optimizer, own)
             offer = GradientReady(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
             offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride, base=history.base)
-            self._offered = offer.key[0]
+            self._offered, offer = offer.key[0], offer._replace(evidence=self._evidence(optimizer))
             self._report(offer=offer._replace(should_freeze=self._shift.should_freeze))
             if not self._daemon.is_open:
                 return AllReduceResult(own.weight, own.present, own.is_finite, "")

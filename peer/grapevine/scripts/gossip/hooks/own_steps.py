@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -18,7 +19,8 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.checkpoints.state_files import StateWriter
-from grapevine.scripts.channel.gossip import MeanReply, MeanRequest, MixedModel, MixGradient
+from grapevine.gossip.core.descent import descent_of
+from grapevine.scripts.channel.gossip import Evidence, MeanReply, MeanRequest, MixedModel, MixGradient, StepsReport
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.model_vector import are_equal
 from grapevine.scripts.gossip.hooks.participant import Participant
@@ -49,6 +51,7 @@ class OwnSteps(Participant):
         self._num_resets = WeakKeyDictionary[Optimizer, int]()
         self._is_right_after_step = False
         self._has_update = False  # since the last report
+        self._losses: list[Sequence[float | Tensor]] = []  # of each step since then, by micro-batch
         self._is_stale = False  # whether the model is stale because the loop skipped steps
         self._sample: list[Tensor] = []  # of the weights after the last step, if the vector lacks them
 
@@ -108,7 +111,8 @@ class OwnSteps(Participant):
         if self.slots is not None and weight:
             self._finish_request()
             self.slots.write(gradient, present)
-            if self.ask(MixGradient(self.reply.round_id, weight, is_first=not self.count.key[1])) is not None:
+            request = MixGradient(self.reply.round_id, weight, not self.count.key[1], self._evidence(optimizer))
+            if self.ask(request) is not None:
                 present = self.slots.read_gradient(gradient)
         return AllReduceResult(weight, present, True, self._settings(optimizer, own)[0])
 
@@ -120,6 +124,8 @@ class OwnSteps(Participant):
 
     def after_step(self, optimizer: Optimizer) -> None:
         self._is_stale |= self.skips
+        if self.samples > 0 and not self._request.has_own_data:
+            self._losses[len(self._losses) * self._has_update :] = [self._gradients.whole_loss]
         self._has_update |= self.samples > 0
         self._is_right_after_step = self._gradients.is_between_steps
         try:
@@ -153,6 +159,13 @@ class OwnSteps(Participant):
             self._report_seconds = min(self._report_seconds or math.inf, time.monotonic() - since)
         if not self.skips:
             self._report_at = time.monotonic() + self._report_seconds / REPORTING
+
+    def _take_report(self, **fields: Any) -> StepsReport:
+        losses, self._losses, optimizers = self._losses, [], self._gradients.optimizers
+        # A mixed gradient was checked before the step. With several optimizers, no one loss belongs to the whole change.
+        if fields.get("has_update") and self.slots is None and len(optimizers) == 1 and all(losses):
+            fields["evidence"] = Evidence((*(sum(map(float, each)) for each in losses),), descent_of(optimizers[0]))
+        return super()._take_report(**fields)
 
     def _load(self, reply: MixedModel) -> None:
         super()._load(reply)

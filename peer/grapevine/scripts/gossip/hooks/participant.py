@@ -18,11 +18,13 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.checkpoints.state_files import StateWriter
+from grapevine.gossip.core.descent import descent_of
 from grapevine.members.loop_progress import MAX_RATES
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.connection import Message
 from grapevine.scripts.channel.gossip import (
+    Evidence,
     MeanReply,
     MeanRequest,
     MixedModel,
@@ -317,6 +319,11 @@ class Participant(ABC):
         self.ask(self._take_report(**fields), since)
         self._report_at = time.monotonic() + REPORT_SECONDS
         self._times.print_news(self.reply, self.count.plan)
+
+    def _evidence(self, optimizer: Optimizer) -> Evidence:
+        """Describe the gradient that this optimizer is about to exchange."""
+        loss = self._gradients.loss
+        return Evidence() if self._request.has_own_data or loss is None else Evidence((loss,), descent_of(optimizer))
 
     def _take_report(self, **fields: Any) -> StepsReport:
         report, loss = (

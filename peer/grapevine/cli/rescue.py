@@ -1,0 +1,45 @@
+"""After a run whose final model is ruined, exports the checkpoint of its last good validation, and prints how to continue from it."""
+
+from __future__ import annotations
+
+import shlex
+
+from rich.console import Console
+
+from grapevine.checkpoints.checkpoints import files_of
+from grapevine.checkpoints.good_checkpoint import GOOD
+from grapevine.monitoring.report.best_model import best_path
+from grapevine.monitoring.terminal.console import Reporter
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.tasks.launch.results import Results
+
+
+def rescue(results: Results, reporter: Reporter) -> None:
+    """Do nothing unless the run has ended with the exit code 7."""
+    config = results.config
+    if results.fatal is None or results.fatal.code is not ExitCode.NONFINITE:
+        return
+    folder = config.checkpoint and config.checkpoint / GOOD
+    if folder is None or not any(files_of(folder, peer) for peer in range(config.peers)):
+        if folder is not None:
+            advice = "the checkpoints may hold the diverged model; to start from scratch, add --run with a new name"
+            reporter.emit(advice, "said", style="yellow")
+        elif results.validations and not config.monitor:
+            reporter.emit("to keep the last good model of a run, add --checkpoint FOLDER", "said", style="yellow")
+        return
+    from grapevine.cli.export import export_checkpoints  # it loads the code for scripts too
+
+    path = best_path(results.peer_config.save, GOOD)
+    try:
+        if path is not None:
+            export_checkpoints([folder], path, Console(quiet=True), config.task)
+    except (ConfigError, Fatal) as error:
+        reporter.emit(f"the last good model was not exported: {error}", "said", style="yellow")
+        path = None
+    export = shlex.join(["grapevine", "export", str(folder), "--task", config.task])
+    lines = [
+        f"the checkpoint of the last good validation is in {folder}" + (f", and its model in {path}" if path else ""),
+        f"to export it: {export}",
+        f"to continue from it, fix the cause, and repeat the command on all hosts with: --resume {shlex.quote(str(folder))}",
+    ]
+    reporter.emit("\n".join(lines), "good-model", style="yellow", folder=str(folder), path=path and str(path))

@@ -1,0 +1,81 @@
+"""Shortens a large step to the length that the loss of its own batch justifies.
+
+No limit on the norm separates a fault from a rare class. But a rare class has a large gradient because its loss is large, while a fault
+overshoots. To first order, a step promises to lower the loss by `gradient . step`. On a parabola, the step to the minimum promises twice
+the height of the loss. A step that promises more is shortened to that, but never below the usual size.
+
+A loss that can be negative has no known minimum. Its floor is estimated from the peer's recent losses.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection, Sequence
+from statistics import median_low
+from typing import Final
+
+import torch
+from torch import Tensor
+
+from grapevine.gossip.core.descent import Descent
+from grapevine.gossip.robustness.quarantine import WINDOW
+
+#: The largest decrease that a step may promise, as a multiple of the height of its loss.
+MAX_PROMISE: Final = 2.0
+
+
+class Shortening:
+    """Follows the losses of one optimizer on one peer. Call `add` for each update, before the other methods.
+
+    These return the share of the update that its loss justifies. It is infinite if the loss or the optimizer is unknown.
+    """
+
+    def __init__(self) -> None:
+        self._recent: deque[float] = deque(maxlen=WINDOW)
+        self._latest: Sequence[float] = ()
+
+    def add(self, losses: Sequence[float]) -> None:
+        """Record the mean loss of each batch in an update."""
+        self._latest = losses if all(map(math.isfinite, losses)) else ()
+        self._recent.extend(self._latest)
+
+    def of_gradient(
+        self, descent: Descent, parts: Collection[Tensor], norm: float, scale: float, excess: float
+    ) -> float:
+        """Judge a gradient that the optimizer has yet to apply.
+
+        Args:
+            parts: Its flat tensors, whose joint norm is `norm`. `scale` turns them into the mean gradient of the batch.
+            excess: Its size as a multiple of the usual one, to which an adaptive optimizer has scaled its steps.
+        """
+        if not (descent.rate and self._latest):
+            return math.inf
+        if descent.is_adaptive:
+            slope = excess * scale * sum(float(torch.linalg.vector_norm(each, 1)) for each in parts)
+        else:
+            slope = (scale * norm) ** 2
+        # Later steps correct much of the momentum. In bench/large_steps.py, the whole gain loses a rare class, and none admits a fault.
+        return _share(self._latest[-1] - self._floor(), descent.rate * math.sqrt(descent.gain) * slope)
+
+    def of_steps(self, descent: Descent, norm: float) -> float:
+        """Judge the change of the model by local steps. An adaptive optimizer limits its steps itself."""
+        losses = self._latest
+        if not (descent.rate and losses) or descent.is_adaptive:
+            return math.inf
+        floor, count = self._floor(), len(losses)
+        # Steps that overshoot raise the next losses, which must not justify them. One hard batch does not move the median.
+        damage = max(median_low(losses) - losses[0], 0.0)
+        height = max(sum(losses) - count * damage, count * min(losses)) - count * floor
+        if descent.gain > 1:  # the momentum still has the gradients of earlier batches
+            height = max(
+                height, *(each - floor for each in [*self._recent][-count - 2 * round(descent.gain) : -count]), 0.0
+            )
+        return _share(height, norm**2 / (descent.rate * descent.gain * count))
+
+    def _floor(self) -> float:
+        return min(2 * min(self._recent) - median_low(self._recent), 0.0)
+
+
+def _share(height: float, promise: float) -> float:
+    return MAX_PROMISE * height / promise if 0 < promise < math.inf else math.inf

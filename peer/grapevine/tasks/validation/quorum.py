@@ -1,0 +1,133 @@
+"""Decides whether an evaluated model is the run's. Only such a model can become the best one, use up the patience, or reach the target.
+
+With private data, it needs all sites, because one site's test set would favour a model that has forgotten the others. With shared data, a
+majority is enough. Quarantined and evicted peers are neither needed nor allowed to judge.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Collection
+from typing import Final
+
+from grapevine.assembly.parts import has_replicas, has_sites, parameter_server_of
+from grapevine.daemon.control_links import ControlLinks
+from grapevine.daemon.run_limits import RunLimits
+from grapevine.daemon.watches.partition_watch import PartitionWatch
+from grapevine.gossip.core.catching_up import MIN_PACE
+from grapevine.gossip.ending import is_hung
+from grapevine.gossip.partitions import names_of
+from grapevine.members.absence import FORGETTING_STEPS, Absence
+from grapevine.members.records import Member, State
+from grapevine.options.config import Config
+
+#: A run without a length would never end. So after this many seconds of objections, any model may end it.
+OVERDUE_SECONDS: Final = 600.0
+
+
+class Quorum:
+    """One peer's view of who must have a part in the run's model.
+
+    Attributes:
+        last_judge: The site whose test set has judged the run so far. The validator sets it.
+    """
+
+    def __init__(self, config: Config, control: ControlLinks, partitions: PartitionWatch, limits: RunLimits) -> None:
+        self.last_judge: int | None = None
+        self._config, self._control, self._partitions, self._limits = config, control, partitions, limits
+        self._members, self._now = control.coordination.members, asyncio.get_running_loop().time
+        self._objected_at = math.inf
+        self._missing: dict[int, tuple[int, float]] = {}  # since which round and time
+        self._gaps: dict[int, tuple[int, Absence]] = {}  # the round of each site's last return, and its absence
+
+    def judge(self) -> int | None:
+        """Return the one site whose values count, because each has its own test set. Return None with shared data."""
+        if not has_sites(self._config):
+            return None
+        if (server := parameter_server_of(self._config)) is not None:
+            return server
+        sites = [j for j in self._sites() if j in self._members.held]
+        return self.last_judge if self.last_judge in sites else min(sites, default=self._control.peer)
+
+    def see(self) -> None:
+        """Note which sites train. Call this after each change of the records."""
+        if not has_sites(self._config) or self._members.own.state < State.TRAINING:
+            return
+        round = max(self._control.round, *(held.member.round for held in self._members.held.values()))
+        has_slept = self._partitions.pauses.pause is not None
+        missing = self._sites() - self._contributors()
+        missing = {self._control.peer} if has_slept and missing else missing
+        for site in missing - self._missing.keys():
+            earlier = next((each for each in self.recent_gaps() if each.site == site), Absence(site))
+            self._missing[site] = round - earlier.steps // self._config.local_steps, self._now() - earlier.seconds
+        for site in self._missing.keys() - missing:
+            since, at = self._missing.pop(site)
+            self._gaps[site] = round, Absence(site, self._now() - at, (round - since) * self._config.local_steps)
+
+    def recent_gaps(self) -> list[Absence]:
+        """Return the sites that are back after an absence, but not yet for long enough that the model has learned their data again."""
+        gaps = (
+            gap._replace(steps_since=max(self._control.round - round, 0) * self._config.local_steps)
+            for site, (round, gap) in sorted(self._gaps.items())
+            if site not in self._missing
+        )
+        return [each for each in gaps if each.steps >= FORGETTING_STEPS and each.steps_since < MIN_PACE * each.steps]
+
+    def objection(self, summands: Collection[int] | None, *, needs_judge: bool = True) -> str:
+        """Return why the model that this peer evaluates now is not the run's, or "".
+
+        Args:
+            summands: The peers whose replicas it averages. None if all peers train one model.
+            needs_judge: Whether the result is compared with earlier ones.
+        """
+        self.see()
+        peers = self._contributors() if summands is None else set(summands)
+        if self._members.own.is_quarantined:
+            objection = f"peer {self._control.peer} is quarantined"
+        elif (split := self._partitions.split()) is not None and not split.is_averaged:
+            objection = split.cause
+        elif has_sites(self._config):
+            objection = self._objection_of_sites(peers, needs_judge=needs_judge)
+        else:
+            objection = self._objection_of_majority(peers)
+        self._objected_at = min(self._objected_at, self._now()) if objection else math.inf
+        return objection
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether a model may end the run despite an objection."""
+        return not self._limits.applied.has_length and self._now() >= self._objected_at + OVERDUE_SECONDS
+
+    def _objection_of_sites(self, peers: set[int], *, needs_judge: bool) -> str:
+        if missing := self._sites() - peers:
+            return f"the model lacks the data of {names_of(missing)}"
+        if gaps := self.recent_gaps():
+            return f"the model still has to learn the data of {names_of([each.site for each in gaps])} again"
+        if needs_judge and (judge := self.judge()) != self._control.peer:
+            return f"the earlier ones used the test set of peer {judge}"
+        return ""
+
+    def _objection_of_majority(self, peers: set[int]) -> str:
+        if not has_replicas(self._config):  # the steps do not depend on who computes them
+            return ""
+        given_up = set(self._control.coordination.empty_slots(self._now()))
+        records = (held.member for slot, held in self._members.held.items() if slot not in given_up)
+        voters = {each.slot for each in records if self._is_needed(each) and each.state >= State.TRAINING}
+        return "" if 2 * len(peers & voters) > len(voters) else f"the model lacks {names_of(voters - peers)}"
+
+    def _sites(self) -> set[int]:
+        """Return the sites whose data the model needs."""
+        config, members = self._config, self._members
+        needs_absent = (config.min_peers or config.peers) >= config.peers
+        records = {j: members.get(j) for j in range(config.peers) if j != config.method.idle_peer}
+        return {j for j, each in records.items() if (needs_absent if each is None else self._is_needed(each))}
+
+    def _contributors(self) -> set[int]:
+        held = self._members.held
+        records = (held[j].member for j in {self._control.peer, *self._control.coordination.connected()})
+        present = {each.slot for each in records if each.state >= State.READY and not (each.is_behind or is_hung(each))}
+        return present | {j for j, each in held.items() if each.member.is_complete and not each.member.is_behind}
+
+    def _is_needed(self, member: Member) -> bool:
+        return not (member.is_quarantined or member.is_evicted)
