@@ -51,7 +51,9 @@ class Host:
 
     state = "training"
     parts = SimpleNamespace(
-        algorithm=SimpleNamespace(state=SimpleNamespace(plan=resolve({}, Workload()), samples_clock=0)), memory=None
+        algorithm=SimpleNamespace(state=SimpleNamespace(plan=resolve({}, Workload()), samples_clock=0)),
+        memory=None,
+        model_bytes=0,
     )
     has_reached_limit = has_own_limit = False
     newer_peer: int | None = None

@@ -6,11 +6,13 @@ import asyncio
 import errno
 import itertools
 import logging
+import math
 import os
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -218,6 +220,17 @@ def test_a_cluster_continues_with_more_peers(tmp_path: Path) -> None:
     train(**settings(tmp_path, peers=2))
     rig, _ = train(**settings(tmp_path, max_rounds=ROUNDS + 2))
     assert first_rounds(rig) == [ROUNDS] * 3
+
+
+@pytest.mark.slow
+def test_a_checkpoint_that_fails_to_restore_is_skipped(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    values = settings(tmp_path, peers=2)
+    train(**values)
+    snapshot = read(newest := files_of(tmp_path, 0)[-1])
+    newest.write_bytes(replace(snapshot, model=snapshot.model * math.nan).layout().pack().numpy().tobytes())
+    rig, _ = train(**values)
+    assert f"{newest} holds a model with NaN or infinite values; it is not used" in caplog.text
+    assert first_rounds(rig) == [ROUNDS - 1] * 2
 
 
 @pytest.mark.slow

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 import torch
 
-from grapevine.checkpoints.snapshot import Snapshot, pack_tree
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, pack_tree
 from grapevine.tasks.final_state import FinalState
 from grapevine.tasks.snapshots import TaskSnapshots
 from grapevine.training.model.replica import Replica
 from grapevine.training.task import TaskError
 from tests.daemon.tasks import Linear
+from tests.virtual.hosts import hosts
+from tests.virtual.trainer import in_virtual_time
 
 
 @pytest.mark.parametrize(("size", "migrated"), [(7, 8), (6, 6), (20, 20)])
@@ -52,3 +57,40 @@ def test_a_state_can_not_overwrite_a_non_persistent_buffer() -> None:
     with pytest.raises(TaskError, match="'queue'"):
         receiver.load_state_dict(sender.state_dict(), {})
     assert not receiver.module.get_buffer("queue").any()
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "chosen"), [(0, [math.nan, 2], 2), (math.nan, [1, math.nan], 1), (0, [1, 2], 1)]
+)
+async def test_the_final_state_is_the_most_trained_one_without_nan(
+    own: float, others: list[float], chosen: float
+) -> None:
+    state = FinalState(
+        Mock(model=Mock(progress=[5, 5])), Mock(neighbors=Mock(addresses={1: "", 2: ""})), 1.0, is_private=False
+    )
+
+    async def ask(peer: int, question: bytes, timeout: float) -> dict[str, Any]:
+        return {"progress": [9 - peer] * 2, "teacher": torch.tensor(float(others[peer - 1]))}
+
+    with (
+        patch.object(state, "_own", return_value={"teacher": torch.tensor(float(own))}),
+        patch.object(state, "_ask", ask),
+    ):
+        await state.choose([1, 2])
+    assert state.state["teacher"] == chosen
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_a_joining_peer_refuses_an_optimizer_state_with_nan(tmp_path: Path) -> None:
+    async with hosts(tmp_path, optimizer="adam", lr=0.01) as cluster:
+        await cluster.until_round(2)
+        joining, donor = (cluster.current[i].peer.snapshots for i in (0, 1))
+        await joining.fetch(1)
+        await asyncio.sleep(1)
+        state = {"state": {0: {"exp_avg": torch.tensor([1.0, math.nan])}}}
+        with (
+            patch.object(donor._optimizer, "state_dict", return_value=state),
+            pytest.raises(BadSnapshot, match="has NaN"),
+        ):
+            await joining.fetch(1)

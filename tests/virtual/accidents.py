@@ -24,12 +24,12 @@ from tempfile import TemporaryDirectory
 
 from grapevine.system.exit_codes import ExitCode
 from tests.virtual.cluster import InvariantViolated, logging_to
-from tests.virtual.hosts import ROUND_SECONDS, Blobs, Ended, hosts
+from tests.virtual.hosts import Blobs, Ended, hosts
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.schedule import Fault
 from tests.virtual.trainer import run_peers
 
-ROUNDS = 80
+ROUNDS, ROUND_SECONDS = 80, 0.25
 #: A file may be less accurate by this much than that of the run without the accident.
 TOLERANCE = 0.06
 
@@ -63,14 +63,15 @@ def draw(seed: int, algorithm: str | None = None) -> Accident:
     batch = 16 if options["algorithm"] == "shared-batch" else 16 * peers
     per_round = {"max_rounds": 1, "max_seconds": ROUND_SECONDS, "max_samples": batch}[limit]
     options |= {"max_rounds": None, limit: ROUNDS * per_round, "eval_steps": 8, "monitor": "loss"}
+    options["chunk_seconds"] = ROUND_SECONDS
     if rng.random() < 0.5:
         options |= {"early_stopping_patience": 3, "early_stopping_threshold": 0.03}
     if rng.random() < 0.4:  # the classes of a site with a fault can't be learned, so it shares them
         options |= {"partition": "own", "task_options": (f"sites={peers * (kind != 'fault')}",)}
-    sizes = {
+    sizes: dict[str, list[float]] = {
         "limit": [0, 0.1, 0.5, 0.95, 1.05, 3, 100],
         "fault": [30, 30, 1000, -40],
-        "pause": [rng.uniform(0.1, 3), rng.uniform(3, 8), rng.uniform(3, 8), 60],
+        "pause": [rng.uniform(0.1, 3), rng.uniform(3, 8), rng.uniform(8, 20), 60],
         "kill": [0],
     }
     round = rng.choice([rng.uniform(0, ROUNDS), rng.uniform(0, ROUNDS), rng.uniform(ROUNDS - 1, ROUNDS + 2)])

@@ -120,6 +120,8 @@ class Hosts(VirtualCluster):
     def __init__(self, root: Path, seed: int, options: Mapping[str, object]) -> None:
         usual = {"task": f"{__name__}:Blobs", "peers": 3, "chunks": 1, "chunk_seconds": ROUND_SECONDS, "batch_size": 16}
         self._options = usual | {"lr": 0.3, "max_rounds": 80, "round_timeout": 30.0, "seed": seed, **options}
+        self._has_checkpoints = self._options.get("checkpoint")
+        self._options |= {"checkpoint": root} if self._has_checkpoints else {}
         super().__init__(
             Schedule(seed, config(**self._options), (), 0.005, False), cast(VirtualLoop, asyncio.get_running_loop())
         )
@@ -127,9 +129,9 @@ class Hosts(VirtualCluster):
         self._root = root
 
     def start(self, i: int, **own: object) -> Daemon:
-        (folder := self._root / f"host{i}").mkdir(exist_ok=True)
+        (folder := self._root / f"host{i}").mkdir(parents=True, exist_ok=True)
         options = self._options | {"save": folder / "model.safetensors"} | own
-        if options.get("checkpoint"):
+        if self._has_checkpoints:
             options["checkpoint"] = folder / "saved"
         self.schedule = replace(self.schedule, config=config(**options))
         self.ended.pop(i, None)

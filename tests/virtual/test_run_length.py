@@ -159,13 +159,10 @@ async def test_unequal_sites_share_an_epoch_across_a_resume(algorithm: str, tmp_
 
 
 @in_virtual_time
-async def test_a_site_without_the_limit_is_named() -> None:
-    values = options("Constant", algorithm="dpsgd", partition="own", max_epochs=1, start_timeout=3.0, peers=2)
+async def test_a_site_without_the_limit_ends_with_the_epochs_of_the_others() -> None:
+    values = options("Constant", algorithm="dpsgd", partition="own", max_epochs=1)
     async with running({"max_epochs": None}, **values) as cluster:
-        first = cluster.current[0].running
-        assert first is not None
-        with pytest.raises(Fatal, match="--max-epochs needs the size of each site's data, but peer 1"):
-            await asyncio.wait_for(first, 30)
+        assert [peer.summary().epochs for peer in await ended(cluster)] == pytest.approx([1.0] * 3, abs=0.1)
 
 
 @in_virtual_time

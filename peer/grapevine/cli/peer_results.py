@@ -20,7 +20,7 @@ from grapevine.options.config import Config
 from grapevine.system.event_loop import Background, IsCancelled, first_of
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.stopping import detached
-from grapevine.tasks.launch.results import Results, loss_of, make_evaluator
+from grapevine.tasks.launch.results import Results, loss_of, make_evaluator, save_hangs, save_seconds
 from grapevine.tasks.peer import TaskPeer
 from grapevine.training.task import TaskError
 
@@ -39,7 +39,7 @@ async def conclude(
     facts: dict[str, object] = {}
     if peer.seconds() or outcome is not None:
         facts = _describe_model(peer, summary.as_dict(), reporter)
-        await asyncio.to_thread(_save_model, peer, results, facts)
+        await _save_model(peer, results, facts)
     has_model = outcome is not None or peer.has_own_limit
     if results.fatal is None and has_model:
         await _check_final_loss(peer, results, reporter)
@@ -79,12 +79,19 @@ async def conclude(
     return report
 
 
-def _save_model(peer: TaskPeer, results: Results, facts: Mapping[str, object]) -> None:
+async def _save_model(peer: TaskPeer, results: Results, facts: Mapping[str, object]) -> None:
+    def save(_: IsCancelled) -> None:
+        try:
+            peer.load_final_state()
+        except TaskError as error:
+            results.fatal = results.fatal or Fatal(ExitCode.TASK, f"peer {peer.peer}: {error}")
+        results.save_model(peer.final_model()[0], facts, partial(pack_model, results.config, peer.replica))
+
     try:
-        peer.load_final_state()
-    except TaskError as error:
-        results.fatal = results.fatal or Fatal(ExitCode.TASK, f"peer {peer.peer}: {error}")
-    results.save_model(peer.final_model()[0], facts, partial(pack_model, results.config, peer.replica))
+        async with asyncio.timeout(seconds := save_seconds(peer.parts.model_bytes)):
+            await Background().run(save)
+    except TimeoutError:
+        results.fatal, results.has_write_failed = results.fatal or save_hangs(seconds), True
 
 
 def _advise(peer: TaskPeer, reporter: Reporter) -> None:

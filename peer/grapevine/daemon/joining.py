@@ -421,7 +421,7 @@ class JoiningWithState(Joining):
         self._own_state = Checkpoint(0, 0)  # identifies the current state of this peer
         self._copied: tuple[Checkpoint, ...] = ()  # the same, if it is the checkpoint of another peer
         self._outdated: set[Checkpoint] = set()
-        self._damage = ""  # why a chosen checkpoint could not be read; the run must not start anew in its place
+        self._damage = ""  # why a chosen checkpoint could not be loaded; the run must not start anew in its place
         self._has_named_absent = False
         self._most_frames = 0  # of any copy that broke off
 
@@ -465,12 +465,12 @@ class JoiningWithState(Joining):
         if start.owner is None or start.owner == self._peer or (has_rounds and chosen in self._checkpoints.found):
             try:
                 snapshot = await self._read(start.round)
+                await self._snapshots.restore(snapshot)
             except BadSnapshot as error:
                 self._damage = f"the checkpoint of round {start.round} {error}"
                 self._checkpoints.discard(start.round, error)
                 self._control.announce(State.STARTING, checkpoints=self._checkpoints.found)
                 return False  # the peers choose again
-            await self._snapshots.restore(snapshot)
         elif own := await self._recent(lambda own: own.seconds * start.samples_clock / max(own.samples_clock, 1)):
             snapshot, source = own, f"{source} of round {own.round}"
             if has_rounds:  # it skips the rounds in between, like a straggler

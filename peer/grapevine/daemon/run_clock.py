@@ -1,7 +1,7 @@
 """The training time of the whole run, which `--max-seconds` limits.
 
 A peer's own clock misses the time in which it copied a state, was down, or its host was suspended. So each peer publishes its clock, and
-sets it forward to the latest one of the others. This needs no synchronized wall clocks.
+sets it forward to a time that two of the others have reached. This needs no synchronized wall clocks.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ class RunClock:
         return self.seconds() / limit if (limit := self._length.max_seconds) else None
 
     def of_others(self) -> float:
-        """Return the latest clock of the reachable peers, or 0 if none has published one."""
-        members, now, latest = self._coordination.members, asyncio.get_running_loop().time(), 0.0
+        """Return the second latest clock of the reachable peers, or the only one. Return 0 if none has published one."""
+        members, now, clocks = self._coordination.members, asyncio.get_running_loop().time(), []
         for slot in self._coordination.connected() - {members.slot}:
             member, published_at = members.held[slot]
             if not 0 < (seconds := member.digest.further.get(RUN_SECONDS, 0.0)) <= MAX_COUNT:
                 continue
             if member.state is State.TRAINING:
-                latest = max(latest, seconds + now - published_at)
+                clocks.append(seconds + now - published_at)
             elif member.is_complete and member.limits == members.own.limits:
-                latest = max(latest, seconds)
-        return latest
+                clocks.append(seconds)
+        return min(sorted(clocks)[-2:], default=0.0)
 
     def follow(self) -> bool:
         """Set this clock forward if it lags. Return whether it did."""

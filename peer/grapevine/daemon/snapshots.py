@@ -24,6 +24,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, Final, TypeVar, cast
 
+import torch
 from torch import Tensor
 
 from grapevine.assembly.parts import has_replicas, has_sites, plug_in_options
@@ -44,6 +45,7 @@ from grapevine.options.config import Config
 from grapevine.options.task_names import is_same_task
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
+from grapevine.system.torch_internals import tree_leaves
 from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
@@ -60,6 +62,7 @@ COMPACT_BYTES: Final = 1 << 20
 SHARED_SECONDS: Final = 30.0
 #: The interval at which a request checks whether the copy for another peer is sent.
 SENT_SECONDS: Final = 0.2
+_FLOATS: Final = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
 class Snapshots(ABC):
@@ -315,6 +318,8 @@ class Snapshots(ABC):
             async with copying_from(self._control, peer, on_progress) as donor:
                 await donor.stream_snapshot(reader.add, self.max_bytes, self._config.round_timeout)
             snapshot = await asyncio.to_thread(reader.finish)
+        if await asyncio.to_thread(count_nan, [snapshot.optimizer, snapshot.algorithm]):
+            raise BadSnapshot("has NaN in the state of its optimizer or algorithm")
         if "compact" not in snapshot.settings:
             return snapshot
         return replace(snapshot, optimizer=await asyncio.to_thread(expand, snapshot.optimizer, self.max_bytes))
@@ -463,6 +468,12 @@ class Snapshots(ABC):
                     setattr(algorithm, name, saved)
             if has_model:
                 algorithm.continue_with(snapshot.model)
+
+
+def count_nan(state: object) -> int:
+    """Return how many tensors in nested dicts and lists contain NaN."""
+    tensors = (each for each in tree_leaves(state) if isinstance(each, Tensor) and each.dtype in _FLOATS)
+    return sum(bool(each.amax().isnan()) for each in tensors if each.numel() and each.layout is torch.strided)
 
 
 def fits(saved: object, live: object) -> bool:

@@ -17,7 +17,7 @@ from torch import Tensor
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree, unpack_tree
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
-from grapevine.daemon.snapshots import VARIABLE_BYTES
+from grapevine.daemon.snapshots import VARIABLE_BYTES, count_nan
 from grapevine.system.logs import event
 from grapevine.training.model.replica import Replica, progress_of
 from grapevine.training.task import TaskError
@@ -29,6 +29,8 @@ log = logging.getLogger("grapevine.peer")
 PROGRESS, CURRENT, FINAL = b"state progress", b"current state", b"final state"
 #: The state is chosen among at most this many other peers.
 MAX_CANDIDATES: Final = 16
+#: It copies that of at most this many of them.
+MAX_COPIES: Final = 2
 #: A peer that has answered no request in this time is skipped when the state is chosen.
 PROGRESS_SECONDS: Final = 5.0
 #: The largest reply to PROGRESS.
@@ -60,14 +62,20 @@ class FinalState:
         return None
 
     async def choose(self, others: Collection[int]) -> None:
-        """Set `state` to the most trained one of this peer and some of these others."""
+        """Set `state` to the most trained one of this peer and some of these others. One with fewer NaN comes first."""
         state, progress = await self._own(), self._replica.model.progress
         if state or not progress[1]:  # without a pass, the own state is empty even if that of others is not
             ids = sorted(j for j in others if j in self._control.neighbors.addresses)[:MAX_CANDIDATES]
             replies = await asyncio.gather(*(self._ask(j, PROGRESS, PROGRESS_SECONDS) for j in ids))
             ahead = [(progress_of(reply), j) for j, reply in zip(ids, replies, strict=True) if reply]
-            if ahead and max(ahead)[0] > progress:
-                state = await self._ask(max(ahead)[1], CURRENT, self._timeout) or state
+            num_nan = await asyncio.to_thread(count_nan, state)
+            for its_progress, j in sorted(ahead, reverse=True)[:MAX_COPIES]:
+                if not (its_progress > progress or num_nan):
+                    break
+                if other := await self._ask(j, CURRENT, self._timeout):
+                    its_nan = await asyncio.to_thread(count_nan, other)
+                    if not state or (-its_nan, its_progress) > (-num_nan, progress):
+                        state, progress, num_nan = other, its_progress, its_nan
         self.state = state
 
     async def follow(self, neighbor: int, *, has_state: bool) -> bool:

@@ -39,6 +39,6 @@ async def _wait_for_sizes(config: Config, control: ControlLinks, timeout: float,
             raise Fatal(
                 ExitCode.ABSENT,
                 f"peer {control.peer}: --max-epochs needs the size of each site's data, but peer {missing} has not sent it "
-                f"within {loop.time() - began:.0f} s; start all peers with --max-epochs, or use --max-samples",
+                f"within {loop.time() - began:.0f} s; start all sites, or use --max-samples",
             )
         await control.state_changed.next(1.0)

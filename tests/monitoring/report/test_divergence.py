@@ -14,7 +14,7 @@ from rich.console import Console
 from grapevine.cli.peer_results import _check_final_loss
 from grapevine.cli.simulate import run_simulation
 from grapevine.members.outcome import Outcome
-from grapevine.monitoring.report.divergence import divergence
+from grapevine.monitoring.report.divergence import Lowest, divergence, has_collapsed
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.launch.results import Results
@@ -50,3 +50,28 @@ def test_a_peer_evaluates_the_final_model_after_a_large_batch_loss(weight: float
     with Results(config(save=tmp_path / "model"), Mock()) as results:
         asyncio.run(_check_final_loss(host, results, Mock()))
     assert (results.fatal is not None and results.fatal.code is ExitCode.NONFINITE) == fails
+
+
+@pytest.mark.parametrize(
+    ("first", "lowest", "test", "train", "accuracy", "expected"),
+    [
+        (2.3, 0.4, 2.0, 2.0, 0.3, True),
+        (2.3, 0.4, math.nan, math.nan, None, True),
+        (-1.0, -9.0, -2.0, -2.0, None, True),
+        pytest.param(2.3, 0.4, 5.0, 0.01, 0.3, False, id="overfitting"),
+        pytest.param(2.3, 0.4, 1.2, 1.2, 0.3, False, id="half of the gain is left"),
+        pytest.param(2.3, 0.4, 2.0, 2.0, 0.85, False, id="only the loss has changed"),
+        pytest.param(2.3, 2.2, 2.6, 2.6, None, False, id="no gain"),
+        pytest.param(math.nan, 0.4, 2.0, 2.0, None, False, id="unknown start"),
+    ],
+)
+def test_a_collapse(
+    first: float, lowest: float, test: float, train: float, accuracy: float | None, expected: bool
+) -> None:
+    best = Lowest(lowest, accuracy and 0.85, 10, 0)
+    assert has_collapsed(best, (test, accuracy), lambda: train, lambda: first) == expected
+
+
+def test_a_healthy_run_needs_no_further_evaluation() -> None:
+    never = Mock(side_effect=AssertionError)
+    assert not has_collapsed(Lowest(0.4, None, 10, 0), (0.43, None), never, never)

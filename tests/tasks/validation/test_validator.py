@@ -314,7 +314,8 @@ async def test_private_sites_warn_if_the_monitored_one_is_lost(caplog: pytest.Lo
     run.rig.transports[0].kill()  # type: ignore[attr-defined]
     run.peers[0].request_stop("the test killed it")
     await running
-    assert caplog.text.count("no early stopping until peer 0 returns") == 2
+    assert caplog.text.count("nor the patience for now: the model lacks the data of peer 0") == 1
+    assert not run.seen[2][-1].counts
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ class PauseWatch:
         self.pause: Pause | None = None
         self._coordination, self._now = coordination, asyncio.get_running_loop().time
         self._ticked: tuple[float, float] | None = None
-        self._connected: set[int] = set()
+        self._lost: set[int] = set()  # as of the last tick
 
     async def run(self) -> None:
         """Tick until the task is cancelled."""
@@ -40,13 +40,17 @@ class PauseWatch:
         """Return why this peer's model is not the result of the run, or None."""
         if self._ticked is not None:  # after a pause, other timers may run first
             self._tick()
-        return None if self.pause is None else self.pause.split(self._coordination.members, self._connected)
+        return (
+            None if self.pause is None else self.pause.split(self._coordination.members, self._coordination.connected())
+        )
 
     def _tick(self) -> None:
+        members, connected = self._coordination.members, self._coordination.connected()
+        others = members.held.keys() - {members.slot}
         before, self._ticked = self._ticked, (now := self._now(), wall := time.time())
         if before is not None and (seconds := max(now - before[0], wall - before[1])) >= MIN_PAUSE_SECONDS:
             earlier = self.pause or Pause(now, 0.0, set())
-            self.pause = Pause(now, earlier.seconds + seconds, earlier.unconfirmed | self._connected)
-        self._connected = self._coordination.connected()
-        if self.pause is not None and self.pause.is_over(self._coordination.members, self._connected, now):
+            self.pause = Pause(now, earlier.seconds + seconds, earlier.unconfirmed | (others - self._lost))
+        self._lost = others - connected
+        if self.pause is not None and self.pause.is_over(members, connected, now):
             self.pause = None

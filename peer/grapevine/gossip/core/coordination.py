@@ -200,7 +200,8 @@ class Coordination:
                 return None, min(wake_at if wake_at is not None and now < wake_at < until else until, check_at)
         last_awaited = self._last_awaited
         if reason is None:
-            give_up_at = max(self.opened_at, progress.own_at if is_computing else progress.any_at) + self.round_timeout
+            since = max(self.opened_at, progress.own_at) if is_computing else progress.waiting_since(self.opened_at)
+            give_up_at = since + self.round_timeout
             if now < give_up_at:
                 wake_at = self.closing.wake_at(self)
                 return None, min(give_up_at, check_at, math.inf if wake_at is None else wake_at)

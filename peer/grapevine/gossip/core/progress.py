@@ -15,6 +15,8 @@ from typing import Final
 
 #: The number of checks per timeout.
 CHECKS: Final = 4
+#: The reports of other peers extend a wait to at most this many timeouts, so that one endless batch can't hold up the run.
+MAX_EXTENSION: Final = 100
 
 
 class Progress:
@@ -42,6 +44,10 @@ class Progress:
         self._num_quiet = 0  # the checks since the current pass began
         self._num_usual = 0  # those of the last long pass that has ended
         self._is_computing = False
+
+    def waiting_since(self, began: float) -> float:
+        """Return the time from which the timeout counts for a wait that began at this time."""
+        return min(max(began, self.any_at), began + (MAX_EXTENSION - 1) * CHECKS * self._interval)
 
     def open(self, now: float) -> None:
         """Begin a round."""

@@ -70,7 +70,7 @@ class Waits:
         """Return when an exchange times out that this peer has needed since that time. A transfer that makes progress never does."""
         stalled_at = exchange.progress_at + self._longest
         if self._algorithm.waits_whole_round_for(exchange.peer):
-            since = max(since, self._progress.any_at)
+            since = self._progress.waiting_since(since)
         return max(since + self.deadline_seconds(exchange.peer), stalled_at)
 
     def for_pending(self) -> Actions[None]:

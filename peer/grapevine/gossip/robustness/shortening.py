@@ -4,7 +4,7 @@ No limit on the norm separates a fault from a rare class. But a rare class has a
 overshoots. To first order, a step promises to lower the loss by `gradient . step`. On a parabola, the step to the minimum promises twice
 the height of the loss. A step that promises more is shortened to that, but never below the usual size.
 
-A loss that can be negative has no known minimum. Its floor is estimated from the peer's recent losses.
+The height counts from 0. Once a loss was negative, it counts from below the lowest recent one, by the distance of that from the median.
 """
 
 from __future__ import annotations
@@ -34,10 +34,15 @@ class Shortening:
     def __init__(self) -> None:
         self._recent: deque[float] = deque(maxlen=WINDOW)
         self._latest: Sequence[float] = ()
+        self._floor, self._is_signed = 0.0, False
 
     def add(self, losses: Sequence[float]) -> None:
         """Record the mean loss of each batch in an update."""
         self._latest = losses if all(map(math.isfinite, losses)) else ()
+        self._is_signed |= min(self._latest, default=0.0) < 0
+        if self._is_signed and (earlier := self._recent or self._latest):
+            lowest = min(*earlier, *self._latest[:1], 0.0)
+            self._floor = lowest - max(median_low(earlier) - lowest, 0.0)
         self._recent.extend(self._latest)
 
     def of_gradient(
@@ -56,14 +61,14 @@ class Shortening:
         else:
             slope = (scale * norm) ** 2
         # Later steps correct much of the momentum. In bench/large_steps.py, the whole gain loses a rare class, and none admits a fault.
-        return _share(self._latest[-1] - self._floor(), descent.rate * math.sqrt(descent.gain) * slope)
+        return _share(self._latest[-1] - self._floor, descent.rate * math.sqrt(descent.gain) * slope)
 
     def of_steps(self, descent: Descent, norm: float) -> float:
         """Judge the change of the model by local steps. An adaptive optimizer limits its steps itself."""
         losses = self._latest
         if not (descent.rate and losses) or descent.is_adaptive:
             return math.inf
-        floor, count = self._floor(), len(losses)
+        floor, count = self._floor, len(losses)
         # Steps that overshoot raise the next losses, which must not justify them. One hard batch does not move the median.
         damage = max(median_low(losses) - losses[0], 0.0)
         height = max(sum(losses) - count * damage, count * min(losses)) - count * floor
@@ -72,9 +77,6 @@ class Shortening:
                 height, *(each - floor for each in [*self._recent][-count - 2 * round(descent.gain) : -count]), 0.0
             )
         return _share(height, norm**2 / (descent.rate * descent.gain * count))
-
-    def _floor(self) -> float:
-        return min(2 * min(self._recent) - median_low(self._recent), 0.0)
 
 
 def _share(height: float, promise: float) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Coroutine, Generator, Mapping
 from concurrent import futures
 from contextlib import suppress
@@ -19,7 +20,7 @@ from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.launch.launcher import STOP_SECONDS, Child, Launcher
 from grapevine.tasks.launch.replica_service import ReplicaService
-from grapevine.tasks.launch.results import code_of_task
+from grapevine.tasks.launch.results import code_of_task, save_hangs, save_seconds
 from grapevine.training.evaluate import Cancelled
 from grapevine.training.loading import device_of_task
 from grapevine.training.model.replica import Replica
@@ -100,7 +101,14 @@ class RemoteReplica:
         def pieces() -> Generator[memoryview]:
             children = [each for each in self._launcher.children if peers is None or each.peer in peers]
             children = [each for each in children if each.peer not in self._lost]
-            found = self._wait(lambda: self._ask(children, {"method": "pack", "facts": facts}, vector, STOP_SECONDS))
+            until = time.monotonic() + (seconds := save_seconds(vector.nbytes))
+            request = {"method": "pack", "facts": facts}
+            try:
+                found = self._wait(
+                    lambda: self._ask(children, request, vector, STOP_SECONDS), lambda: time.monotonic() > until
+                )
+            except Cancelled:
+                raise save_hangs(seconds) from None
             if found is None:
                 if self._backup is None:
                     raise NotSaved(f"the model is not saved, because {ALL_ENDED}")

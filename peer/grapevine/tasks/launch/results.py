@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -32,9 +32,13 @@ from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
+from grapevine.system.stopping import SLOW_DISK_BYTES
 from grapevine.system.user_errors import describe_error
 from grapevine.training.evaluate import Cancelled, Evaluates, Evaluator
 from grapevine.training.model.replica import Replica
+
+#: How long the final save may take, besides the time for the disk. The task's `saved_state` shows no progress, and may be slow.
+SAVE_SECONDS: Final = 1800.0
 
 
 class Results:
@@ -221,6 +225,17 @@ class Results:
             self._reporter.best_model(self.best, is_wanted=self._model_file is not None)
         if self.fatal is not None:
             raise self.fatal
+
+
+def save_seconds(num_bytes: int) -> float:
+    """Return after how long the saving of a model counts as hung."""
+    return SAVE_SECONDS + num_bytes / SLOW_DISK_BYTES
+
+
+def save_hangs(seconds: float) -> Fatal:
+    return Fatal(
+        ExitCode.TASK, f"the model was not saved within {seconds:.0f} s; check saved_state() of the task, and the disk"
+    )
 
 
 def write_model(file: ModelFile, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> PackedModel:

@@ -15,7 +15,6 @@ from grapevine.assembly.parts import has_replicas, has_sites, parameter_server_o
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.run_limits import RunLimits
 from grapevine.daemon.watches.partition_watch import PartitionWatch
-from grapevine.gossip.core.catching_up import MIN_PACE
 from grapevine.gossip.ending import is_hung
 from grapevine.gossip.partitions import names_of
 from grapevine.members.absence import FORGETTING_STEPS, Absence
@@ -24,6 +23,9 @@ from grapevine.options.config import Config
 
 #: A run without a length would never end. So after this many seconds of objections, any model may end it.
 OVERDUE_SECONDS: Final = 600.0
+#: A site counts again when it has been back for as long as it was missing. For the final model, this fraction is enough, because the
+#: results name such a site.
+FINAL_RETURN: Final = 0.25
 
 
 class Quorum:
@@ -65,21 +67,22 @@ class Quorum:
             since, at = self._missing.pop(site)
             self._gaps[site] = round, Absence(site, self._now() - at, (round - since) * self._config.local_steps)
 
-    def recent_gaps(self) -> list[Absence]:
-        """Return the sites that are back after an absence, but not yet for long enough that the model has learned their data again."""
+    def recent_gaps(self, fraction: float = 1.0) -> list[Absence]:
+        """Return the sites that are back after an absence, but for less than this fraction of it."""
         gaps = (
             gap._replace(steps_since=max(self._control.round - round, 0) * self._config.local_steps)
             for site, (round, gap) in sorted(self._gaps.items())
             if site not in self._missing
         )
-        return [each for each in gaps if each.steps >= FORGETTING_STEPS and each.steps_since < MIN_PACE * each.steps]
+        return [each for each in gaps if each.steps >= FORGETTING_STEPS and each.steps_since < fraction * each.steps]
 
-    def objection(self, summands: Collection[int] | None, *, needs_judge: bool = True) -> str:
+    def objection(self, summands: Collection[int] | None, *, needs_judge: bool = True, is_final: bool = False) -> str:
         """Return why the model that this peer evaluates now is not the run's, or "".
 
         Args:
             summands: The peers whose replicas it averages. None if all peers train one model.
             needs_judge: Whether the result is compared with earlier ones.
+            is_final: Whether it is the final model.
         """
         self.see()
         peers = self._contributors() if summands is None else set(summands)
@@ -92,6 +95,8 @@ class Quorum:
         else:
             objection = self._objection_of_majority(peers)
         self._objected_at = min(self._objected_at, self._now()) if objection else math.inf
+        if not objection and (gaps := self.recent_gaps(FINAL_RETURN if is_final else 1.0)):
+            return f"the model still has to learn the data of {names_of([each.site for each in gaps])} again"
         return objection
 
     @property
@@ -102,8 +107,6 @@ class Quorum:
     def _objection_of_sites(self, peers: set[int], *, needs_judge: bool) -> str:
         if missing := self._sites() - peers:
             return f"the model lacks the data of {names_of(missing)}"
-        if gaps := self.recent_gaps():
-            return f"the model still has to learn the data of {names_of([each.site for each in gaps])} again"
         if needs_judge and (judge := self.judge()) != self._control.peer:
             return f"the earlier ones used the test set of peer {judge}"
         return ""

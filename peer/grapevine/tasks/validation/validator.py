@@ -192,7 +192,7 @@ class Validator:
         is_judge = model is not None and neighbor is None and self._quorum.judge() == self._control.peer
         if is_judge and (self._config.monitor or self.good_model.lowest):
             assert model is not None
-            counts = not self._quorum.objection(self._end.summands)
+            counts = not self._quorum.objection(self._end.summands, is_final=True)
             judge = partial(self._judge_final, model[: self._replica.model.layout.dim], counts=counts)
             with suppress(TimeoutError, TaskError, Fatal):  # the validation after the run reports errors
                 async with asyncio.timeout(self._config.round_timeout):

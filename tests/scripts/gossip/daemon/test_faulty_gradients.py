@@ -12,10 +12,11 @@ from torch import Tensor
 
 from grapevine.allreduce.pending import PRESENT
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
+from grapevine.gossip.core.descent import Descent
 from grapevine.gossip.mixing.neighbor_gradients import NeighborGradients
 from grapevine.gossip.robustness.gradient_screen import GradientScreen, Sizes, measure
 from grapevine.gossip.robustness.quarantine import RECOVERY, STREAK, WINDOW
-from grapevine.scripts.channel.gossip import BaseSettings
+from grapevine.scripts.channel.gossip import BaseSettings, Evidence
 from grapevine.scripts.gossip.daemon.gradient_trainer import CommonOptimizer
 from grapevine.wire.compression import FP32
 from tests.scripts.gossip.daemon.test_gradient_ring import SLOTS, Site, common, gradients, run_round
@@ -217,3 +218,27 @@ def test_a_straggler_uses_no_gradient_that_it_could_not_compare() -> None:
     slow.screen(0, 1, 3)
     slow.mix_([own := torch.ones(1)], [PRESENT], 1.0)
     assert own.item() == 1
+
+
+@pytest.mark.parametrize(("loss", "factor"), [(1e4, 30), (30**2 * 6**2 * 0.1 / 8, 7.5), (0.1, 1)])
+def test_a_large_gradient_is_shortened_to_what_its_loss_justifies(loss: float, factor: float) -> None:
+    step(sites := [*map(Site, range(3))])
+    mean = step(sites, scaled(30), [{"evidence": Evidence((loss,), Descent(0.1))}, {}, {}]).mean.values
+    torch.testing.assert_close(mean, scaled(factor).mean(0))
+    assert sites[0].ring.screened.num_shortened == (factor < 30)
+
+
+def test_a_peer_shortens_its_gradient_before_its_neighbours_get_it() -> None:
+    peers = [NeighborGradients([1], FP32, reuses=False) for _ in range(3)]
+    for round, gradient in enumerate((1.0, 30.0)):
+        values = torch.tensor([[gradient], [1.0], [1.0]])
+        for each, own in zip(peers, values, strict=True):
+            each.shorten_([own], [PRESENT], 1.0, (6.0,), Descent(0.1))
+            each.add([own], [PRESENT], 1.0)
+        payloads = [each.exchange(round, [0]).send[0] for each in peers]
+        for i, each in enumerate(peers):
+            assert all(each.receive(round, j, 1 / 3, payloads[j].clone()) for j in {0, 1, 2} - {i})
+            each.screen(round, i, 3)
+            each.mix_([values[i]], [PRESENT], 1.0)
+    assert values.view(-1).tolist() == pytest.approx([(4 + 2) / 3] * 3)
+    assert [each.screened.num_shortened for each in peers] == [1, 0, 0]

@@ -1,0 +1,313 @@
+"""One host's accident does not spoil the files of a run. `python -m tests.virtual --accidents` draws further ones."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+from grapevine.checkpoints.checkpoints import files_of
+from grapevine.checkpoints.snapshot import read_facts
+from grapevine.gossip.ending import absence_of
+from grapevine.members.records import NEVER, Member, State
+from grapevine.monitoring.report.best_model import BestFile
+from grapevine.system.exit_codes import ExitCode
+from grapevine.tasks.validation import best_model, quorum
+from tests.nightly import nightly_except
+from tests.virtual import accidents
+from tests.virtual.hosts import Blobs, Ended, Hosts, hosts
+from tests.virtual.schedule import Fault
+from tests.virtual.trainer import in_virtual_time
+
+pytestmark = pytest.mark.slow
+
+SITES: dict[str, Any] = {"partition": "own", "task_options": ("sites=3",)}
+MONITORED: dict[str, Any] = {"monitor": "loss", "eval_steps": 8}
+
+
+class Scheduled(Blobs):
+    def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float, num_training_steps: int = 0) -> Any:
+        optimizer = torch.optim.SGD(params.values(), lr, momentum=0.5)
+        return optimizer, torch.optim.lr_scheduler.OneCycleLR(optimizer, lr, total_steps=num_training_steps)
+
+
+class Steady(Blobs):
+    def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
+        return 1.0
+
+
+class Overfits(Blobs):
+    """Each later model is worse."""
+
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
+        return {"size": sum(float(each.norm()) for each in model.parameters())}
+
+
+class Collapses(Blobs):
+    def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
+        return -1.0 if planned and samples > 0.6 * planned else 1.0
+
+
+OVERFITS: dict[str, Any] = {"task": f"{__name__}:Overfits", "monitor": "size", "monitor_mode": "min", "eval_steps": 8}
+
+
+def same_model(*ended: Ended, kind: str = "") -> float:
+    """Check that these hosts have succeeded with the same file, and return its accuracy."""
+    for each in ended:
+        assert (each.code, each.report["model"]) == (0, "final")
+        torch.testing.assert_close(each.tensors(kind), ended[0].tensors(kind), rtol=0, atol=0)
+    return ended[0].accuracy(kind)
+
+
+def kill(cluster: Hosts, *ids: int) -> None:
+    for i in ids:
+        cluster.kill(cluster.current.pop(i))
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_a_random_accident(seed: int) -> None:
+    accidents.check(accidents.draw(seed))
+
+
+# the length
+
+
+@pytest.mark.parametrize("own", [{"max_rounds": 900}, {"max_rounds": None, "max_seconds": 800.0}], ids=str)
+@in_virtual_time
+async def test_a_higher_limit_changes_no_bit(
+    own: dict[str, object], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    ended = []
+    for options in ({}, {0: own}):
+        async with hosts(
+            tmp_path / str(len(ended)), options, task=f"{__name__}:Scheduled", closing="barrier", max_rounds=20
+        ) as cluster:
+            ended += await cluster.results()
+    same_model(*ended)
+    assert ended[3].report["stop_reason"] == "20 rounds are done, the limit of the run"
+    assert "but the run has --max-rounds 20; it ends with the run" in caplog.text
+
+
+@in_virtual_time
+async def test_a_longer_time_limit_does_not_stall_the_schedule(tmp_path: Path) -> None:
+    async with hosts(tmp_path, {2: {"max_seconds": 400.0}}, max_rounds=None, max_seconds=4.0) as cluster:
+        await cluster.until_round(1)
+        assert json.loads(cluster.current[2].peer.invitation().options)["max_seconds"] == 4.0
+        assert same_model(*await cluster.results(seconds=10)) > 0.88
+
+
+@in_virtual_time
+async def test_a_site_with_a_lower_limit_is_named_in_all_results(tmp_path: Path) -> None:
+    async with hosts(tmp_path, {2: {"max_rounds": 4}}, max_rounds=40, **SITES) as cluster:
+        *others, left = await cluster.results()
+    same_model(*others)
+    assert (left.code, left.metadata["model"]) == (0, "replica")
+    for each in others:
+        assert each.report["missing_sites"] == [{"peer": 2, "cause": "ended", "steps": 36}]
+        assert each.metadata["missing_sites"] == "2"
+        assert "the data of peer 2 were missing at the END of the training" in each.output
+
+
+@pytest.mark.parametrize("algorithm", ["dpsgd", "shared-batch"])
+@in_virtual_time
+async def test_the_limit_can_be_raised_host_by_host_during_the_training(algorithm: str, tmp_path: Path) -> None:
+    async with hosts(tmp_path, task=f"{__name__}:Scheduled", algorithm=algorithm, max_rounds=60) as cluster:
+        for i in range(3):
+            await cluster.until_round(cluster.current[i].peer.control.round + 3, i)
+            await cluster.end(cluster.current[i])
+            cluster.start(i, max_rounds=100)
+            await cluster.until_round(1, i)
+        ended = await cluster.results()
+        assert same_model(*ended) > 0.88
+        assert ended[0].metadata["rounds"] == "100"
+        rules: Any = [each.peer.parts.algorithm.state.optimizer for each in cluster.current.values()]
+        assert {each.rule._num_steps for each in rules if each.schedule.num_own_steps} == {100}
+
+
+@in_virtual_time
+async def test_an_outvoted_peer_notes_the_limit_that_the_run_has_reached(tmp_path: Path) -> None:
+    async with hosts(tmp_path, {0: {"max_rounds": 20}}, max_rounds=10, checkpoint=True) as cluster:
+        await cluster.results()
+        assert json.loads((tmp_path / "host0/saved/peer-0/end.json").read_text())["max_rounds"] == 10
+        for i in range(3):
+            cluster.start(i, max_rounds=20)
+            await asyncio.sleep(2)
+        assert {(each.metadata["rounds"], each.report["rounds"]) for each in await cluster.results()} == {("20", 10)}
+
+
+@in_virtual_time
+async def test_the_last_survivor_saves_a_final_model_even_with_a_lower_limit(tmp_path: Path) -> None:
+    async with hosts(tmp_path, {2: {"max_rounds": 30}}) as cluster:
+        await cluster.until_round(5)
+        kill(cluster, 0, 1)
+        same_model(*await cluster.results())
+
+
+@in_virtual_time
+async def test_one_wrong_clock_does_not_end_the_others(tmp_path: Path) -> None:
+    async with hosts(tmp_path, max_rounds=None, max_seconds=4.0) as cluster:
+        await cluster.until_round(2)
+        cluster.current[2].peer.snapshots.clock.missed = 1000.0
+        assert same_model(*await cluster.results()) > 0.85
+        assert cluster.ended[0].report["seconds"] > 3.9
+
+
+# validations
+
+
+@in_virtual_time
+async def test_a_lone_site_sets_neither_the_best_model_nor_the_patience(tmp_path: Path) -> None:
+    async with hosts(
+        tmp_path, task=f"{__name__}:Steady", max_rounds=130, early_stopping_patience=4, **MONITORED, **SITES
+    ) as cluster:
+        await cluster.until_round(20)
+        await asyncio.gather(*(cluster.inject(Fault(0, "pause", i, 8.0)) for i in (1, 2)))
+        ended = await cluster.results()
+    assert same_model(*ended, kind=".best") > 0.85
+    validations = ended[0].report["validations"]
+    assert min(each["loss"] for each in validations if not each["counts"]) < ended[0].report["best"]["value"]
+    assert ended[0].metadata["rounds"] == "130"
+    assert "(not the model of the whole run)" in ended[0].output
+
+
+@in_virtual_time
+async def test_the_next_site_judges_in_place_of_a_quarantined_one(tmp_path: Path) -> None:
+    async with hosts(tmp_path, partition="own", early_stopping_patience=3, **MONITORED) as cluster:
+        await cluster.until_round(17)
+        Blobs.loss_scales[0] = 1000.0
+        _, *healthy = await cluster.results()
+    assert same_model(*healthy, kind=".best") > 0.88
+    assert (healthy[0].report["best"]["peer"], healthy[0].metadata["rounds"]) == (1, "80")
+
+
+@in_virtual_time
+async def test_a_cut_off_peer_does_not_stop_early_alone(tmp_path: Path) -> None:
+    async with hosts(tmp_path, max_rounds=100, early_stopping_patience=4, **OVERFITS) as cluster:
+        await cluster.until_round(10)
+        for j in (1, 2):
+            cluster.wiring.cut(0, j)
+        alone, *others = await cluster.results()
+    same_model(*others, kind=".best")
+    assert (alone.code, alone.report["round"]) == (ExitCode.INCOMPLETE, 100)
+    assert others[0].report["round"] < 100
+
+
+@in_virtual_time
+async def test_a_run_without_a_length_ends_although_a_site_has_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(quorum, "OVERDUE_SECONDS", 3.0)
+    options = OVERFITS | SITES | {"max_rounds": None, "early_stopping_patience": 2}
+    async with hosts(tmp_path, {2: {"max_rounds": 12}}, **options) as cluster:
+        *ended, _ = await cluster.results(seconds=20)
+    same_model(*ended)
+    assert int(ended[0].metadata["rounds"]) > 40
+    assert ended[0].report["best"]["round"] == 8
+
+
+@pytest.mark.parametrize("victims", [(0,), (0, 1)])
+@in_virtual_time
+async def test_the_best_model_outlives_its_host_or_is_replaced(victims: tuple[int, ...], tmp_path: Path) -> None:
+    async with hosts(tmp_path, peers=5, max_rounds=30, **OVERFITS) as cluster:
+        await cluster.until_round(12)
+        assert [i for i in range(5) if (tmp_path / f"host{i}/model.best.safetensors").exists()] == [0, 1]
+        kill(cluster, *victims)
+        ended = await cluster.results()
+    same_model(*ended, kind=".best")
+    best, is_lost = ended[-1].report["best"], len(victims) == 2
+    assert (best["round"] > 8, bool(best["lost"]), "the next best takes its place" in ended[-1].output) == (
+        is_lost,
+    ) * 3
+
+
+@in_virtual_time
+async def test_a_slow_copy_finishes_although_better_models_replace_its_file(tmp_path: Path) -> None:
+    answer = best_model.BestModel.answer
+
+    async def slowly(*arguments: Any) -> object:
+        await asyncio.sleep(0.5)
+        return await answer(*arguments)
+
+    with mock.patch.object(best_model, "PIECE_BYTES", 400), mock.patch.object(best_model.BestModel, "answer", slowly):
+        async with hosts(tmp_path, monitor="loss", eval_steps=8, max_rounds=45) as cluster:
+            await cluster.until_round(44)
+            first, second = (BestFile(cluster.current[i].peer.config, i, "Blobs").written() for i in (0, 1))
+            assert first
+            assert second
+            assert first.round > second.round
+            assert cluster.current[0].peer.seconds() < 4.6, "the training does not wait"
+            same_model(*await cluster.results(), kind=".best")
+
+
+# a collapse
+
+
+@pytest.mark.parametrize("options", [{}, SITES], ids=["shared", "sites"])
+@in_virtual_time
+async def test_a_collapse_fails_all_hosts_and_keeps_a_good_checkpoint(options: dict[str, Any], tmp_path: Path) -> None:
+    values = options | {"task": f"{__name__}:Collapses", "checkpoint": True, "checkpoint_every": 0.2, "eval_steps": 4}
+    async with hosts(tmp_path, max_rounds=50, **values) as cluster:
+        await cluster.until_round(48)
+        kill(cluster, 0, 1, 2)  # a resume must remember the lowest loss
+        for each in cluster.daemons:
+            each.peer._checkpoints.close()
+        for i in range(3):
+            cluster.start(i)
+        ended = await cluster.results()
+    for i, each in enumerate(ended):
+        assert each.code == ExitCode.NONFINITE
+        assert "has lost most of what the run had learned" in each.report["error"]
+        (kept,) = files_of(each.folder / "saved/good", i)
+        assert 24 <= read_facts(kept).round <= 36
+
+
+# a pause
+
+
+@pytest.mark.parametrize(
+    "algorithm", nightly_except(["dpsgd", "shared-batch", "ring-all-reduce"], "dpsgd", "shared-batch")
+)
+@in_virtual_time
+async def test_a_peer_that_wakes_alone_saves_a_replica_and_fails(algorithm: str, tmp_path: Path) -> None:
+    async with hosts(tmp_path, algorithm=algorithm, max_rounds=None, max_seconds=3.0) as cluster:
+        await cluster.until_round(3)
+        await cluster.inject(Fault(0, "pause", 1, 40.0))
+        host, laptop, _ = await cluster.results()
+    same_model(host)
+    assert (laptop.code, laptop.metadata["model"]) == (ExitCode.INCOMPLETE, "replica")
+    assert f"look for the final model on peer 0, at {cluster.network.address(0)}" in laptop.output
+
+
+@in_virtual_time
+async def test_a_peer_that_has_rejoined_after_a_pause_can_be_the_last_survivor(tmp_path: Path) -> None:
+    async with hosts(tmp_path, peers=2, max_rounds=120) as cluster:
+        await cluster.until_round(3)
+        await cluster.inject(Fault(0, "pause", 1, 4.0))
+        await asyncio.sleep(5)
+        kill(cluster, 0)
+        same_model(*await cluster.results())
+
+
+@in_virtual_time
+async def test_a_site_that_returns_shortly_before_the_end_is_named(tmp_path: Path) -> None:
+    async with hosts(tmp_path, max_rounds=100, **SITES) as cluster:
+        await cluster.until_round(3)
+        await cluster.inject(Fault(0, "pause", 2, 8.0))
+        ended = await cluster.results()
+    same_model(*ended)
+    for each in ended:
+        assert [(site["peer"], site["cause"]) for site in each.report["missing_sites"]] == [(2, "returned")]
+        assert "the data of peer 2 were missing for" in each.output
+
+
+def test_a_site_that_has_not_caught_up_is_missing() -> None:
+    site = Member(2, state=State.FINISHED, is_complete=True)
+    causes = [absence_of(each, is_reached=True, is_early=False) for each in (site, site._replace(gives_from=NEVER))]
+    assert causes == ["", "skipping"]
