@@ -63,7 +63,7 @@ def draw(seed: int, algorithm: str | None = None) -> Accident:
     batch = 16 if options["algorithm"] == "shared-batch" else 16 * peers
     per_round = {"max_rounds": 1, "max_seconds": ROUND_SECONDS, "max_samples": batch}[limit]
     options |= {"max_rounds": None, limit: ROUNDS * per_round, "eval_steps": 8, "monitor": "loss"}
-    options["chunk_seconds"] = ROUND_SECONDS
+    options["chunk_seconds"] = ROUND_SECONDS * 16 * peers / batch
     if rng.random() < 0.5:
         options |= {"early_stopping_patience": 3, "early_stopping_threshold": 0.03}
     if rng.random() < 0.4:  # the classes of a site with a fault can't be learned, so it shares them

@@ -171,8 +171,9 @@ async def test_a_lone_site_sets_neither_the_best_model_nor_the_patience(tmp_path
         await asyncio.gather(*(cluster.inject(Fault(0, "pause", i, 8.0)) for i in (1, 2)))
         ended = await cluster.results()
     assert same_model(*ended, kind=".best") > 0.85
-    validations = ended[0].report["validations"]
-    assert min(each["loss"] for each in validations if not each["counts"]) < ended[0].report["best"]["value"]
+    lone = [each["round"] for each in ended[0].report["validations"] if not each["counts"]]
+    assert len(lone) > 4, "more than the patience"
+    assert ended[0].report["best"]["round"] not in lone
     assert ended[0].metadata["rounds"] == "130"
     assert "(not the model of the whole run)" in ended[0].output
 
@@ -184,6 +185,19 @@ async def test_the_next_site_judges_in_place_of_a_quarantined_one(tmp_path: Path
         Blobs.loss_scales[0] = 1000.0
         _, *healthy = await cluster.results()
     assert same_model(*healthy, kind=".best") > 0.88
+    assert (healthy[0].report["best"]["peer"], healthy[0].metadata["rounds"]) == (1, "80")
+
+
+@pytest.mark.parametrize("partition", ["iid", "own"])
+@in_virtual_time
+async def test_a_fault_that_only_spoils_the_evaluations_does_not_stop_the_run(partition: str, tmp_path: Path) -> None:
+    async with hosts(
+        tmp_path, partition=partition, early_stopping_patience=3, quarantine=False, lr=0.03, **MONITORED
+    ) as cluster:
+        await cluster.until_round(17)
+        Blobs.loss_scales[0] = 10.0
+        _, *healthy = await cluster.results()
+    same_model(*healthy, kind=".best")
     assert (healthy[0].report["best"]["peer"], healthy[0].metadata["rounds"]) == (1, "80")
 
 
@@ -255,9 +269,7 @@ async def test_a_collapse_fails_all_hosts_and_keeps_a_good_checkpoint(options: d
     values = options | {"task": f"{__name__}:Collapses", "checkpoint": True, "checkpoint_every": 0.2, "eval_steps": 4}
     async with hosts(tmp_path, max_rounds=50, **values) as cluster:
         await cluster.until_round(48)
-        kill(cluster, 0, 1, 2)  # a resume must remember the lowest loss
-        for each in cluster.daemons:
-            each.peer._checkpoints.close()
+        await asyncio.gather(*map(cluster.end, cluster.daemons))  # a resume must remember the lowest loss
         for i in range(3):
             cluster.start(i)
         ended = await cluster.results()

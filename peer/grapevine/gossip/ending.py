@@ -112,7 +112,7 @@ class TaskEnding(Ending):
         able = (each for each in peers if each.state is State.TRAINING)
         able = (each for each in able if each.slot == own or not is_hung(each))  # distant peers may not see a hang
         able = (each for each in able if "evaluation_hung" not in each.digest.problems)
-        first = min(able, key=lambda each: (each.slot != self._server, each.is_quarantined, each.slot), default=None)
+        first = min(able, key=lambda m: (m.slot != self._server, m.is_quarantined or m.is_unfit, m.slot), default=None)
         return None if first is None else first.slot
 
     def leader(self, peers: Iterable[Member], now: float, judge: int | None = None) -> int | None:

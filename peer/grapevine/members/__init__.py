@@ -24,7 +24,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `checkpoints`, `start_clock` | the newest one starts the run | same run and model. If it does not load, the next one is used |
 | `site_samples` | its share of an epoch | only its own summand, fixed at the start |
 | `update_sizes` | the usual size of an update | the median |
-| `anomaly` | its replica is left out, and it judges nothing | only about itself |
+| `anomaly`, `is_unfit` | it judges nothing; in quarantine, its replica is left out | only about itself |
 | `validation` | the good checkpoint, and the next validation | only for the run's model (tasks/validation/quorum.py) |
 | `best`, `kept` | the best model and the patience | the same. The file is on two hosts, and must match its description |
 | `is_validating` | they do not validate | until its evaluation counts as hung |

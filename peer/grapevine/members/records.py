@@ -68,6 +68,7 @@ _urgent_fields = attrgetter(
         "validation",
         "kept",
         "is_validating",
+        "is_unfit",
         "loop.rounds",
         "loop.measured",
         "loop.stride",
@@ -175,6 +176,7 @@ class Member(NamedTuple):
     best: Best | None = None
     kept: Best | None = None
     is_validating: bool = False
+    is_unfit: bool = False
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 

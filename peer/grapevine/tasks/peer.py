@@ -119,7 +119,7 @@ class TaskPeer(Peer):
         self._steps = (
             TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
         )
-        self._quorum = quorum = Quorum(config, control, self.partitions, self.limits)
+        self._quorum = quorum = Quorum(config, control, self.partitions, self.limits, runner.totals)
         self.end = TaskEnd(
             *(config, parts, control, runner, self.partitions, self.limits, quorum),
             stop=self._end_with_run,

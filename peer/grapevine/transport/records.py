@@ -33,6 +33,7 @@ _COMMON = (
     "watch",
     "gives_from",
     "is_validating",
+    "is_unfit",
     "progress",
 )
 _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)

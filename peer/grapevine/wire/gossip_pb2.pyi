@@ -1281,6 +1281,7 @@ class Member(_message.Message):
     BEST_FIELD_NUMBER: _builtins.int
     IS_VALIDATING_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
+    IS_UNFIT_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1319,6 +1320,8 @@ class Member(_message.Message):
     """The size of the member's private training set, if any member has --max-epochs."""
     is_validating: _builtins.bool
     """With shared batches: whether the member is making a validation, which lets it look idle."""
+    is_unfit: _builtins.bool
+    """Whether the batch loss of the member is so unusual that another one should validate."""
     @_builtins.property
     def broken_links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Neighbours to which the member should have a link but has none."""
@@ -1425,10 +1428,11 @@ class Member(_message.Message):
         best: Global___Best | None = ...,
         is_validating: _builtins.bool = ...,
         kept: Global___Best | None = ...,
+        is_unfit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -98,9 +98,12 @@ class BestModel:
     def read_records(self) -> None:
         """Take over what the other peers have found, and note which of their files are within reach."""
         held, choose = self._control.coordination.members.held, self.monitor.choose
-        self.best = choose(self.best, *(each.member.best for each in held.values()))
+        connected, known = self._control.coordination.connected(), self.best
+        # A peer that is cut off postpones its patience. That must not delay the others, if its record still reaches them.
+        found = (best for j, (m, _) in held.items() if (best := m.best) and (j in connected or not best.is_same(known)))
+        self.best = choose(known, *found)
         if not self.is_final:
-            self._available = choose(self.kept, *(held[j].member.kept for j in self._control.coordination.connected()))
+            self._available = choose(self.kept, *(held[j].member.kept for j in connected))
 
     def postpone(self, last: Validation | None, seen: Validation) -> None:
         """Exclude the training since the last validation from the patience."""

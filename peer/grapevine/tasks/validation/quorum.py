@@ -1,7 +1,10 @@
 """Decides whether an evaluated model is the run's. Only such a model can become the best one, use up the patience, or reach the target.
 
 With private data, it needs all sites, because one site's test set would favour a model that has forgotten the others. With shared data, a
-majority is enough. Quarantined and evicted peers are neither needed nor allowed to judge.
+majority is enough. Quarantined and evicted peers are not needed.
+
+The evaluating peer must be healthy too. A fault that is too small for a quarantine can still spoil its evaluations, but it shows in its
+batch loss. Such a peer declares itself unfit, and the next one takes over.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection
+from statistics import median_low
 from typing import Final
 
 from grapevine.assembly.parts import has_replicas, has_sites, parameter_server_of
@@ -19,6 +23,7 @@ from grapevine.gossip.ending import is_hung
 from grapevine.gossip.partitions import names_of
 from grapevine.members.absence import FORGETTING_STEPS, Absence
 from grapevine.members.records import Member, State
+from grapevine.monitoring.report.totals import Totals
 from grapevine.options.config import Config
 
 #: A run without a length would never end. So after this many seconds of objections, any model may end it.
@@ -26,6 +31,12 @@ OVERDUE_SECONDS: Final = 600.0
 #: A site counts again when it has been back for as long as it was missing. For the final model, this fraction is enough, because the
 #: results name such a site.
 FINAL_RETURN: Final = 0.25
+#: A lost site was already silent for at most this long.
+SILENT_SECONDS: Final = 10.0
+#: A batch loss is unusual above this multiple of the others' median, if that median was never as high.
+UNUSUAL_LOSS: Final = 3.0
+#: A site is unfit after this many validations in a row with such a loss, because another judge begins a new series.
+UNFIT_STREAK: Final = 2
 
 
 class Quorum:
@@ -35,11 +46,14 @@ class Quorum:
         last_judge: The site whose test set has judged the run so far. The validator sets it.
     """
 
-    def __init__(self, config: Config, control: ControlLinks, partitions: PartitionWatch, limits: RunLimits) -> None:
+    def __init__(
+        self, config: Config, control: ControlLinks, partitions: PartitionWatch, limits: RunLimits, totals: Totals
+    ) -> None:
         self.last_judge: int | None = None
         self._config, self._control, self._partitions, self._limits = config, control, partitions, limits
         self._members, self._now = control.coordination.members, asyncio.get_running_loop().time
-        self._objected_at = math.inf
+        self._totals, self._objected_at = totals, math.inf
+        self._highest_median, self._lowest_own, self._num_unusual = 0.0, math.inf, 0  # of the batch losses
         self._missing: dict[int, tuple[int, float]] = {}  # since which round and time
         self._gaps: dict[int, tuple[int, Absence]] = {}  # the round of each site's last return, and its absence
 
@@ -49,8 +63,32 @@ class Quorum:
             return None
         if (server := parameter_server_of(self._config)) is not None:
             return server
-        sites = [j for j in self._sites() if j in self._members.held]
+        sites = [j for j in self._sites() if (site := self._members.get(j)) is not None and not site.is_unfit]
         return self.last_judge if self.last_judge in sites else min(sites, default=self._control.peer)
+
+    def check_loss(self) -> None:
+        """Compare this peer's batch loss with those of the others, and publish whether it is unfit. Call this once per validation."""
+        held, loss, own = self._members.held, self._totals.train_loss, self._members.own
+        others = [
+            each
+            for j in self._control.coordination.connected()
+            if 0 < (each := held[j].member.digest.train_loss) < math.inf
+        ]
+        if len(others) < 2 or math.isnan(loss) or own.state is not State.TRAINING:  # two peers have no majority
+            return
+        usual = median_low(others)
+        self._highest_median, self._lowest_own = max(self._highest_median, usual), min(self._lowest_own, loss)
+        if has_sites(self._config):  # its data may simply be harder
+            usual = max(usual, self._lowest_own)
+        is_unusual = loss > max(UNUSUAL_LOSS * usual, self._highest_median)
+        self._num_unusual = self._num_unusual + 1 if is_unusual else 0
+        if (is_unfit := self._num_unusual >= (UNFIT_STREAK if has_sites(self._config) else 1)) != own.is_unfit:
+            self._control.announce(own.state, is_unfit=is_unfit)
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the evaluations of this peer can be trusted."""
+        return not (self._members.own.is_quarantined or self._num_unusual)
 
     def see(self) -> None:
         """Note which sites train. Call this after each change of the records."""
@@ -62,7 +100,13 @@ class Quorum:
         missing = {self._control.peer} if has_slept and missing else missing
         for site in missing - self._missing.keys():
             earlier = next((each for each in self.recent_gaps() if each.site == site), Absence(site))
-            self._missing[site] = round - earlier.steps // self._config.local_steps, self._now() - earlier.seconds
+            held = self._members.held.get(site)
+            silence = 0.0 if held is None else min(self._now() - held.published_at, SILENT_SECONDS)
+            before = (
+                int(silence / (self._totals.typical_round_seconds or math.inf))
+                + earlier.steps // self._config.local_steps
+            )
+            self._missing[site] = max(round - before, 0), self._now() - silence - earlier.seconds
         for site in self._missing.keys() - missing:
             since, at = self._missing.pop(site)
             self._gaps[site] = round, Absence(site, self._now() - at, (round - since) * self._config.local_steps)
@@ -86,8 +130,10 @@ class Quorum:
         """
         self.see()
         peers = self._contributors() if summands is None else set(summands)
-        if self._members.own.is_quarantined:
-            objection = f"peer {self._control.peer} is quarantined"
+        if not self.is_healthy:
+            objection = (
+                f"peer {self._control.peer} {'has an unusual batch loss' if self._num_unusual else 'is quarantined'}"
+            )
         elif (split := self._partitions.split()) is not None and not split.is_averaged:
             objection = split.cause
         elif has_sites(self._config):

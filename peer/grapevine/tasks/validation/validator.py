@@ -209,8 +209,7 @@ class Validator:
         self, model: Tensor, round: int, samples: int, cancelled: IsCancelled, *, is_of_run: bool = True
     ) -> Validation:
         """Evaluate the model [d] that this peer saves, which may be the best one. This blocks. Raises TaskError, Fatal and Cancelled."""
-        is_healthy = not self._control.coordination.members.own.is_quarantined
-        competes = bool(self._config.monitor) and is_of_run and is_healthy and self._final_competes
+        competes = bool(self._config.monitor) and is_of_run and self._quorum.is_healthy and self._final_competes
         is_mean = not self._end.has_one_model and self._end.outcome is not None and self._end.outcome.num_peers > 1
         return self._evaluate(
             model, self._begin(MEAN if is_mean else REPLICA, round, samples), cancelled, competes=competes
@@ -221,7 +220,7 @@ class Validator:
         lowest, best, evaluator = self.good_model.lowest, self.best, self._evaluator
         is_best = best is not None and (best.round, best.samples) == (seen.round, seen.samples)
         is_comparable = lowest is not None and (lowest.peer == seen.peer or not has_sites(self._config))
-        if lowest is None or is_best or not is_comparable or self._control.coordination.members.own.is_quarantined:
+        if lowest is None or is_best or not is_comparable or not self._quorum.is_healthy:
             return False
         losses = partial(evaluator.loss, model, cancelled), partial(evaluator.untrained_loss, cancelled)
         with _errors_of_task():
@@ -292,8 +291,10 @@ class Validator:
         """Make one validation, whose evaluation may take `limit` seconds. Return whether it has finished."""
         begun, last = self._begin(REPLICA, *self._progress()[:2]), self.newest
         model, outcome = await self._model()
+        self._quorum.check_loss()
         # With IID data, a replica is a fair sample of the run's model. No option that selects a model uses one.
-        begun = begun._replace(counts=self._config.is_iid if outcome is None else self._counts(begun.round))
+        counts = self._config.is_iid and self._quorum.is_healthy if outcome is None else self._counts(begun.round)
+        begun = begun._replace(counts=counts)
         competes = bool(self._config.monitor) and begun.counts
         if outcome is not None and outcome.num_peers > 1 and not self._end.has_one_model:
             begun = begun._replace(model=MEAN)
@@ -392,6 +393,7 @@ class Validator:
         newest = max(published, key=lambda each: (each.number, -each.peer), default=None)
         if newest is not None and (self.newest is None or newest.number > self.newest.number):
             self._show(newest)
+            self._quorum.check_loss()
             self._schedule()
         judged = self.best or self.good_model.lowest
         own, kept, self._quorum.last_judge = members.own, self.best_model.kept, judged and judged.peer
