@@ -9,13 +9,15 @@ from typing import Any
 import pytest
 import torch
 
-from bench import large_steps
 from grapevine.gossip.core.descent import UNKNOWN, Descent, descent_of
 from grapevine.gossip.robustness.quarantine import PROBATION, RECOVERY, STREAK, WINDOW, Quarantine
 from grapevine.gossip.robustness.shortening import Shortening
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 from tests.gossip.test_quarantine import observe
+
+TASKS = Path(__file__).parents[2] / "bench/large_steps.py"
+RARE = {"task": "Rare", "partition": "sorted", "batch_size": 32}
 
 
 def share_of(
@@ -109,8 +111,16 @@ def test_damage_does_not_release_a_peer_but_a_schedule_does() -> None:
 
 def run(fault: str, folder: Path, **options: object) -> dict[str, Any]:
     (file := folder / "scenario.toml").write_text(fault and f"[[fault]]\npeer = 1\n{fault}")
-    values = large_steps.COMMON | {"max_rounds": 60, "scenario": file} | options
-    return simulate(validated(values | {"task": f"{large_steps.__name__}:{values['task']}"}))
+    values = {
+        "peers": 4,
+        "algorithm": "dpsgd",
+        "chunks": 1,
+        "chunk_seconds": 0.05,
+        "max_rounds": 60,
+        "eval_every": 1000,
+    }
+    values |= {"scenario": file, **options}
+    return simulate(validated(values | {"task": f"{TASKS}:{values['task']}"}))
 
 
 @pytest.mark.slow
@@ -135,9 +145,6 @@ def test_a_fault_below_the_limit_does_no_harm(fault: str, options: dict[str, obj
 
 @pytest.mark.slow
 def test_a_rare_class_keeps_its_large_steps(tmp_path: Path) -> None:
-    report = run("", tmp_path, **large_steps.RARE, lr=0.02)
+    report = run("", tmp_path, **RARE, lr=0.02)
     assert max(each["updates_large"] for each in report["peers"]) > 10
-    assert (
-        report["test_accuracy"]
-        > run("", tmp_path, **large_steps.RARE, lr=0.02, quarantine=False)["test_accuracy"] - 0.01
-    )
+    assert report["test_accuracy"] > run("", tmp_path, **RARE, lr=0.02, quarantine=False)["test_accuracy"] - 0.01

@@ -52,7 +52,7 @@ class Overfits(Blobs):
 
 class Collapses(Blobs):
     def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
-        return -1.0 if planned and samples > 0.6 * planned else 1.0
+        return -4.0 if planned and samples > 0.6 * planned else 1.0
 
 
 OVERFITS: dict[str, Any] = {"task": f"{__name__}:Overfits", "monitor": "size", "monitor_mode": "min", "eval_steps": 8}

@@ -321,7 +321,10 @@ class Validator:
         objection = self._quorum.objection(self._end.summands)
         if objection and self._config.monitor and not self._has_objected:
             message = "from round %d on, validations set neither the best model nor the patience for now: %s"
-            log.warning(message, round, objection, extra=event("validation-not-counted", round=round))
+            judge, fields = self._quorum.judge(), event("validation-not-counted", round=round)
+            if judge not in (None, self._control.peer, *self._control.coordination.connected()):
+                fields = event("validator-absent", member=judge)
+            log.warning(message, round, objection, extra=fields)
         self._has_objected = bool(objection)
         return not objection
 
