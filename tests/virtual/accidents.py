@@ -103,6 +103,8 @@ def _check_files(accident: Accident, ended: Mapping[int, Ended], usual: tuple[fl
     succeeded = [each for each in healthy if not each.code]
     for kind, group, accuracy in (("", final, usual[0]), (".best", succeeded, usual[1])):
         files = [{name: tensor.tolist() for name, tensor in each.tensors(kind).items()} for each in group]
+        if not all(files):
+            raise InvariantViolated(f"a host that exits with 0 has no file model{kind}")
         if any(each != files[0] for each in files):
             raise InvariantViolated(f"hosts that exit with 0 have different files model{kind}")
         for each in succeeded:

@@ -20,6 +20,7 @@ from torch.utils.data import TensorDataset
 
 from grapevine import Task, option
 from grapevine.cli.peer_results import conclude
+from grapevine.cli.rescue import rescue
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.monitoring.terminal.console import Reporter
@@ -147,6 +148,7 @@ class Hosts(VirtualCluster):
             except Fatal as fatal:
                 results.fatal, summary = fatal, peer.summary()
             report = await conclude(peer, summary, results, Restarts(peer.config, peer.peer), reporter)
+        rescue(results, reporter)
         await peer.close()
         code = 0
         try:

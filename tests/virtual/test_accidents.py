@@ -84,7 +84,7 @@ def test_a_random_accident(seed: int) -> None:
 async def test_a_higher_limit_changes_no_bit(
     own: dict[str, object], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ended = []
+    ended: list[Ended] = []
     for options in ({}, {0: own}):
         async with hosts(
             tmp_path / str(len(ended)), options, task=f"{__name__}:Scheduled", closing="barrier", max_rounds=20
@@ -140,6 +140,18 @@ async def test_an_outvoted_peer_notes_the_limit_that_the_run_has_reached(tmp_pat
             cluster.start(i, max_rounds=20)
             await asyncio.sleep(2)
         assert {(each.metadata["rounds"], each.report["rounds"]) for each in await cluster.results()} == {("20", 10)}
+
+
+@in_virtual_time
+async def test_a_limit_below_the_checkpoint_ends_only_its_own_host(tmp_path: Path) -> None:
+    async with hosts(tmp_path, checkpoint=True, checkpoint_every=0.2, max_rounds=40) as cluster:
+        await cluster.until_round(10)
+        await asyncio.gather(*map(cluster.end, cluster.daemons))
+        for i in range(3):
+            cluster.start(i, max_rounds=5 if i == 2 else 40)
+        *others, left = await cluster.results()
+    same_model(*others)
+    assert (others[0].metadata["rounds"], left.metadata["model"]) == ("40", "replica")
 
 
 @in_virtual_time
@@ -242,6 +254,25 @@ async def test_the_best_model_outlives_its_host_or_is_replaced(victims: tuple[in
 
 
 @in_virtual_time
+async def test_the_next_peer_copies_the_best_model_if_the_first_can_not(tmp_path: Path) -> None:
+    async with hosts(
+        tmp_path, {1: {"save": Path("none")}}, peers=4, chunk_seconds=0.8, max_rounds=30, **OVERFITS
+    ) as cluster:
+        await cluster.until_round(24)
+        kill(cluster, 0)
+        _, *ended = await cluster.results()
+    assert same_model(*ended, kind=".best") > 0
+    assert (ended[0].report["best"]["round"], ended[0].report["best"]["lost"]) == (8, None)
+
+
+@in_virtual_time
+async def test_the_final_model_is_the_best_one_if_the_judge_leaves_before_any_validation(tmp_path: Path) -> None:
+    async with hosts(tmp_path, {0: {"max_rounds": 4}}, max_rounds=30, partition="own", **MONITORED) as cluster:
+        _, *others = await cluster.results()
+    assert same_model(*others, kind=".best") == same_model(*others) > 0.5
+
+
+@in_virtual_time
 async def test_a_slow_copy_finishes_although_better_models_replace_its_file(tmp_path: Path) -> None:
     answer = best_model.BestModel.answer
 
@@ -278,6 +309,23 @@ async def test_a_collapse_fails_all_hosts_and_keeps_a_good_checkpoint(options: d
         assert "has lost most of what the run had learned" in each.report["error"]
         (kept,) = files_of(each.folder / "saved/good", i)
         assert 24 <= read_facts(kept).round <= 36
+        assert each.accuracy(".good") > 0.4 > each.accuracy()
+        assert f"--resume {each.folder / 'saved/good'}" in each.output
+
+
+@pytest.mark.parametrize("own", [{}, {0: {"max_rounds": 28}}], ids=["judge stays", "judge leaves"])
+@in_virtual_time
+async def test_a_collapse_is_no_reason_for_another_site_to_replace_the_best_model(own: Any, tmp_path: Path) -> None:
+    options: Any = {
+        "task": f"{__name__}:Collapses",
+        "partition": "own",
+        "task_options": ("sites=4",),
+        "monitor": "loss",
+    }
+    async with hosts(tmp_path, own, peers=4, max_rounds=60, eval_steps=4, **options) as cluster:
+        _, *others = await cluster.results()
+    assert [each.code for each in others] == [ExitCode.NONFINITE] * 3
+    assert others[0].accuracy(".best") > 0.8
 
 
 # a pause
@@ -317,6 +365,17 @@ async def test_a_site_that_returns_shortly_before_the_end_is_named(tmp_path: Pat
     for each in ended:
         assert [(site["peer"], site["cause"]) for site in each.report["missing_sites"]] == [(2, "returned")]
         assert "the data of peer 2 were missing for" in each.output
+
+
+@in_virtual_time
+async def test_a_restarted_judge_learns_for_how_long_it_was_missing(tmp_path: Path) -> None:
+    async with hosts(tmp_path, task=f"{__name__}:Steady", max_rounds=80, **SITES) as cluster:
+        await cluster.until_round(3)
+        kill(cluster, 0)
+        await cluster.until_round(68, 1)
+        cluster.start(0, save=tmp_path / "other.safetensors")
+        for each in await cluster.results():
+            assert [(site["peer"], site["cause"]) for site in each.report["missing_sites"]] == [(0, "returned")]
 
 
 def test_a_site_that_has_not_caught_up_is_missing() -> None:

@@ -120,6 +120,7 @@ class TaskPeer(Peer):
             TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
         )
         self._quorum = quorum = Quorum(config, control, self.partitions, self.limits, runner.totals)
+        self.snapshots.absences = quorum.absences
         self.end = TaskEnd(
             *(config, parts, control, runner, self.partitions, self.limits, quorum),
             stop=self._end_with_run,
@@ -221,6 +222,7 @@ class TaskPeer(Peer):
     # the rounds
 
     async def _before_training(self) -> None:
+        self._quorum.inherit(self.snapshots.restored_absences)
         await self.validator.prepare(continues=bool(self.joining.resumed) or self.joining.is_late)
 
     async def _run_rounds(self) -> None:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
-from grapevine.daemon.snapshots import Snapshots, T, fits
+from grapevine.daemon.snapshots import Snapshots, T, count_nan, fits
 from grapevine.monitoring.report.divergence import Lowest
 from grapevine.options.task_names import is_same_task
 from grapevine.system.stopping import detached
@@ -27,9 +27,13 @@ class TaskSnapshots(Snapshots):
 
     Attributes:
         lowest: The lowest test loss of the run. A resume forgets it if the name of the run or the task has changed.
+        absences: Returns what is known about missing sites (`Quorum.absences`).
+        restored_absences: That value of the snapshot with which this peer has begun.
     """
 
     lowest: Lowest | None = None
+    absences: Callable[[], list[list[float]]] = list
+    restored_absences: object = None
     private_part, _copies = "task_state", ("task_state.",)
     _parts: TaskParts
 
@@ -38,7 +42,8 @@ class TaskSnapshots(Snapshots):
         return self._parts.replica.integers
 
     def _more_settings(self) -> dict[str, Any]:
-        return {} if self.lowest is None else {"lowest loss": [*self.lowest]}
+        settings = {"lowest loss": self.lowest and [*self.lowest], "absences": self.absences()}
+        return {name: value for name, value in settings.items() if value}
 
     async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
         def task_state(seconds: float) -> dict[str, Any]:
@@ -65,9 +70,12 @@ class TaskSnapshots(Snapshots):
         self._load_trainer_state({name: part for name, part in snapshot.task_state.items() if name != "module"}, {})
 
     async def restore(self, snapshot: Snapshot) -> None:
+        if await self._runner.off_loop(partial(count_nan, [snapshot.optimizer, snapshot.algorithm])):
+            raise BadSnapshot("has NaN in the state of its optimizer or algorithm")
         await super().restore(self._with_offsets(snapshot))
         old, self.lowest = snapshot.settings, None
         is_same_run = old.get("run") == self._config.run and is_same_task(old.get("task"), self._config.task)
+        self.restored_absences = old.get("absences") if is_same_run else None
         match old.get("lowest loss") if is_same_run and old.get("task options", {}) == self._task_options else None:
             case [float(loss), float() | None as accuracy, int(round), int(peer)] if math.isfinite(loss):
                 self.lowest = Lowest(loss, accuracy, round, peer)

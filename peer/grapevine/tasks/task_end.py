@@ -157,7 +157,8 @@ class TaskEnd(FinalModel):
 
     def is_own_limit(self, option: str) -> bool:
         """Return whether the run continues after this peer has reached its limit, for instance `max_seconds`."""
-        others = (each.limits.of(option) for each in self._peers().values() if each.state is State.TRAINING)
+        records = (self._members.held[slot].member for slot in self._control.coordination.connected())
+        others = (each.limits.of(option) for each in records if each.state <= State.TRAINING)
         return self._limits.is_lower(option) and max(others, default=0) > self._limits.own.of(option)
 
     def leave_at_own_limit(self) -> None:
@@ -359,7 +360,7 @@ class TaskEnd(FinalModel):
     # `FinalModel`
 
     def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int | None:
-        return self._ending.leader(self._peers().values(), self._events.time(), self._quorum.judge())
+        return self._ending.leader(self._peers().values(), self._events.time(), self._quorum.final_judge())
 
     def _holders(self, number: int, others: Mapping[int, LoopProgress]) -> Collection[int]:
         found = holders(self._peers().values())

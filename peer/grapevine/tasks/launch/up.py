@@ -462,7 +462,8 @@ def _best_of(launcher: Launcher) -> dict[str, Any] | None:
     """Return the report's entry for the best model of which any peer knows. Those that have its file come first."""
     known = [child.best for child in launcher.children if child.best is not None]
     known = [each for each in known if each["path"]] or known
-    return (min if launcher.config.monitor_mode == "min" else max)(known, key=lambda each: each["value"], default=None)
+    sign = 1 if launcher.config.monitor_mode == "min" else -1
+    return min(known, key=lambda each: (-each["series"], sign * each["value"]), default=None)
 
 
 def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:

@@ -23,7 +23,7 @@ from grapevine.assembly.parts import has_sites
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
 from grapevine.gossip.ending import is_hung
-from grapevine.members.records import State
+from grapevine.members.records import Member, State
 from grapevine.members.validation import Best, Monitor, Validation
 from grapevine.monitoring.report.best_model import BestFile
 from grapevine.monitoring.report.model_file import pack_model
@@ -40,6 +40,8 @@ log = logging.getLogger("grapevine.evaluation")
 #: The request for a piece of the file. The round of the model and the offset of the piece follow.
 QUESTION: Final = b"best model "
 PIECE_BYTES: Final = 1 << 24
+#: The pause after a failed copy. If a peer makes no copy for that long, the next one does.
+RETRY_SECONDS: Final = 5.0
 #: A copy tries this many peers.
 MAX_SOURCES: Final = 3
 #: Precedes each piece, so that the reply is never empty.
@@ -63,7 +65,8 @@ class BestModel:
         self.kept: Best | None = None
         self.is_final = False
         self._available: Best | None = None  # the best file of any reachable peer
-        self._writing = threading.Lock()
+        self._writing, self._choosing = threading.Lock(), threading.Lock()
+        self._lagging: dict[int, tuple[Best | None, float]] = {}  # the older file of a peer, and since when it has that
         sign = 1 if config.monitor_mode == "min" else -1
         self.monitor = Monitor(sign, config.early_stopping_patience, config.early_stopping_threshold)
         self._config, self._replica, self._control = config, replica, control
@@ -84,6 +87,7 @@ class BestModel:
             "monitor": self._config.monitor,
             "mode": self._config.monitor_mode,
             **_fields(best),
+            "series": best.series,
             "path": path,
             "lost": lost,
         }
@@ -101,14 +105,25 @@ class BestModel:
         connected, known = self._control.coordination.connected(), self.best
         # A peer that is cut off postpones its patience. That must not delay the others, if its record still reaches them.
         found = (best for j, (m, _) in held.items() if (best := m.best) and (j in connected or not best.is_same(known)))
-        self.best = choose(known, *found)
-        if not self.is_final:
-            self._available = choose(self.kept, *(held[j].member.kept for j in connected))
+        with self._choosing:
+            self._choose(*found)
+            if not self.is_final:
+                self._available = choose(self.kept, *(held[j].member.kept for j in connected))
+
+    def _choose(self, *found: Best) -> None:
+        before, self.best = self.best, (best := self.monitor.choose(self.best, *found))
+        if before is not None and best is not None and best.series > before.series:
+            log.warning(
+                "peer %d judges the run now. Its test set differs, so its best model replaces that of round %d, which had %s %.4g",
+                *(best.peer, before.round, self._config.monitor, before.value),
+                extra=event("best-model-replaced", member=best.peer, round=before.round),
+            )
 
     def postpone(self, last: Validation | None, seen: Validation) -> None:
         """Exclude the training since the last validation from the patience."""
-        if self.best is not None and last is not None:
-            self.best = self.best.postponed(last, seen)
+        with self._choosing:
+            if self.best is not None and last is not None:
+                self.best = self.best.postponed(last, seen)
 
     def keep_if_best(self, model: Tensor, seen: Validation) -> None:
         """Save an evaluated model [d] if it is the best one so far. This blocks. Raises Fatal."""
@@ -137,8 +152,10 @@ class BestModel:
                 self._keep(new)
 
     def _keep(self, kept: Best) -> None:
-        self.kept, self.best = kept, self.monitor.choose(self.best, kept)
-        self._available = self.monitor.choose(self._available, kept)
+        with self._choosing:
+            self._choose(kept)
+            if self._file.path is not None:
+                self.kept, self._available = kept, self.monitor.choose(self._available, kept)
 
     async def _find(self, best: Best | None) -> bool:
         """Return whether this host has that model, in its file or in its checkpoint folder."""
@@ -164,14 +181,25 @@ class BestModel:
     def needs_backup(self) -> bool:
         """Whether this peer is the one that has to copy the best file now. A peer on another host than its source is preferred."""
         coordination, best = self._control.coordination, self._available
-        if best is None or best.is_same(self.kept) or not (sources := self._sources(best)):
+        if best is None or self._file.path is None or best.is_same(self.kept) or not (sources := self._sources(best)):
             return False
         held = coordination.members.held
         host = held[sources[0]].member.address.rpartition(":")[0]
         peers = (held[j].member for j in {self._control.peer, *coordination.connected()} - {sources[0]})
         able = (each for each in peers if each.state is State.TRAINING and not is_hung(each))
-        first = min(able, key=lambda each: (each.address.rpartition(":")[0] == host, each.slot), default=None)
-        return first is not None and first.slot == self._control.peer
+        for each in sorted(able, key=lambda each: (each.address.rpartition(":")[0] == host, each.slot)):
+            if each.slot == self._control.peer or not self._has_failed_to_copy(each, best):
+                return each.slot == self._control.peer
+        return False
+
+    def _has_failed_to_copy(self, peer: Member, best: Best) -> bool:
+        """Return whether a peer has made no progress with its copies, as with a full disk or with `--save none`."""
+        now = asyncio.get_running_loop().time()
+        kept, since = self._lagging.pop(peer.slot, (peer.kept, now))
+        if best.is_same(peer.kept) or peer.is_copying or kept != peer.kept:
+            return False
+        self._lagging[peer.slot] = kept, since
+        return now >= since + RETRY_SECONDS
 
     async def copy(self, neighbor: int | None = None) -> bool:
         """Copy the best file within reach, preferably from `neighbor`. Return whether this host has it now."""

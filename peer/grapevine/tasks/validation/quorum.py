@@ -3,8 +3,8 @@
 With private data, it needs all sites, because one site's test set would favour a model that has forgotten the others. With shared data, a
 majority is enough. Quarantined and evicted peers are not needed.
 
-The evaluating peer must be healthy too. A fault that is too small for a quarantine can still spoil its evaluations, but it shows in its
-batch loss. Such a peer declares itself unfit, and the next one takes over.
+The evaluating peer must be healthy too. With an unusual batch loss (batch_losses.py), it declares itself unfit, and the next one takes
+over. The values of another site begin a new series, which replaces the best model. So that never happens during a relapse of the run.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection
-from statistics import median_low
 from typing import Final
 
 from grapevine.assembly.parts import has_replicas, has_sites, parameter_server_of
@@ -25,6 +24,7 @@ from grapevine.members.absence import FORGETTING_STEPS, Absence
 from grapevine.members.records import Member, State
 from grapevine.monitoring.report.totals import Totals
 from grapevine.options.config import Config
+from grapevine.tasks.validation.batch_losses import BatchLosses
 
 #: A run without a length would never end. So after this many seconds of objections, any model may end it.
 OVERDUE_SECONDS: Final = 600.0
@@ -33,9 +33,7 @@ OVERDUE_SECONDS: Final = 600.0
 FINAL_RETURN: Final = 0.25
 #: A lost site was already silent for at most this long.
 SILENT_SECONDS: Final = 10.0
-#: A batch loss is unusual above this multiple of the others' median, if that median was never as high.
-UNUSUAL_LOSS: Final = 3.0
-#: A site is unfit after this many validations in a row with such a loss, because another judge begins a new series.
+#: A site is unfit after this many validations in a row with an unusual batch loss, because another judge begins a new series.
 UNFIT_STREAK: Final = 2
 
 
@@ -53,7 +51,7 @@ class Quorum:
         self._config, self._control, self._partitions, self._limits = config, control, partitions, limits
         self._members, self._now = control.coordination.members, asyncio.get_running_loop().time
         self._totals, self._objected_at = totals, math.inf
-        self._highest_median, self._lowest_own, self._num_unusual = 0.0, math.inf, 0  # of the batch losses
+        self.losses = BatchLosses(has_sites=has_sites(config))
         self._missing: dict[int, tuple[int, float]] = {}  # since which round and time
         self._gaps: dict[int, tuple[int, Absence]] = {}  # the round of each site's last return, and its absence
 
@@ -66,6 +64,12 @@ class Quorum:
         sites = [j for j in self._sites() if (site := self._members.get(j)) is not None and not site.is_unfit]
         return self.last_judge if self.last_judge in sites else min(sites, default=self._control.peer)
 
+    def final_judge(self) -> int | None:
+        """Return the site that judges the final model: the usual one if it is present, and otherwise the first healthy one."""
+        if (judge := self.judge()) is None or judge in (present := self._contributors() & self._reachable()):
+            return judge
+        return min((j for j in present & self._sites() if not self._members.held[j].member.is_unfit), default=judge)
+
     def check_loss(self) -> None:
         """Compare this peer's batch loss with those of the others, and publish whether it is unfit. Call this once per validation."""
         held, loss, own = self._members.held, self._totals.train_loss, self._members.own
@@ -74,21 +78,16 @@ class Quorum:
             for j in self._control.coordination.connected()
             if 0 < (each := held[j].member.digest.train_loss) < math.inf
         ]
-        if len(others) < 2 or math.isnan(loss) or own.state is not State.TRAINING:  # two peers have no majority
+        if math.isnan(loss) or own.state is not State.TRAINING:
             return
-        usual = median_low(others)
-        self._highest_median, self._lowest_own = max(self._highest_median, usual), min(self._lowest_own, loss)
-        if has_sites(self._config):  # its data may simply be harder
-            usual = max(usual, self._lowest_own)
-        is_unusual = loss > max(UNUSUAL_LOSS * usual, self._highest_median)
-        self._num_unusual = self._num_unusual + 1 if is_unusual else 0
-        if (is_unfit := self._num_unusual >= (UNFIT_STREAK if has_sites(self._config) else 1)) != own.is_unfit:
+        self.losses.add(loss, others)
+        if (is_unfit := self.losses.num_unusual >= (UNFIT_STREAK if has_sites(self._config) else 1)) != own.is_unfit:
             self._control.announce(own.state, is_unfit=is_unfit)
 
     @property
     def is_healthy(self) -> bool:
         """Whether the evaluations of this peer can be trusted."""
-        return not (self._members.own.is_quarantined or self._num_unusual)
+        return not (self._members.own.is_quarantined or self.losses.num_unusual)
 
     def see(self) -> None:
         """Note which sites train. Call this after each change of the records."""
@@ -111,6 +110,21 @@ class Quorum:
             since, at = self._missing.pop(site)
             self._gaps[site] = round, Absence(site, self._now() - at, (round - since) * self._config.local_steps)
 
+    def absences(self) -> list[list[float]]:
+        """Return the site, the steps, the seconds and the later steps of each current or recent absence, for a snapshot."""
+        round, now, steps = self._control.round, self._now(), self._config.local_steps
+        current = [[site, (round - since) * steps, now - at, 0] for site, (since, at) in self._missing.items()]
+        return current + [[each.site, each.steps, each.seconds, each.steps_since] for each in self.recent_gaps()]
+
+    def inherit(self, absences: object) -> None:
+        """Continue with a result of `absences`. A restarted site learns from it for how long it was missing."""
+        for each in absences if isinstance(absences, list) else ():
+            match each:
+                case [int(site), int(steps), float(seconds), int(since)] if (
+                    gap := Absence(site, seconds, steps, steps_since=since)
+                ).is_valid(self._config.peers):
+                    self._gaps[site] = self._control.round - since // self._config.local_steps, gap
+
     def recent_gaps(self, fraction: float = 1.0) -> list[Absence]:
         """Return the sites that are back after an absence, but for less than this fraction of it."""
         gaps = (
@@ -131,9 +145,7 @@ class Quorum:
         self.see()
         peers = self._contributors() if summands is None else set(summands)
         if not self.is_healthy:
-            objection = (
-                f"peer {self._control.peer} {'has an unusual batch loss' if self._num_unusual else 'is quarantined'}"
-            )
+            objection = f"peer {self._control.peer} {'has an unusual batch loss' if self.losses.num_unusual else 'is quarantined'}"
         elif (split := self._partitions.split()) is not None and not split.is_averaged:
             objection = split.cause
         elif has_sites(self._config):
@@ -155,6 +167,10 @@ class Quorum:
             return f"the model lacks the data of {names_of(missing)}"
         if needs_judge and (judge := self.judge()) != self._control.peer:
             return f"the earlier ones used the test set of peer {judge}"
+        if needs_judge and self.last_judge not in (None, judge) and self.losses.has_relapsed:
+            return (
+                f"the earlier ones used the test set of peer {self.last_judge}, and the batch losses have risen since"
+            )
         return ""
 
     def _objection_of_majority(self, peers: set[int]) -> str:
@@ -172,9 +188,12 @@ class Quorum:
         records = {j: members.get(j) for j in range(config.peers) if j != config.method.idle_peer}
         return {j for j, each in records.items() if (needs_absent if each is None else self._is_needed(each))}
 
+    def _reachable(self) -> set[int]:
+        return {self._control.peer, *self._control.coordination.connected()}
+
     def _contributors(self) -> set[int]:
         held = self._members.held
-        records = (held[j].member for j in {self._control.peer, *self._control.coordination.connected()})
+        records = (held[j].member for j in self._reachable())
         present = {each.slot for each in records if each.state >= State.READY and not (each.is_behind or is_hung(each))}
         return present | {j for j, each in held.items() if each.member.is_complete and not each.member.is_behind}
 

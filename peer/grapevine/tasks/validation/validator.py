@@ -37,7 +37,7 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
 from grapevine.tasks.task_end import TaskEnd
-from grapevine.tasks.validation.best_model import BestModel
+from grapevine.tasks.validation.best_model import RETRY_SECONDS, BestModel
 from grapevine.tasks.validation.evaluation import MIN_PAUSE, STOP_SECONDS, EvaluationThread, Pace, pause_after
 from grapevine.tasks.validation.good_model import GoodModel
 from grapevine.tasks.validation.quorum import Quorum
@@ -49,8 +49,6 @@ log = logging.getLogger("grapevine.evaluation")
 
 #: If the first mean would take longer than this, the default validations use a replica, and leave the links to the training.
 GATHER_SECONDS: Final = 5.0
-#: The pause after a failed copy of the best model.
-RETRY_SECONDS: Final = 5.0
 
 
 class Validator:
@@ -189,7 +187,7 @@ class Validator:
             await best_model.copy(neighbor)
         best_model.is_final = True
         self._final_competes = not has_sites(self._config)
-        is_judge = model is not None and neighbor is None and self._quorum.judge() == self._control.peer
+        is_judge = model is not None and neighbor is None and self._quorum.final_judge() == self._control.peer
         if is_judge and (self._config.monitor or self.good_model.lowest):
             assert model is not None
             counts = not self._quorum.objection(self._end.summands, is_final=True)
@@ -219,12 +217,17 @@ class Validator:
         """Return whether a validated model [d] has lost most of the run's gain. This blocks. Raises TaskError and Cancelled."""
         lowest, best, evaluator = self.good_model.lowest, self.best, self._evaluator
         is_best = best is not None and (best.round, best.samples) == (seen.round, seen.samples)
-        is_comparable = lowest is not None and (lowest.peer == seen.peer or not has_sites(self._config))
-        if lowest is None or is_best or not is_comparable or not self._quorum.is_healthy:
+        if lowest is None or is_best or not self._quorum.is_healthy:
             return False
-        losses = partial(evaluator.loss, model, cancelled), partial(evaluator.untrained_loss, cancelled)
+        batches, untrained = self._quorum.losses, partial(evaluator.untrained_loss, cancelled)
         with _errors_of_task():
-            return has_collapsed(lowest, (seen.loss, seen.accuracy), *losses)
+            if lowest.peer == seen.peer or not has_sites(self._config):
+                return has_collapsed(
+                    lowest, (seen.loss, seen.accuracy), partial(evaluator.loss, model, cancelled), untrained
+                )
+            # Another site has made the good validation, so this one can compare only its batch losses.
+            lowest = lowest._replace(loss=batches.lowest_own, accuracy=None)
+            return batches.has_relapsed and has_collapsed(lowest, (batches.own, None), lambda: batches.own, untrained)
 
     # the periodic validation
 
@@ -263,7 +266,7 @@ class Validator:
         while True:
             self._read_records()
             if not self.best_model.needs_backup:
-                await self._records_changed.next()
+                await self._records_changed.next(RETRY_SECONDS)
             elif not await self.best_model.copy():
                 await asyncio.sleep(RETRY_SECONDS)
 
