@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import tempfile
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
@@ -61,9 +62,12 @@ class Rare(Task):
     repeatable = True
     share: float = option(0.01)
     offset: float = option(0.0)
+    wide: bool = option(False)
 
     def model(self) -> nn.Module:
-        return nn.Sequential(nn.Linear(20, 32), nn.ReLU(), nn.Linear(32, 1), nn.Flatten(0))
+        sizes = [20, 384, 384] if self.wide else [20, 32]
+        hidden = [layer for pair in pairwise(sizes) for layer in (nn.Linear(*pair), nn.ReLU())]
+        return nn.Sequential(*hidden, nn.Linear(sizes[-1], 1), nn.Flatten(0))
 
     def _data(self, count: int, seed: int, share: float) -> TensorDataset:
         generator = torch.Generator().manual_seed(seed)
@@ -98,6 +102,7 @@ ROWS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "healthy": ("", {"task": "Blobs"}),
     "healthy, one peer has all of 1 % positives": ("", RARE),
     "healthy, 0.3 % positives": ("", RARE | {"task_options": ["share=0.003"]}),
+    "healthy, 0.3 % positives, 156,000 parameters": ("", RARE | {"task_options": ["share=0.003", "wide=true"]}),
     "healthy, 1 % positives, negative loss": ("", RARE | {"task_options": ["offset=-1.5"]}),
     "gradients times 30": ("gradient_scale = 30", {"task": "Blobs"}),
     "gradients times 30, negative loss": ("gradient_scale = 30", {"task": "Negative"}),

@@ -26,6 +26,7 @@ def share_of(
     rule = Shortening()
     for each in (*earlier, loss):
         rule.add((each,))
+    rule._were_large.extend([True] * 10)
     return rule.of_gradient(descent, [torch.tensor([gradient])], abs(gradient), 1.0, excess)
 
 
@@ -43,8 +44,12 @@ def test_a_negative_loss_is_judged_without_its_offset() -> None:
     assert shares == pytest.approx([2 * 6 / 90] * 3)
 
 
-def test_adam_scales_a_gradient_by_the_usual_one() -> None:
-    assert share_of(-30.0, 0.9, Descent(0.01, is_adaptive=True), excess=30) == pytest.approx(2 * 0.9 / (0.01 * 30 * 30))
+def test_adam_scales_a_gradient_by_the_usual_one_if_it_stays_large() -> None:
+    rule, shares = Shortening(), []
+    for _ in range(6):
+        rule.add((0.9,))
+        shares.append(rule.of_gradient(Descent(0.01, is_adaptive=True), [torch.tensor([-30.0])], 30.0, 1.0, 30))
+    assert shares == pytest.approx([math.inf] * 5 + [2 * 0.9 / (0.01 * 30 * 30)])
 
 
 def test_without_a_loss_or_a_known_optimizer_nothing_is_shortened() -> None:
@@ -141,6 +146,22 @@ def test_a_fault_below_the_limit_does_no_harm(fault: str, options: dict[str, obj
     report = run(fault, tmp_path, **options)
     assert report["test_accuracy"] > 0.8
     assert [each["updates_shortened"] > 0 for each in report["peers"]] == [False, True, False, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("optimizer", "lr"), [("adam", 0.001), ("sgd", 0.02)])
+def test_a_larger_model_keeps_a_rare_class(optimizer: str, lr: float, tmp_path: Path) -> None:
+    options = {"task_options": ["share=0.003", "wide=true"], "optimizer": optimizer, "lr": lr, "max_rounds": 100}
+    assert run("", tmp_path, **RARE, **options)["test_accuracy"] > 0.85
+
+
+def test_a_peer_on_probation_has_a_limit_even_if_its_fault_came_before_the_first_median() -> None:
+    judge, others = Quarantine("update"), dict.fromkeys(range(1, 9), 1.0)
+    judge.observe(0, dict.fromkeys(range(9), 0.0) | {0: math.inf, 1: 1.0, 2: 1.0})
+    for round in range(1, 20):
+        judge.observe(round, {0: math.inf if round < 8 else 1.0, **others})
+    assert not judge.verdicts
+    assert judge.observe(20, {0: 1e9, **others}) == {0}
 
 
 @pytest.mark.slow

@@ -106,7 +106,7 @@ class Quarantine:
         suspect = None if peer is None else self._suspects.get(peer)
         if suspect is None or not (peer in self.verdicts or suspect.probation):
             return self.reference, self._peak
-        return min(suspect.reference, self.reference), min(suspect.peak, self._peak)
+        return min(suspect.reference or math.inf, self.reference), min(suspect.peak or math.inf, self._peak)
 
     def limit_of(self, peer: int, share: float = math.inf) -> float:
         """Return the limit for one contribution of a peer, of which its loss justifies `share`."""

@@ -107,6 +107,7 @@ class Screening:
         self._early_and_large: list[int] = []
         self._norm = 0.0  # of the last update of the parameters
         self._shortening, self._share = Shortening(), math.inf  # the share of the last update that its loss justifies
+        self._is_adaptive = False
         self._was_outlier = False
         self._outlier_steps = 0  # the script's steps when the outliers began; 0 if they began with its first update
 
@@ -150,6 +151,7 @@ class Screening:
         """Compare the last update with its loss."""
         state, size = self._state, self._recent[-1][0]
         descent = state.descent if state.controls_optimizer else done.descent
+        self._is_adaptive = descent.is_adaptive
         if done.displacement is not None:
             if descent.rate and done.learning_rate:
                 descent = descent._replace(rate=done.learning_rate)
@@ -253,7 +255,10 @@ class Screening:
             if judge.is_quarantined(peer) or (others and own[kind]):
                 sizes = {j: each[kind] if each else 0.0 for j, each in others.items()}
                 outliers = judge.observe(
-                    round, {**sizes, peer: own[kind]}, behind, None if kind else {peer: self._share}
+                    round,
+                    {**sizes, peer: own[kind]},
+                    behind,
+                    None if kind or self._is_adaptive else {peer: self._share},
                 )
                 is_normal &= peer not in outliers or judge not in self._binding
                 for j in others:  # each judges itself

@@ -4,6 +4,9 @@ No limit on the norm separates a fault from a rare class. But a rare class has a
 overshoots. To first order, a step promises to lower the loss by `gradient . step`. On a parabola, the step to the minimum promises twice
 the height of the loss. A step that promises more is shortened to that, but never below the usual size.
 
+An adaptive optimizer promises more with each further parameter, and it bounds a single step by itself. So its gradients are shortened only
+if they stay large, and its promise is no reason for a quarantine.
+
 The height counts from 0. Once a loss was negative, it counts from below the lowest recent one, by the distance of that from the median.
 """
 
@@ -19,10 +22,12 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.core.descent import Descent
-from grapevine.gossip.robustness.quarantine import WINDOW
+from grapevine.gossip.robustness.quarantine import STREAK, UNQUESTIONED, WINDOW
 
 #: The largest decrease that a step may promise, as a multiple of the height of its loss.
 MAX_PROMISE: Final = 2.0
+#: A large gradient may promise this many times more if most of the recent ones were normal. A wide model needs that for a rare class.
+RARE_ALLOWANCE: Final = 4.0
 
 
 class Shortening:
@@ -35,6 +40,7 @@ class Shortening:
         self._recent: deque[float] = deque(maxlen=WINDOW)
         self._latest: Sequence[float] = ()
         self._floor, self._is_signed = 0.0, False
+        self._were_large: deque[bool] = deque(maxlen=2 * STREAK)
 
     def add(self, losses: Sequence[float]) -> None:
         """Record the mean loss of each batch in an update."""
@@ -44,6 +50,7 @@ class Shortening:
             lowest = min(*earlier, *self._latest[:1], 0.0)
             self._floor = lowest - max(median_low(earlier) - lowest, 0.0)
         self._recent.extend(self._latest)
+        self._were_large.append(False)
 
     def of_gradient(
         self, descent: Descent, parts: Collection[Tensor], norm: float, scale: float, excess: float
@@ -56,12 +63,16 @@ class Shortening:
         """
         if not (descent.rate and self._latest):
             return math.inf
-        if descent.is_adaptive:
-            slope = excess * scale * sum(float(torch.linalg.vector_norm(each, 1)) for each in parts)
-        else:
-            slope = (scale * norm) ** 2
         # Later steps correct much of the momentum. In bench/large_steps.py, the whole gain loses a rare class, and none admits a fault.
-        return _share(self._latest[-1] - self._floor, descent.rate * math.sqrt(descent.gain) * slope)
+        height, rate = self._latest[-1] - self._floor, descent.rate * math.sqrt(descent.gain)
+        self._were_large[-1] = excess > UNQUESTIONED
+        is_rare = sum(self._were_large) <= STREAK
+        if not descent.is_adaptive:
+            return _share(height * (RARE_ALLOWANCE if is_rare else 1.0), rate * (scale * norm) ** 2)
+        if is_rare:
+            return math.inf
+        slope = excess * scale * sum(float(torch.linalg.vector_norm(each, 1)) for each in parts)
+        return _share(height, rate * slope)
 
     def of_steps(self, descent: Descent, norm: float) -> float:
         """Judge the change of the model by local steps. An adaptive optimizer limits its steps itself."""
