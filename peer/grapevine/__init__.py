@@ -2,8 +2,8 @@
 
 `join` connects a training loop to a cluster. It returns a `Cluster` or raises `ClusterError`. `part` shards a batch that does not come
 from a DataLoader, and `clock` returns the same time on all peers. `register_state` adds an object to the training state.
-`Task` describes a model for Grapevine's own training loop, `option` declares its hyperparameters, and `fit` trains it.
-See docs/reference/api.md.
+`Task` describes a model for Grapevine's own training loop, `option` declares its hyperparameters, `hook` marks its methods that
+get events, and `fit` trains it. See docs/reference/api.md.
 """
 
 from __future__ import annotations
@@ -21,10 +21,12 @@ __all__ = [
     "ClusterError",
     "FitError",
     "FitResult",
+    "Progress",
     "Task",
     "__version__",
     "clock",
     "fit",
+    "hook",
     "join",
     "option",
     "part",
@@ -41,6 +43,8 @@ if TYPE_CHECKING:
     from grapevine.tasks.launch.fit import FitError as FitError
     from grapevine.tasks.launch.fit import FitResult as FitResult
     from grapevine.tasks.launch.fit import fit as fit
+    from grapevine.training.hooks import Progress as Progress
+    from grapevine.training.hooks import hook as hook
     from grapevine.training.task import Task as Task
     from grapevine_topology.declared_option import option as option
 
@@ -68,6 +72,10 @@ def __getattr__(name: str) -> Any:
             from grapevine.training.task import Task
 
             return Task
+        if name in ("hook", "Progress"):
+            from grapevine.training import hooks
+
+            return getattr(hooks, name)
         if name in ("fit", "FitResult", "FitError"):
             from grapevine.tasks.launch import fit
 

@@ -19,7 +19,8 @@ from grapevine.gossip.ending import absence_of
 from grapevine.members.records import NEVER, Member, State
 from grapevine.monitoring.report.best_model import BestFile
 from grapevine.system.exit_codes import ExitCode
-from grapevine.tasks.validation import best_model, quorum
+from grapevine.tasks import quorum
+from grapevine.tasks.validation import best_model
 from tests.nightly import nightly_except
 from tests.virtual import accidents
 from tests.virtual.hosts import Blobs, Ended, Hosts, hosts

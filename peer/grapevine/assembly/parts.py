@@ -12,6 +12,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, cast
 
+import numpy as np
 from torch import Tensor
 from torch.utils.data import Dataset
 
@@ -55,13 +56,14 @@ from grapevine.options.topology_file import static_graph
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.chunks.accumulator import Accumulator, InFlight, LocalSteps
 from grapevine.training.chunks.spreading import Spreader
+from grapevine.training.data.samplers import SamplerOrder
 from grapevine.training.data.sampling import (
     DataShare,
-    EveryNth,
     PartitionError,
     PrivateSeeds,
     SampleStream,
     partition_dataset,
+    with_sampler,
 )
 from grapevine.training.devices import CPU, free_bytes
 from grapevine.training.loading import task_option_values
@@ -322,7 +324,7 @@ def counts_samples(config: Config) -> bool:
     return config.max_samples is not None or config.max_epochs is not None
 
 
-def num_train_samples(config: Config, data: Dataset[Any]) -> int:
+def num_train_samples(config: Config, data: Dataset[Any] | SamplerOrder) -> int:
     """Return the length of the local training set, or 0 for a stream without one. Raise ConfigError if `--max-epochs` needs it."""
     length = 0
     with suppress(TypeError, NotImplementedError):  # as a wrapper around a stream raises them
@@ -334,7 +336,7 @@ def num_train_samples(config: Config, data: Dataset[Any]) -> int:
     return length
 
 
-def epoch_samples(config: Config, data: Dataset[Any]) -> int:
+def epoch_samples(config: Config, data: Dataset[Any] | SamplerOrder) -> int:
     """Return the samples of an epoch, or 0 if this peer alone can't know them. Raise ConfigError."""
     length = num_train_samples(config, data)
     return 0 if has_sites(config) else length
@@ -502,24 +504,32 @@ def make_algorithm(config: Config, state: PeerState) -> Algorithm:
     return algorithm
 
 
-def make_shares(config: Config, task: Task, data: Dataset[Any], num_slots: int = 0) -> list[DataShare]:
+def make_shares(
+    config: Config, task: Task, data: Dataset[Any], num_slots: int = 0, sampler: SamplerOrder | None = None
+) -> list[DataShare]:
     """Return each peer's shard of the training data. Raise PartitionError.
 
     A parameter server never reads its shard. With shared-batch and IID data, each peer gets the whole data set. So do the
     peers beyond `--peers`, up to `num_slots`: no other shard has to change, and no sample gains weight over another."""
+    if sampler is not None and sampler.batch_size not in (0, config.batch_size):
+        raise PartitionError(
+            f"{sampler.subject} yields batches of {sampler.batch_size} samples, but --batch-size is {config.batch_size}: make them equal, "
+            f'for instance with defaults = {{"batch_size": {sampler.batch_size}}}.'
+        )
     if _has_common_order(config):
         whole = partition_dataset(task, data, 1, config.partition, seed=config.seed)
-        if not isinstance(whole[0], EveryNth) and len(whole[0]) < config.peers:
+        if isinstance(whole[0], np.ndarray) and len(whole[0]) < config.peers:
             raise PartitionError(
                 f"{len(whole[0])} samples cannot be divided among {config.peers} peers: use fewer peers."
             )
-        return whole * config.peers
+        return with_sampler(whole, sampler, "iid") * config.peers
     alpha = config.options_of("partition").get("alpha", 0.5)
     shares = partition_dataset(task, data, config.num_computing, config.partition, alpha, config.seed)
+    shares = with_sampler(shares, sampler, config.partition)
     if (idle := config.method.idle_peer) is not None:
         shares.insert(idle, shares[0])
     if num_slots > config.peers:
-        shares += partition_dataset(task, data, num_slots - config.peers, "own")
+        shares += with_sampler(partition_dataset(task, data, num_slots, "own"), sampler, "own")[config.peers :]
     return shares
 
 

@@ -76,7 +76,7 @@ def optimizer_of(
     has_server = parameter_server_of(config) is not None and not steps_locally(config) and config.peers > 1
     why = f"with {config.algorithm}, the parameter server and its workers do not share that change; register it as a buffer"
     guard = UnchangedEntries(replica.local_state, why, allowed=replica.moving_frozen)
-    epoch = epoch_samples(config, replica.train_data)
+    epoch = epoch_samples(config, replica.epoch_data)
     with replica.setting_up():
         optimizer = make_optimizer(
             *(config, replica.task, replica.model, params, epoch),
@@ -154,7 +154,16 @@ def _schedule_clock(
         clock = int(min(clock + samples * local_step(), length.sample_limit - 1))
         return int(clock * TICKS / length.sample_limit) if in_ticks else clock // samples
 
-    return ScheduleClock(planned, lambda: length.ticks, step_ticks, steps, totals)
+    def epochs() -> int:
+        clock = min(state().round_start[1] + samples * local_step(), length.sample_limit - 1)
+        return int(clock // length.epoch_samples) if length.epoch_samples else 0
+
+    return ScheduleClock(planned, lambda: length.ticks, step_ticks, steps, totals, epochs, monitors_of(config))
+
+
+def monitors_of(config: Config) -> dict[str, str]:
+    """Return the default metric of a plateau scheduler for each mode: `--monitor` if it has that mode."""
+    return {**ScheduleClock().monitors, **({str(config.monitor_mode): config.monitor} if config.monitor else {})}
 
 
 class _OuterOptimizer:

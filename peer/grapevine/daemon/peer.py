@@ -125,6 +125,10 @@ class Peer(BasePeer):
     async def _before_training(self) -> None:
         """Run after the peer has its start state, and before it announces its training."""
 
+    async def _before_round(self) -> bool:
+        """Run before each round. Return False to end the training instead."""
+        return True
+
     async def _after_round(self) -> None:
         """Run after each finished round, before the limits are checked."""
 
@@ -192,6 +196,8 @@ class Peer(BasePeer):
         control = self.control
         self._check_samples()  # a checkpoint may have reached this limit already
         while control.round < self._max_rounds and (not self.stop_reason or self._take_extra_round()):
+            if not await self._before_round():
+                break
             control.neighbors.update()
             if (report := await self.runner.run_round()) is not None:
                 self._record(report)

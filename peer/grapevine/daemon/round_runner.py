@@ -163,6 +163,10 @@ class RoundRunner:
                     return work()
                 finally:
                     self._step_lock.release()
+        return await self.on_math_thread(work)
+
+    async def on_math_thread(self, work: Callable[[], T]) -> T:
+        """Like `off_loop`, for a function that may take long with any model."""
         self._num_queued += 1
         try:
             return await self._loop.run_in_executor(self._math_thread, self._tracked, work)

@@ -25,8 +25,9 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `site_samples` | its share of an epoch | only its own summand, fixed at the start |
 | `update_sizes` | the usual size of an update | the median |
 | `anomaly`, `is_unfit` | it judges nothing; in quarantine, its replica is left out | only about itself |
-| `validation` | the good checkpoint, and the next validation | only for the run's model (tasks/validation/quorum.py) |
+| `validation` | the good checkpoint, and the next validation | only for the run's model (tasks/quorum.py) |
 | `best`, `kept` | the best model and the patience | the same. The file is on two hosts, and must match its description |
+| `log_head` | the validations that hooks and schedulers get | only those that count; the log of more peers wins (validation_log.py) |
 | `is_validating` | they do not validate | until its evaluation counts as hung |
 | `loop`, `outcome` | a task's final model | from the run's limit or a validation that counts. The next leader follows after 30 s or more |
 | `loop` | the end of a script | with shared data half of the peers; with private data one site, unless `--keep-training` is set |

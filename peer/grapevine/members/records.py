@@ -69,6 +69,7 @@ _urgent_fields = attrgetter(
         "kept",
         "is_validating",
         "is_unfit",
+        "log_head",
         "loop.rounds",
         "loop.measured",
         "loop.stride",
@@ -177,6 +178,7 @@ class Member(NamedTuple):
     kept: Best | None = None
     is_validating: bool = False
     is_unfit: bool = False
+    log_head: tuple[float, ...] = ()
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -276,6 +278,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "validation": member.validation is None or member.validation.is_valid(num_slots),
         "best": member.best is None or member.best.is_valid(num_slots),
         "kept": member.kept is None or member.kept.is_valid(num_slots),
+        "log_head": len(member.log_head) in (0, 2) and all(each >= 0 for each in member.log_head),
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),
         "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
     }

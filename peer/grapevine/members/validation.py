@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, NamedTuple
 
 from grapevine.members.digest import MAX_COUNT
@@ -15,6 +16,19 @@ MAX_HISTORY: Final = 2000
 #: The values of `Validation.model`.
 MEAN: Final = "mean"
 REPLICA: Final = "replica"
+
+
+def metric_name(wanted: str, names: Collection[str]) -> str | None:
+    """Return the one of these names that the user means, also in another letter case, or with a prefix as in `val_loss`."""
+
+    def short(name: str) -> str:
+        name = re.sub(r"^(val|valid|validation|test|eval)[_/]", "", name.casefold())
+        return "accuracy" if name == "acc" else name
+
+    for key in (str, str.casefold, short):
+        if found := [name for name in names if key(name) == key(wanted)]:
+            return found[0]
+    return None
 
 
 class Validation(NamedTuple):

@@ -56,6 +56,8 @@ class Environment(Fabric, Protocol):
 
     def copy_local_state(self, source: int, target: int) -> Callable[[], None]: ...
 
+    def round_begins(self, peer: SimPeer) -> None: ...
+
     def round_ended(self, peer: SimPeer, report: RoundReport) -> bool: ...
 
     def training_ended(self, peer: SimPeer) -> None: ...
@@ -155,6 +157,7 @@ class SimPeer:
 
     def begin(self) -> None:
         if not self.has_stopped and (self.sharing is None or self.sharing.has_begun()):
+            self._simulation.round_begins(self)
             self.interpreter.begin()
             self.resume_round(None)
 
@@ -180,6 +183,7 @@ class SimPeer:
                         self.sharing.round_ended()
                     if not self._simulation.round_ended(self, action):
                         return
+                    self._simulation.round_begins(self)
                     interpreter.begin()
                     result = None
                 elif (result := self._execute(action)) is None:
@@ -392,9 +396,9 @@ class SimPeer:
             self.bytes_received += num_bytes
             for name in donor.saved_attributes:
                 setattr(self.algorithm, name, deepcopy(getattr(donor, name)))
+            self._simulation.copy_local_state(source, self.peer)()
             if isinstance(optimizer := self.algorithm.state.optimizer, MasterOptimizer):
                 optimizer.load_state_dict(deepcopy(cast(MasterOptimizer, donor.state.optimizer).state_dict()))
-            self._simulation.copy_local_state(source, self.peer)()
             self.algorithm.state.continue_from(action.round, donor.state.samples_clock)
             self.algorithm.continue_with(donor.model_to_share())
             self.coordination.round = action.round

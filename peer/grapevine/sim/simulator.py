@@ -17,6 +17,7 @@ from torch import Tensor
 
 from grapevine.assembly.algorithm_class import algorithm_class
 from grapevine.assembly.elasticity import can_heal
+from grapevine.assembly.events import check_events, make_events, needs_epochs, own_rule
 from grapevine.assembly.non_iid import NonIidWatch, warn_about_batch_norm
 from grapevine.assembly.parts import (
     counts_rounds,
@@ -37,8 +38,10 @@ from grapevine.assembly.parts import (
 from grapevine.assembly.splitting import make_planner, warn_about_split
 from grapevine.assembly.training import MakeOptimizer, initialize, load_replica, make_training, optimizer_of
 from grapevine.channel.gradient_worker import CheckSplit
+from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.core.algorithm import RoundBroken
 from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.core.run_length import RunLength
 from grapevine.gossip.exchange.exchanges import PLACEHOLDERS
 from grapevine.gossip.mixing.gossip_round import payload_bytes
 from grapevine.members.findings import finding_of
@@ -58,7 +61,9 @@ from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data.sampling import with_shards
 from grapevine.training.evaluate import Evaluator
+from grapevine.training.events.delivery import Events
 from grapevine.training.model.replica import Replica
+from grapevine.training.rehearsal import rehearse_batches
 from grapevine.training.task import BUILT_IN, has_step_code
 from grapevine_topology import Schedule
 from grapevine_topology.healing import HealingSchedule
@@ -129,6 +134,7 @@ class Simulation:
         self.seconds_to_target: float | None = None
         self.failure: Fatal | None = None
         self.replicas: list[Replica] = []
+        self._task_events: dict[int, Events] = {}
         self._evaluators = cache(partial(Evaluator, max_samples=config.eval_samples, batch_size=config.batch_size))
         self.rounds = 0
         self._progress = progress
@@ -173,7 +179,7 @@ class Simulation:
             epoch = 0
             if self._sized and (config.max_epochs or not has_sites(config)):
                 num_sites = config.num_computing if has_sites(config) else 1
-                epoch = num_sites * num_train_samples(config, self.replicas[0].train_data)
+                epoch = num_sites * num_train_samples(config, self.replicas[0].epoch_data)
             elapsed = partial(self._elapsed, i)
             algorithm, accumulator = make_training(
                 config,
@@ -185,9 +191,23 @@ class Simulation:
                 epoch=epoch,
                 elapsed=elapsed,
             )
+            if self._sized:
+                self._add_events(i, accumulator.local_optimizer or algorithm.state.optimizer, algorithm.state.length)
             device = kind(gradients, accumulator, stragglers[i], chunk_seconds, self._planner.chunks)
             algorithm.state.has_free_core = costs is not None and costs.on_accelerator
             self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings, costs))
+
+    def _add_events(self, peer: int, optimizer: object, length: RunLength) -> None:
+        config, replica, rule = self.config, self.replicas[peer], own_rule(optimizer)
+        events = make_events(config, replica, rule, length)
+        if not peer:
+            check_events(config, replica, rule, events, length.epoch_samples)
+            rehearse_batches(replica, self._params[0], config.batch_size)
+        if needs_epochs(config, rule, events) and has_sites(config):
+            length.epoch_samples = config.num_computing * num_train_samples(config, replica.epoch_data)
+        if events is not None:
+            events.log = self._task_events.get(0, events).log
+            self._task_events[peer] = events
 
     def _elapsed(self, peer: int) -> float | None:
         now, limit = self.event_queue.now, self.config.max_seconds
@@ -203,7 +223,7 @@ class Simulation:
     def _with_model(self, exact: bool) -> Iterator[_Training]:
         config = self.config
         first = load_replica(config)
-        task, shares = first.task, make_shares(config, first.task, first.train_data)
+        task, shares = first.task, make_shares(config, first.task, first.train_data, sampler=first.sampler)
         data = with_shards(task, first.train_data, shares[0])
         initialize(config, first, shares)
         gradient_worker = LocalGradientWorker(task, first.model, data)
@@ -215,7 +235,7 @@ class Simulation:
         fuse = is_equal and not exact
         self._params = first.model.vector.repeat(config.peers, 1)
         is_stateless = (task.repeatable or config.task in BUILT_IN) and not (
-            has_step_code(task) or first.findings.mutable
+            has_step_code(task) or first.findings.mutable or first.hooks
         )
         for i in range(config.peers):
             replica, worker = first, gradient_worker
@@ -244,7 +264,17 @@ class Simulation:
         if not self._sized or (donor := self.replicas[source]) is self.replicas[target]:
             return lambda: None
         state = donor.state_dict(only_module=self.config.partition == "own")
-        return partial(self.replicas[target].load_state_dict, state, deepcopy(donor.model.integers))
+        integers, saved = (
+            deepcopy(donor.model.integers),
+            {**self._task_events[source].saved} if self._task_events else {},
+        )
+
+        def load() -> None:
+            if saved:
+                self._task_events[target].restore(saved, saved["clock"], self._params[target])
+            self.replicas[target].load_state_dict(state, integers)
+
+        return load
 
     # for the peers
 
@@ -273,6 +303,25 @@ class Simulation:
 
     def model_bytes(self) -> int:
         return self._params[0].nbytes if self._sized else 4 * self._num_parameters
+
+    def round_begins(self, peer: SimPeer) -> None:
+        """Give the task of this peer its events. The first peer that needs a validation makes it, in no time. Raises TaskError."""
+        if (events := self._task_events.get(peer.peer)) is None:
+            return
+        state, server = peer.algorithm.state, parameter_server_of(self.config)
+
+        def model() -> Tensor:
+            return (
+                state.params
+                if isinstance(peer.algorithm, RingAlgorithm)
+                else model_of(self.models(), self.scored(), server)
+            )
+
+        events.validate_if_due(
+            peer.round, state.samples_clock, partial(self._evaluators, self.replicas[peer.peer]), model
+        )
+        if events.has_due(state.samples_clock):
+            events.deliver(state.samples_clock, state.params)
 
     def round_ended(self, peer: SimPeer, report: RoundReport) -> bool:
         """Handle the report of a round that this peer has finished. Return whether the peer must begin another round."""
@@ -356,6 +405,10 @@ class Simulation:
                 peer.stop()
             # Some gradients were returned for a round that did not end, so no update of the model contains their samples.
             peer.device.accumulator.revoke(peer.device.accumulator.samples.applied - peer.totals.samples)
+        for i, events in self._task_events.items():
+            state = self.peers[i].algorithm.state
+            if i not in self.crashed and self.failure is None:
+                events.finish(state.samples_clock, state.params)
         if len(self.crashed) == config.peers:
             self._fail(Fatal(ExitCode.LOST, "all peers have crashed"))
         elif self.evaluator is not None and (not self.curve or self.curve[-1].seconds < event_queue.now):

@@ -13,6 +13,7 @@ import torch
 from torch.utils.data import Dataset
 
 from grapevine.assembly.elasticity import growth_obstacle, schedule_of_peer
+from grapevine.assembly.events import check_events, make_events, own_rule
 from grapevine.assembly.non_iid import warn_about_batch_norm
 from grapevine.assembly.parts import (
     epoch_samples,
@@ -50,11 +51,13 @@ from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
 from grapevine.training.data.sampling import ShardedStream, with_shards
 from grapevine.training.devices import CPU, device_of_peer, synchronize
+from grapevine.training.events.delivery import Events
 from grapevine.training.loading import load_task_class
 from grapevine.training.model.flat import Layout
 from grapevine.training.model.replica import Replica
 from grapevine.training.problem import describe_problem
 from grapevine.training.step.optimizer import MasterOptimizer
+from grapevine.training.step.update_rules import OwnRule
 from grapevine.training.vector_pool import VectorPool
 from grapevine.transport.base import Identity
 from grapevine.transport.model_difference import TensorFacts
@@ -70,6 +73,8 @@ class TaskParts(Parts):
         min_samples: How many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
         gradient_worker: Computes the gradients. Once the trainer has started, only the trainer may use it.
         memory: The estimated memory of the peer.
+        events: None if the task gets none.
+        rule: The task's own optimizer, if it has one.
     """
 
     trainer: Trainer
@@ -78,6 +83,8 @@ class TaskParts(Parts):
     min_samples: int
     gradient_worker: GradientWorker
     memory: MemoryNeed
+    events: Events | None
+    rule: OwnRule | None
 
 
 def assemble(
@@ -102,7 +109,7 @@ def assemble(
     task, module = replica.task, replica.module
     scenario = make_real_scenario(config)
     # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
-    shares = make_shares(config, task, replica.train_data, peer + 1)
+    shares = make_shares(config, task, replica.train_data, peer + 1, replica.sampler)
     data = with_shards(task, replica.train_data, shares[0])
     order = partial(make_stream, config, shares, peer, private)
     problem = describe_problem(data, module, is_private=config.partition == "own")
@@ -121,7 +128,7 @@ def assemble(
             pool, place = worker.pool, place_of_model(config, peer, replica, try_pass)
             worker.free_gradient()
         vector = replica.model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
-        make_optimizer, epoch = partial(optimizer_of, config, replica), epoch_samples(config, replica.train_data)
+        make_optimizer, epoch = partial(optimizer_of, config, replica), epoch_samples(config, replica.epoch_data)
         algorithm, accumulator = make_training(
             config, peer, vector, make_optimizer, num_params=layout.num_params, pool=pool, epoch=epoch, elapsed=elapsed
         )
@@ -129,6 +136,8 @@ def assemble(
             worker.load(algorithm.state.params)
         optimizer = accumulator.local_optimizer or algorithm.state.optimizer
         master = optimizer if isinstance(optimizer, MasterOptimizer) else None  # a plug-in may have replaced it
+        events = make_events(config, replica, rule := own_rule(master), algorithm.state.length)
+        check_events(config, replica, rule, events, epoch)
         slowness = make_stragglers(config, scenario, peer + 1)[peer]
         chunk_seconds = nominal_chunk_seconds(config, scenario)
         trainer = Trainer(
@@ -156,6 +165,8 @@ def assemble(
             step_lock=None if master is None else master.lock,
             memory=task_memory(config, peer, replica, schedule, algorithm.state.plan, device),
             min_samples=min_samples,
+            events=events,
+            rule=rule,
         )
     except BaseException:
         worker.close()

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from torch import Tensor
 
+from grapevine.assembly.events import needs_epochs
 from grapevine.assembly.parts import has_sites, num_train_samples
 from grapevine.assembly.splitting import warn_about_split
 from grapevine.daemon.base_peer import AddressBook
@@ -36,16 +37,19 @@ from grapevine.system.host_memory import host_bytes
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
 from grapevine.tasks.parts import TaskParts, assemble, warm_up
+from grapevine.tasks.quorum import Quorum
 from grapevine.tasks.site_sizes import sum_of_sites
 from grapevine.tasks.snapshots import TaskSnapshots
 from grapevine.tasks.task_end import COMPLETE, TaskEnd
+from grapevine.tasks.task_events import QUESTION as OF_EVENTS
+from grapevine.tasks.task_events import TaskEvents
 from grapevine.tasks.task_steps import TaskSteps
 from grapevine.tasks.validation.best_model import QUESTION as OF_BEST
 from grapevine.tasks.validation.good_model import GoodModel
-from grapevine.tasks.validation.quorum import Quorum
 from grapevine.tasks.validation.validator import Validator
 from grapevine.training.chunks.gradient_process import GradientWorkerDied, GradientWorkerFailed, lower_priority
 from grapevine.training.chunks.trainer import ChunkEvent
+from grapevine.training.rehearsal import rehearse_batches
 from grapevine.training.task import TaskError
 from grapevine.transport.base import ExchangeKey, Transport
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
@@ -81,6 +85,7 @@ class TaskPeer(Peer):
 
     parts: TaskParts
     snapshots: TaskSnapshots
+    _events: TaskEvents | None
 
     def __init__(
         self,
@@ -100,6 +105,7 @@ class TaskPeer(Peer):
         self._had_extra_round = self._was_overtaken = False
         self._num_passes = 0  # only the trainer's thread writes it
         self._stopped_at = math.inf
+        self._rehearsed: Mapping[str, float] | None = None
         self._position: int | None = None  # in the data, after the last round
         self._clock: RunClock | None = None  # a plug-in may read the time in its constructor
         # The parts come first, because they may fork.
@@ -131,9 +137,18 @@ class TaskPeer(Peer):
         good_model = GoodModel(
             self.snapshots, self._checkpoints, control.coordination.members, has_sites=has_sites(config)
         )
+        self._events = self.snapshots.events = None
+        if parts.events is not None:
+            has_steps = parts.algorithm.has_rounds or parts.algorithm.shares_batches
+            is_synchronous = config.peers == 1 or (
+                has_steps and (self.end.has_one_model or config.closing == "barrier")
+            )
+            self._events = self.snapshots.events = TaskEvents(
+                parts.events, control, runner, state, config.round_timeout, is_synchronous=is_synchronous
+            )
         epoch = 0
         if config.monitor:  # with private data, this peer assumes that all sites have its size
-            epoch = state.length.epoch_samples or config.peers * num_train_samples(config, self.replica.train_data)
+            epoch = state.length.epoch_samples or config.peers * num_train_samples(config, self.replica.epoch_data)
         self.validator: Validator = Validator(
             *(config, self.replica, control, self.end, quorum, good_model),
             progress=lambda: (master.rounds, state.samples_clock, self.snapshots.clock.seconds()),
@@ -143,6 +158,7 @@ class TaskPeer(Peer):
             on_replica=self._on_replica,
             transfer_seconds=lambda: runner.totals.transfer_seconds(master.params.nbytes),
             epoch_samples=epoch,
+            events=self._events,
             has_memory=parts.memory.host_bytes + master.params.nbytes <= VALIDATION_MEMORY * (host_bytes() or math.inf),
         )
         self.health.watch("evaluation", self.validator.current_work)
@@ -156,6 +172,7 @@ class TaskPeer(Peer):
         """Warm up the model, and warn about the task. Call this before the process starts threads. Raises TaskError."""
         config, parts = self.config, self.parts
         warm_up(config, parts)
+        self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.batch_size)
         if not (self._shares_log and self.peer):
             warn_about_split(config, parts.gradient_worker)
         release_free_memory()  # building and warming up the model has left about two copies of it
@@ -170,6 +187,8 @@ class TaskPeer(Peer):
         """
         async with self._running():
             self._background += map(asyncio.create_task, (self.end.watch(), self.end.keep_publishing()))
+            if self._rehearsed is not None and not (self._shares_log and self.peer) and not self._checkpoints.found:
+                await self.validator.rehearse(self._rehearsed, self.parts.rule)
             await first_of(self._join_run(address_book), self.end.until_missed())
             if not self.stop_reason:
                 await self._train()
@@ -186,17 +205,21 @@ class TaskPeer(Peer):
     async def _join_run(self, address_book: AddressBook) -> None:
         """Join the run. With private data, also learn the size of an epoch."""
         config = self.config
-        size = num_train_samples(config, self.replica.train_data) if has_sites(config) else 0
-        await self._join(address_book, self._checkpoints.found, self.limits.own, size if config.max_epochs else 0)
+        size = num_train_samples(config, self.replica.epoch_data) if has_sites(config) else 0
+        counts_epochs = needs_epochs(config, self.parts.rule, self.parts.events)
+        await self._join(
+            address_book, self._checkpoints.found, self.limits.own, size if config.max_epochs or counts_epochs else 0
+        )
         members = self.control.coordination.members
         if self.stop_reason or not (
-            has_sites(config) and any(each.member.limits.max_epochs for each in members.held.values())
+            has_sites(config)
+            and (counts_epochs or any(each.member.limits.max_epochs for each in members.held.values()))
         ):
             return
         if not config.max_epochs:
             self.control.announce(members.own.state, site_samples=size, revision=members.own.revision + 1)
         self.limits.update()
-        if self.limits.applied.max_epochs and not self._length.epoch_samples:
+        if (counts_epochs or self.limits.applied.max_epochs) and not self._length.epoch_samples:
             with suppress(Interrupted):
                 total = sum_of_sites(config, self.control, self.joining)
                 self._length.epoch_samples = await unless_stopped(self._stop_requested, total)
@@ -237,6 +260,27 @@ class TaskPeer(Peer):
         except TaskError as error:
             raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
 
+    async def _before_round(self) -> bool:
+        def should_stop() -> bool:
+            return bool(self.stop_reason or self._fatal or self.runner.interpreter.waits.is_stopping)
+
+        return self._events is None or await self._events.before_round(should_stop)
+
+    async def _end_last_epoch(self) -> None:
+        """Deliver the last events of a complete run. A trainer that hangs would keep the module, so this has a deadline."""
+        if (
+            self._events is not None
+            and self._is_complete
+            and self._fatal is None
+            and "trainer_hung" not in self.health.problems
+        ):
+            try:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(self.config.round_timeout):
+                        await self._events.finish()
+            except TaskError as error:
+                raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
+
     async def _execute(self, action: Action) -> object:
         if self._steps is not None and isinstance(action, ComputeShard):
             return self._steps.take_part(action)
@@ -261,6 +305,7 @@ class TaskPeer(Peer):
             if self.stop_reason and self._fatal is None:
                 await self._save_at_stop()
             await self._stop_trainer()
+            await self._end_last_epoch()
 
     def _on_trainer_event(self, event: ChunkEvent) -> None:
         self._num_passes += event.verdict is not None
@@ -383,11 +428,15 @@ class TaskPeer(Peer):
         self._quorum.see()
         self.end.changed.set()
         self.validator.on_membership()
+        if self._events is not None:
+            self._events.on_membership()
 
     def uses_link(self, peer: int) -> bool:
         return self.end.means.uses(peer)
 
     async def answer(self, question: bytes) -> Tensor | None:
+        if question.startswith(OF_EVENTS):
+            return None if self._events is None else await self._events.answer(question)
         asked = self.validator.best_model if question.startswith(OF_BEST) else self.end.final_state
         return await asked.answer(question)
 

@@ -98,6 +98,8 @@ def _needs_one_process(replica: Replica) -> str:
     found = replica.findings
     if names := (*found.initialized, *replica.written, *replica.moving_frozen):
         return f"the forward pass writes to {names[0]!r}"
+    if replica.hooks:
+        return "its hooks may change the forward pass"
     if has_step_code(replica.task) or overrides(replica.task, "saved_state") or replica.model.registry.objects:
         return "the optimizer step or the saved state may share objects with the forward pass"
     return ""

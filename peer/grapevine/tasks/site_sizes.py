@@ -38,7 +38,7 @@ async def _wait_for_sizes(config: Config, control: ControlLinks, timeout: float,
             missing = min(j for j, size in sizes.items() if not size)
             raise Fatal(
                 ExitCode.ABSENT,
-                f"peer {control.peer}: --max-epochs needs the size of each site's data, but peer {missing} has not sent it "
-                f"within {loop.time() - began:.0f} s; start all sites, or use --max-samples",
+                f"peer {control.peer}: an epoch needs the size of each site's data, but peer {missing} has not sent it "
+                f"within {loop.time() - began:.0f} s; start all sites, or count samples and steps instead of epochs",
             )
         await control.state_changed.next(1.0)

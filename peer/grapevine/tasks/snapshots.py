@@ -16,8 +16,10 @@ from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
 from grapevine.daemon.snapshots import Snapshots, T, count_nan, fits
 from grapevine.monitoring.report.divergence import Lowest
 from grapevine.options.task_names import is_same_task
+from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.stopping import detached
 from grapevine.tasks.parts import TaskParts
+from grapevine.tasks.task_events import TaskEvents
 from grapevine.training.model.replica import StateInUse
 from grapevine.training.task import TaskError
 
@@ -29,11 +31,13 @@ class TaskSnapshots(Snapshots):
         lowest: The lowest test loss of the run. A resume forgets it if the name of the run or the task has changed.
         absences: Returns what is known about missing sites (`Quorum.absences`).
         restored_absences: That value of the snapshot with which this peer has begun.
+        events: Replays the events that a loaded snapshot has had.
     """
 
     lowest: Lowest | None = None
     absences: Callable[[], list[list[float]]] = list
     restored_absences: object = None
+    events: TaskEvents | None = None
     private_part, _copies = "task_state", ("task_state.",)
     _parts: TaskParts
 
@@ -42,7 +46,8 @@ class TaskSnapshots(Snapshots):
         return self._parts.replica.integers
 
     def _more_settings(self) -> dict[str, Any]:
-        settings = {"lowest loss": self.lowest and [*self.lowest], "absences": self.absences()}
+        settings: dict[str, Any] = {"lowest loss": self.lowest and [*self.lowest], "absences": self.absences()}
+        settings["events"] = self.events and self.events.events.saved
         return {name: value for name, value in settings.items() if value}
 
     async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
@@ -72,6 +77,7 @@ class TaskSnapshots(Snapshots):
     async def restore(self, snapshot: Snapshot) -> None:
         if await self._runner.off_loop(partial(count_nan, [snapshot.optimizer, snapshot.algorithm])):
             raise BadSnapshot("has NaN in the state of its optimizer or algorithm")
+        await self._replay(snapshot)
         await super().restore(self._with_offsets(snapshot))
         old, self.lowest = snapshot.settings, None
         is_same_run = old.get("run") == self._config.run and is_same_task(old.get("task"), self._config.task)
@@ -79,6 +85,20 @@ class TaskSnapshots(Snapshots):
         match old.get("lowest loss") if is_same_run and old.get("task options", {}) == self._task_options else None:
             case [float(loss), float() | None as accuracy, int(round), int(peer)] if math.isfinite(loss):
                 self.lowest = Lowest(loss, accuracy, round, peer)
+
+    async def take_over(self, snapshot: Snapshot, round: int) -> None:
+        await self._replay(snapshot)
+        await super().take_over(snapshot, round)
+
+    async def _replay(self, snapshot: Snapshot) -> None:
+        if self.events is not None:
+            is_own = is_same_task(snapshot.settings.get("task"), self._config.task)
+            try:
+                await self.events.restore(snapshot.settings.get("events") if is_own else None, snapshot.samples_clock)
+            except TaskError as error:
+                raise Fatal(ExitCode.TASK, f"peer {self._peer}: {error}") from None
+            except ValueError as error:
+                raise BadSnapshot(f"can't be used: {error}") from None
 
     def _with_offsets(self, snapshot: Snapshot) -> Snapshot:
         """Migrate a snapshot of an earlier release, whose vectors have offsets for other parameters. Format 1 has none."""

@@ -41,7 +41,7 @@ from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.final_state import FinalState
 from grapevine.tasks.parts import TaskParts
-from grapevine.tasks.validation.quorum import Quorum
+from grapevine.tasks.quorum import Quorum
 from grapevine.transport.base import ExchangeKey
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
 

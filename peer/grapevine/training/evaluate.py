@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.modules.module import register_module_forward_pre_hook
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import Dataset, IterableDataset, Subset
 
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import ORIGINAL_MODULE
@@ -31,7 +31,7 @@ from grapevine.training.host_calls import accepting_host_inputs
 from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import SMALL, Rollback
 from grapevine.training.moving import moved, tensors_of
-from grapevine.training.task import Batch, Task, TaskError, hook, num_samples, overrides
+from grapevine.training.task import Batch, Task, TaskError, hook, num_samples, overrides, share_attribute
 
 #: The largest default batch size. It is small, because an evaluation can be cancelled only between two batches.
 BATCH = 128
@@ -57,6 +57,15 @@ class EvaluationResult:
     loss: float
     accuracy: float | None
     metrics: Mapping[str, float]
+
+    def values(self) -> dict[str, float]:
+        """Return all of them by name, as `Validation.values` does."""
+        common = {"loss": self.loss} | ({} if self.accuracy is None else {"accuracy": self.accuracy})
+        return {**common, **self.metrics, **common}
+
+
+class LostChange(TaskError):
+    """`Task.evaluate` has changed the training of one peer."""
 
 
 def _never() -> bool:
@@ -107,6 +116,8 @@ class Evaluator:
         data = self._replica.train_data
         if isinstance(data, IterableDataset):  # a copy might share an open file with the stream of the training
             data = self._replica.reload_train_data()
+        if (sampler := self._replica.sampler) is not None:  # it may hold samples out
+            data = Subset(data, np.unique(sampler.epoch(0)).tolist())
         return _Samples(self._task, data, "evaluate-train", self._seed, self._max_samples)
 
     @cached_property
@@ -156,8 +167,11 @@ class Evaluator:
         return self._measure(vector, lambda: self._test, cancelled)
 
     @torch.no_grad()
-    def metrics(self, vector: Tensor, cancelled: Callable[[], bool] = _never) -> dict[str, float]:
+    def metrics(
+        self, vector: Tensor, cancelled: Callable[[], bool] = _never, *, may_interrupt: bool = False
+    ) -> dict[str, float]:
         """Return the additional metrics that the task defines (`Task.evaluate`), by name, for the model `vector` [d]."""
+        self._may_interrupt = may_interrupt
         if not overrides(self._task, "evaluate"):
             return {}
         if not is_accelerator(self._device) or self._replica.evaluates_on_cpu:
@@ -199,7 +213,13 @@ class Evaluator:
             # torch warns about a global hook in a compiled module.
             if self._may_interrupt and not any(hasattr(each, ORIGINAL_MODULE) for each in module.modules()):
                 stack.enter_context(_interruptible(cancelled))
-            return scalars_of(self._task.evaluate(module))
+            before, metrics = _rates(replica), scalars_of(self._task.evaluate(module))
+            if not replica.is_trained and _rates(replica) != before:
+                raise LostChange(
+                    f"evaluate() of task {self._task.name!r} changes the learning rate, but only one peer evaluates; change it in a "
+                    "@grapevine.hook named on_validation_end, or return a ReduceLROnPlateau from optimizer()."
+                )
+            return metrics
 
     def evaluate(
         self, vector: Tensor, cancelled: Callable[[], bool] = _never, *, may_interrupt: bool = False
@@ -210,11 +230,7 @@ class Evaluator:
             may_interrupt: Whether `cancelled` also ends `Task.evaluate`, at its next call of a layer. Its changes are then undone.
         """
         loss, accuracy = self.test(vector, cancelled)
-        self._may_interrupt = may_interrupt
-        try:
-            return EvaluationResult(loss, accuracy, self.metrics(vector, cancelled))
-        finally:
-            self._may_interrupt = False
+        return EvaluationResult(loss, accuracy, self.metrics(vector, cancelled, may_interrupt=may_interrupt))
 
     @contextmanager
     def exclusive(self, cancelled: Callable[[], bool]) -> Iterator[None]:
@@ -299,6 +315,18 @@ class Evaluator:
             predictions = [each for each in tensors_of(outputs) if each.dim()]
             mean = None if all(each.isfinite().all() for each in predictions) else mean
         return mean, self._accuracy(outputs, batch.targets) if with_accuracy else None
+
+
+def _rates(replica: Replica) -> list[object]:
+    """Return the settings of the optimizer that a schedule changes."""
+    groups = [group for each in replica.model.optimizers[:1] for group in getattr(each, "param_groups", ())]
+    rates: list[object] = [
+        repr(group.get(key)) for group in groups for key in ("lr", "momentum", "betas", "weight_decay")
+    ]
+    if share_attribute(replica.task, "evaluate", "learning_rate_factor"):
+        with suppress(Exception):
+            rates.append(replica.task.learning_rate_factor(1))
+    return rates
 
 
 def _describe(error: Exception) -> str:

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import dis
 import inspect
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
@@ -22,7 +21,6 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
-from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
 from grapevine.training.devices import CPU
 from grapevine.training.fake_quantizers import observe_weights
@@ -53,8 +51,10 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
 #: The hooks that a task can have used as names for something else, before they existed, with their numbers of arguments. Do not add
 #: another method to `Task`: use a registration, or the return value of an existing method.
 _LATER_HOOKS: Final = {"loss_and_outputs": 2, "before_optimizer_step": 1, "saved_state": 1, "shard_stream": 3}
-
-log = logging.getLogger("grapevine.peer")
+#: The methods that only an evaluation calls, likewise.
+_OF_EVALUATION: Final = {"accuracy": 2, "evaluate": 1}
+#: The advice for a program that does not fit a task.
+AS_SCRIPT: Final = "train the program as a script, with `grapevine run train.py`"
 
 
 class TaskError(ValueError):
@@ -98,18 +98,19 @@ class Task(ABC):
     """Base class for a training problem (model, data and loss) that Grapevine trains with its own loop.
 
     The commands `up`, `peer`, `simulate` and `compare` load a subclass with `--task job.py:Job` or `--task module:Class`, and `fit`
-    takes the class. Implement the four abstract methods, and override others if necessary. Declare hyperparameters with `option`. Each
-    peer calls the constructor once, without arguments, and uses this object and its one model for training, evaluation and saving.
-    The global random generators are seeded first, so all peers get the same problem.
+    takes the class. Implement the four abstract methods, and override others if necessary. Declare hyperparameters with `option`, and
+    react to epochs and validations with `hook`. Each peer calls the constructor once, without arguments, and uses this
+    object and its one model for training, evaluation and saving. The global random generators are seeded first, so all peers get the
+    same problem.
 
     Attributes:
         name: The name of the task in logs and metrics. The default is the name of the class.
         defaults: Default values of options for this task, such as `lr`, `batch_size`, `chunks` (micro-batches per batch) and `optimizer`.
         repeatable: Whether the gradient depends only on the samples and the parameters. Set it only if the task has no dropout, no random
             augmentation and no state. Grapevine then saves the time for seeding generators, and simulated peers share one model.
-        loader: Keyword arguments for `DataLoader`: `collate_fn`, and for training also `num_workers`, `prefetch_factor` and others that do
-            not select samples. With workers, the random numbers that a dataset draws depend on the number of workers. The workers load
-            samples, and `collate_fn` runs in the process that computes the gradients.
+        loader: Keyword arguments for `DataLoader`: `collate_fn`, and for training also `sampler`, `batch_sampler`, `num_workers` and the
+            others. With workers, the random numbers that a dataset draws depend on the number of workers. The workers load samples, and
+            `collate_fn` runs in the process that computes the gradients.
         eval_batch_size: The batch size of evaluations. The default is `--batch-size`, but at most 128. It is halved whenever the device
             runs out of memory.
 
@@ -228,12 +229,15 @@ class Task(ABC):
         """Compute the top-1 accuracy of a batch. An override always gets tensors on the CPU.
 
         Args:
-            outputs: Class scores of shape `[batch, classes]`.
-            targets: Integer class labels of shape `[batch]`.
+            outputs: Class scores of shape `[batch, classes]`, or an object that has them as `logits`, as with Hugging Face.
+            targets: Integer class labels of shape `[batch]`, or a dict that has them as `labels` or `label`.
 
         Returns:
             The fraction of correct predictions, or None if the arguments have another form.
         """
+        outputs = outputs.get("logits") if isinstance(outputs, Mapping) else getattr(outputs, "logits", outputs)
+        if isinstance(targets, Mapping):
+            targets = targets.get("labels", targets.get("label"))
         if not isinstance(outputs, Tensor) or not isinstance(targets, Tensor):
             return None
         if outputs.ndim != 2 or targets.ndim != 1 or targets.is_floating_point():
@@ -266,8 +270,9 @@ class Task(ABC):
         If your method has a further parameter ``num_training_steps``, it gets the length of the run for its scheduler.
 
         Returns:
-            The optimizer, or a pair of it and a scheduler. Grapevine steps the scheduler once for each step of the run, and multiplies
-            the resulting rates by `learning_rate_factor`.
+            The optimizer, a pair of it and a scheduler, or any form of Lightning's `configure_optimizers` with one optimizer. A bare
+            scheduler in a pair counts steps; `{"scheduler": ..., "interval": "epoch"}` counts epochs. `ReduceLROnPlateau` gets the
+            validations. Grapevine multiplies the resulting rates by `learning_rate_factor`.
 
         Raises:
             TaskError: If `name` is unknown. This is a subclass of `ValueError`.
@@ -397,17 +402,20 @@ def overrides(task: Task, method: str) -> bool:
     try:
         inspect.signature(own).bind(*range(_LATER_HOOKS[method]))
     except TypeError:
-        if not mentions(type(task), method):
-            _warn_about_signature(task.name, method)
         return False
     return not (method == "loss_and_outputs" and uses(task, "loss", method))  # a helper of `loss`
 
 
-@cache
-def _warn_about_signature(task: str, method: str) -> None:
-    arguments = ", ".join(inspect.signature(getattr(Task, method)).parameters)
-    message = "%s() of task %r is never called, because it does not take the arguments (%s)"
-    log.warning(message, method, task, arguments, extra=event("hook-ignored", method=method))
+def check_signatures(task: Task) -> None:
+    """Raise TaskError if a method can't take the arguments of its namesake in `Task`, unless it is a helper that the task calls."""
+    for method, count in (_LATER_HOOKS | _OF_EVALUATION).items():
+        is_helper = method in _LATER_HOOKS and mentions(type(task), method)
+        if inspect.isfunction(inspect.getattr_static(task, method)) and not is_helper:
+            try:
+                inspect.signature(getattr(task, method), follow_wrapped=False).bind(*range(count))
+            except TypeError:
+                arguments = ", ".join(inspect.signature(getattr(Task, method)).parameters)
+                raise TaskError(f"{method}() of task {task.name!r} must take the arguments ({arguments}).") from None
 
 
 def hook(task: Task, method: str) -> Callable[..., Any]:

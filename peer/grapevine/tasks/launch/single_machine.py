@@ -9,13 +9,14 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 import torch
 
+from grapevine.assembly.events import make_events, own_rule
 from grapevine.assembly.parts import counts_samples, make_optimizer, num_train_samples, samples_per_step
-from grapevine.assembly.training import initialize
+from grapevine.assembly.training import initialize, monitors_of
 from grapevine.gossip.core.run_length import RunLength
 from grapevine.monitoring.report.observation import Observation
 from grapevine.options.config import Config
@@ -23,9 +24,9 @@ from grapevine.system.event_loop import IsCancelled
 from grapevine.tasks.launch.results import code_of_task, loss_of, make_evaluator
 from grapevine.tasks.placement import AMPLE_VECTORS, place_of_model
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.data.sampling import SampleStream, partition_dataset
+from grapevine.training.data.sampling import SampleStream, partition_dataset, with_sampler
 from grapevine.training.devices import CPU, free_bytes, has_streams
-from grapevine.training.evaluate import Cancelled
+from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.loading import device_of_task
 from grapevine.training.model.replica import Replica
 from grapevine.training.step.learning_rates import ScheduleClock
@@ -61,7 +62,7 @@ class SingleMachine:
         self._losses: list[tuple[int, float]] = []  # (number of batches, loss after them)
         self.speed = 0.0
         self._batch_size = config.batch_size
-        share = partition_dataset(task, data, 1, seed=config.seed)[0]
+        share = with_sampler(partition_dataset(task, data, 1, seed=config.seed), replica.sampler, "iid")[0]
         self._stream = SampleStream(share, config.seed, 0, config.batch_size)
         initialize(config, replica, [share])
         self._gradient_worker = LocalGradientWorker(task, model, data)
@@ -71,7 +72,7 @@ class SingleMachine:
             ample_bytes = AMPLE_VECTORS * (config.peers + 1) * 4 * model.layout.dim
             place = device if has_streams(device) and free_bytes(device) >= ample_bytes else CPU
         self.params = model.read_vector(torch.empty(model.layout.dim, dtype=torch.float32, device=place))
-        epoch = num_train_samples(config, data)
+        epoch = num_train_samples(config, replica.epoch_data)
         self._seconds, limit = 0.0, config.max_seconds
         self.length = length = RunLength(
             config.max_samples, config.max_epochs, epoch, elapsed=lambda: limit and self._seconds / limit
@@ -84,11 +85,20 @@ class SingleMachine:
                 return self._batches * config.batch_size // samples_per_step(config)
             return self._optimizer.schedule.num_own_steps
 
-        clock = ScheduleClock(ticks=length.own_ticks, step_ticks=length.own_ticks, steps=steps)
+        def epochs() -> int:
+            return int(length.epochs(self._batches * config.batch_size) or 0)
+
+        clock = ScheduleClock(
+            int, length.own_ticks, length.own_ticks, steps, epochs=epochs, monitors=monitors_of(config)
+        )
         with replica.setting_up():
             self._optimizer = make_optimizer(config, task, model, self.params, epoch, clock=clock)
         length.has_schedule = self._optimizer.schedule.follows_length
         self.evaluator = make_evaluator(config, replica)
+        rule = own_rule(self._optimizer)
+        step_samples = 0 if counts_samples(config) and takes_num_steps(task) else config.batch_size
+        self._events = make_events(config, replica, rule, length, step_samples)
+        self._validator = cache(partial(Evaluator, replica, config.eval_samples, config.batch_size))
         self._batches = 0
         self.nonfinite_in_a_row = 0
 
@@ -138,6 +148,12 @@ class SingleMachine:
         """Train on the next batch, after `seconds` of training. Raise Fatal if the code of the task fails."""
         self._seconds = seconds
         with code_of_task("the single-machine baseline was trained"):
+            if (events := self._events) is not None:
+                events.validate_if_due(
+                    self._batches, clock := self._batches * self._batch_size, self._validator, self.params.cpu
+                )
+                if events.has_due(clock):
+                    events.deliver(clock, self.params)
             self._gradient_worker.load(self.params)
             batch = self._gradient_worker.compute(
                 self._stream.next(), self._stream.seed, make_room=self._optimizer.rule.make_room

@@ -24,7 +24,7 @@ from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
 from grapevine.gossip.ending import is_hung
 from grapevine.members.records import Member, State
-from grapevine.members.validation import Best, Monitor, Validation
+from grapevine.members.validation import Best, Monitor, Validation, metric_name
 from grapevine.monitoring.report.best_model import BestFile
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import Config
@@ -125,15 +125,22 @@ class BestModel:
             if self.best is not None and last is not None:
                 self.best = self.best.postponed(last, seen)
 
-    def keep_if_best(self, model: Tensor, seen: Validation) -> None:
-        """Save an evaluated model [d] if it is the best one so far. This blocks. Raises Fatal."""
-        values, name = seen.values(), str(self._config.monitor)
-        if name not in values:
-            raise Fatal(ExitCode.CONFIG, f"--monitor: the validation has no metric {name!r}; {suggest(name, values)}")
+    def monitored(self, seen: Validation) -> str:
+        """Return the name that `--monitor` has in a validation. Raises Fatal."""
+        values, wanted = seen.values(), str(self._config.monitor)
+        if (name := metric_name(wanted, values)) is None:
+            raise Fatal(
+                ExitCode.CONFIG, f"--monitor: the validation has no metric {wanted!r}; {suggest(wanted, values)}"
+            )
         if name in dict(seen.metrics) and (name == "loss" or (name == "accuracy" and seen.accuracy is not None)):
             raise Fatal(
                 ExitCode.CONFIG, f"--monitor {name}: evaluate() returns a metric with this built-in name; rename it"
             )
+        return name
+
+    def keep_if_best(self, model: Tensor, seen: Validation) -> None:
+        """Save an evaluated model [d] if it is the best one so far. This blocks. Raises Fatal."""
+        values, name = seen.values(), self.monitored(seen)
         if not math.isfinite(values[name]) and not self._was_not_finite:
             self._was_not_finite = True
             message = "--monitor: %s is %s in round %d, so this model is not saved as the best one, and counts as no improvement"

@@ -4,9 +4,9 @@ One peer, usually that with the lowest id, evaluates the model of the run on the
 peers show the same values. That model is the mean of all replicas, or the peer's own replica if the algorithm has only one model. The
 other peers keep training. If that peer is lost, the next one takes over.
 
-Every validation is shown, but only those of the run's model count (quorum.py). They select the checkpoint that is kept (good_model.py).
-With `--monitor`, the evaluating peer saves each such model that is the best so far (best_model.py). For early stopping, it declares the
-last one the final model, which ends the training of all peers (tasks/task_end.py).
+Every validation is shown, but only those of the run's model count (tasks/quorum.py). They select the checkpoint that is kept
+(good_model.py). With `--monitor`, the evaluating peer saves each such model that is the best so far (best_model.py). For early stopping, it
+declares the last one the final model, which ends the training of all peers (tasks/task_end.py).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Final
@@ -30,25 +30,32 @@ from grapevine.members.digest import MAX_COUNT
 from grapevine.members.outcome import Outcome
 from grapevine.members.records import State
 from grapevine.members.validation import MEAN, REPLICA, Best, Validation
+from grapevine.members.validation_log import Entry
 from grapevine.monitoring.report.divergence import has_collapsed
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
+from grapevine.tasks.quorum import Quorum
 from grapevine.tasks.task_end import TaskEnd
+from grapevine.tasks.task_events import TaskEvents
 from grapevine.tasks.validation.best_model import RETRY_SECONDS, BestModel
 from grapevine.tasks.validation.evaluation import MIN_PAUSE, STOP_SECONDS, EvaluationThread, Pace, pause_after
 from grapevine.tasks.validation.good_model import GoodModel
-from grapevine.tasks.validation.quorum import Quorum
-from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.evaluate import Cancelled, Evaluator, LostChange
 from grapevine.training.model.replica import Replica
+from grapevine.training.rehearsal import rehearse_metrics
+from grapevine.training.step.schedulers import monitored
+from grapevine.training.step.update_rules import OwnRule
 from grapevine.training.task import TaskError, overrides
 
 log = logging.getLogger("grapevine.evaluation")
 
 #: If the first mean would take longer than this, the default validations use a replica, and leave the links to the training.
 GATHER_SECONDS: Final = 5.0
+#: The rehearsal of `Task.evaluate` is interrupted after this time.
+REHEARSAL_SECONDS: Final = 2.0
 
 
 class Validator:
@@ -62,6 +69,7 @@ class Validator:
         on_replica: Gets all new values of `of_replica`.
         transfer_seconds: Returns how long the gossip's slowest link would need for the model.
         epoch_samples: The samples of an epoch, or 0 if that is unknown.
+        events: Given if the task has events. It then decides when the validations of its log are due.
         has_memory: Whether the host has room for the copies of the model in a validation. Otherwise only an option causes one.
 
     Attributes:
@@ -89,6 +97,7 @@ class Validator:
         transfer_seconds: Callable[[], float],
         epoch_samples: int,
         has_memory: bool,
+        events: TaskEvents | None = None,
     ) -> None:
         self.newest: Validation | None = None
         self.of_replica: Validation | None = None
@@ -105,6 +114,9 @@ class Validator:
         self._loop, self._pace = asyncio.get_running_loop(), Pace(4 * replica.model.layout.dim)
         self._has_gathered = self._has_slow_links = self._has_objected = False
         self._final_competes = True
+        self._events = events if events is not None and events.events.gets_validations else None
+        if self._events is not None:
+            self._events.on_due = self.changed.set
         self._is_automatic = config.eval_steps is None and has_memory
         self._due_at = self._next_position = math.inf
         self._tasks: list[asyncio.Task[None]] = []
@@ -128,6 +140,28 @@ class Validator:
 
     # life cycle
 
+    async def rehearse(self, values: Mapping[str, float], rule: OwnRule | None) -> None:
+        """Call `Task.evaluate` briefly, and look for the monitored metrics among its results and these `values`. Raises Fatal."""
+        metrics: Mapping[str, float] | None = {}
+        try:
+            if overrides(self._replica.task, "evaluate"):
+                metrics, model, overdue = None, (await self._snapshot())[1], threading.Event()
+                self._loop.call_later(REHEARSAL_SECONDS, overdue.set)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(2 * REHEARSAL_SECONDS):
+                        if self._config.eval_steps != 0:
+                            metrics = await self.thread.run(
+                                lambda _: rehearse_metrics(self._replica, model, overdue.is_set)
+                            )
+            if metrics is not None:
+                seen = self._begin(REPLICA, 0, 0)._replace(accuracy=values.get("accuracy"), metrics=(*metrics.items(),))
+                if self._config.monitor:
+                    self.best_model.monitored(seen)
+                for each in rule.schedulers.plateaus if rule else ():
+                    monitored(each, seen.values())
+        except TaskError as error:
+            raise Fatal(ExitCode.CONFIG, str(error)) from None
+
     async def prepare(self, *, continues: bool) -> None:
         """Find the best model so far if the run `continues`. Call this before the peer announces its training."""
         if self._config.checkpoint is not None or self._config.monitor:
@@ -135,13 +169,17 @@ class Validator:
         self._read_records()
 
     def start(self) -> None:
-        if self._config.eval_steps is None and not (self._is_automatic or self._config.monitor):
+        if self._config.eval_steps is None and not (self._is_automatic or self._config.monitor or self._events):
             message = "peer %d makes no periodic validations, because its host has little memory; to make them, set --eval-steps"
             log.warning(message, self._control.peer, extra=event("validation-skipped"))
         self._schedule()
         self._tasks.append(asyncio.create_task(self._until_error(self._keep_validating), name="validation"))
         if self._config.monitor:
             self._tasks.append(asyncio.create_task(self._keep_backup(), name="copy of the best model"))
+        if self._events is not None:
+            self._tasks.append(
+                asyncio.create_task(self._until_error(self._events.keep_following), name="copy of the validations")
+            )
         if self._config.metrics_eval_every:
             self._tasks.append(asyncio.create_task(self._until_error(self._keep_evaluating_replica), name="evaluation"))
 
@@ -237,7 +275,7 @@ class Validator:
         except Fatal as fatal:
             self._fail(fatal)
         except (TaskError, RuntimeError, MemoryError) as error:
-            if self._config.monitor:
+            if self._config.monitor or self._events or isinstance(error, LostChange):
                 self._fail(Fatal(ExitCode.TASK, f"peer {self._control.peer}: {error}"))
             else:
                 message = "peer %d continues without validation: %s"
@@ -247,9 +285,13 @@ class Validator:
         while True:
             self._read_records()
             has_interval_ended = self._position(*self._progress()[:2]) >= self._next_position
+            if self._events is not None:
+                has_interval_ended = self._events.awaits_entry
             is_due = has_interval_ended or self._loop.time() >= self._due_at
             if not (is_due and self._is_validator()):
                 await self.changed.next(MIN_PAUSE / 4 if is_due else self._due_at - self._loop.time())
+                continue
+            if has_interval_ended and self._events is not None and self._events.skip_if_needless():
                 continue
             began = self._loop.time()
             with self._announced():
@@ -272,9 +314,9 @@ class Validator:
 
     @contextmanager
     def _announced(self) -> Iterator[None]:
-        """With shared batches, keep the others from taking over the validation of a peer that computes no shards meanwhile."""
+        """Keep the others from taking over the validation of a peer that computes no shards meanwhile, or for which they wait."""
         control, members = self._control, self._control.coordination.members
-        if self._config.method.shares_batches:
+        if self._config.method.shares_batches or (self._events is not None and self._events.is_synchronous):
             control.announce(members.own.state, is_validating=True)
         try:
             yield
@@ -293,6 +335,7 @@ class Validator:
     async def _validate(self, limit: float | None) -> bool:
         """Make one validation, whose evaluation may take `limit` seconds. Return whether it has finished."""
         begun, last = self._begin(REPLICA, *self._progress()[:2]), self.newest
+        is_event = self._events is not None and self._events.awaits_entry and limit is None
         model, outcome = await self._model()
         self._quorum.check_loss()
         # With IID data, a replica is a fair sample of the run's model. No option that selects a model uses one.
@@ -311,6 +354,11 @@ class Validator:
         if not (may_stop := seen.counts or self._quorum.is_overdue):
             self.best_model.postpone(last, seen)
         self._show(seen)
+        if self._events is not None and is_event:
+            values = (*seen.shortened().values().items(),) if seen.counts else ()
+            self._events.append(
+                Entry(seen.samples, seen.round, outcome.num_peers if outcome and seen.counts else 0, values)
+            )
         state = self._control.coordination.members.own.state
         self._control.announce(state, validation=seen.shortened(), best=self.best, kept=self.best_model.kept)
         if outcome is not None and may_stop and self.best_model.monitor.should_stop(self.best, seen, self._position):
@@ -333,7 +381,7 @@ class Validator:
 
     async def _model(self) -> tuple[Tensor, Outcome | None]:
         """Return the run's model and its description. If the links are too slow for that by default, return this peer's replica."""
-        is_optional = not (self._config.monitor or self._config.eval_steps or self._end.has_one_model)
+        is_optional = not (self._config.monitor or self._config.eval_steps or self._end.has_one_model or self._events)
         is_optional = is_optional and not self._has_gathered
         # The pieces of an abandoned mean would still occupy the link.
         if not (self._has_slow_links or (is_optional and self._transfer_seconds() > GATHER_SECONDS)):
@@ -436,6 +484,8 @@ class Validator:
         working = [
             each for each in others if each.state is State.TRAINING and "evaluation_hung" not in each.digest.problems
         ]
+        if self._events is not None and self._events.is_overdue and not any(each.is_validating for each in working):
+            return True
         if judge == self._control.peer or any(each.slot == judge and not is_hung(each) for each in working):
             return self._end.is_evaluator(lambda each: each.slot == judge)
         if any(each.is_validating for each in working):

@@ -47,6 +47,7 @@ from grapevine.training.devices import use_cores
 from grapevine.training.seeding import release_generators
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.stragglers import Slowness
+from grapevine.training.task import TaskError
 
 log = logging.getLogger("grapevine.peer")
 
@@ -276,7 +277,7 @@ class Trainer:
                 self._has_opened = True
                 # A peer that joins late or restarts must not use the same samples and random numbers again.
                 full_rounds = round * self._accumulator.quota_chunks * self._stream.chunk_samples
-                self._stream.seek(full_rounds if self._position is None else self._position)
+                self._stream.seek(full_rounds if self._position is None else self._stream.aligned(self._position))
                 if self._began_at is None:
                     self.begin()
                 self._seconds = _Seconds(state="idle", since=self._began_at or 0.0)
@@ -363,9 +364,15 @@ class Trainer:
         if num_threads > 1:
             use_cores(num_threads)
         with suppress(SystemExit):  # see `abandon`
-            while (work := self._next()) is not None:
-                if (report := self._train(work)) is not None:
-                    self._notify(report)
+            try:
+                while (work := self._next()) is not None:
+                    if (report := self._train(work)) is not None:
+                        self._notify(report)
+            except TaskError as error:  # of its sampler
+                with self._condition:
+                    self._halt()
+                now = self._clock.now()
+                self._notify(ChunkEvent(self._accumulator.round, None, False, 0, 0, 0, 0.0, now, now, error))
 
     def _next(self) -> _Work | None:
         """Wait until the computation of the next chunk can begin. Copy its parameters and return it. Return None if the trainer stops."""

@@ -1,4 +1,4 @@
-"""How a peer gets its samples: sampling.py chooses their indices, and reading.py reads them, also from streams and DataLoader workers."""
+"""How a peer gets its samples: sampling.py and samplers.py choose their indices, and reading.py reads them."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING

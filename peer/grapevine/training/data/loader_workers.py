@@ -29,6 +29,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
+from grapevine.training.data.samplers import SELECTING
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.data.streams import Epochs
 
@@ -202,7 +203,7 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
     arguments = {
         "multiprocessing_context": context,
         "generator": torch.Generator().manual_seed(seed),
-        **options,
+        **{key: value for key, value in options.items() if key not in SELECTING},
         "collate_fn": list,
         "worker_init_fn": partial(_start_worker, seed, options.get("worker_init_fn")),
         "persistent_workers": True,

@@ -104,12 +104,11 @@ def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: Sampl
         in_workers = None if collate is default_collate else partial(_collate_copies, collate)
         return _SequentialReader(Prefetched(dataset, options, order, in_workers).take, collate, order, is_stream=False)
     if isinstance(dataset, TensorDataset) and "collate_fn" not in options:
-        tensors = dataset.tensors
 
         def read_tensors(indices: Indices, position: int = 0) -> Batch:
             rows = torch.from_numpy(indices)
             return Batch.of(
-                [each.index_select(0, rows if each.is_cpu else moved(rows, each.device)) for each in tensors]
+                [each.index_select(0, rows if each.is_cpu else moved(rows, each.device)) for each in dataset.tensors]
             )
 
         return read_tensors

@@ -20,6 +20,8 @@ from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.system.generators import SECRET_BIT
+from grapevine.training.data.samplers import Indices as Indices
+from grapevine.training.data.samplers import Sampled, SamplerOrder
 from grapevine.training.task import Task, explained, num_samples, overrides, stream_shard, suggest
 from grapevine_topology.randomness import stable_seed
 
@@ -27,8 +29,6 @@ from grapevine_topology.randomness import stable_seed
 SHUFFLED_AHEAD = 64
 #: The rules by which the training set can be partitioned (--partition), apart from `own`.
 SCHEMES: Final = ("iid", "sorted", "shards", "dirichlet")
-
-Indices: TypeAlias = NDArray[np.int64]
 
 
 class EveryNth(NamedTuple):
@@ -47,7 +47,7 @@ class RotatingShards(NamedTuple):
     first: int
 
 
-DataShare: TypeAlias = Indices | RotatingShards | EveryNth
+DataShare: TypeAlias = Indices | RotatingShards | EveryNth | Sampled
 
 
 class ShardedStream(IterableDataset[Any]):
@@ -165,6 +165,19 @@ def partition_dataset(
     return [RotatingShards(indices, bounds, peer) for peer in range(num_peers)]
 
 
+def with_sampler(shares: Sequence[DataShare], order: SamplerOrder | None, scheme: str) -> list[DataShare]:
+    """Return the result of `partition_dataset` for a task with a sampler. The peers then divide each of its epochs."""
+    if order is None:
+        return [*shares]
+    if scheme == "own":
+        return [Sampled(order.for_peer(peer)) for peer in range(len(shares))]
+    if scheme == "iid":
+        return [Sampled(order, peer, len(shares)) for peer in range(len(shares))]
+    if order.batch_size:
+        raise PartitionError(f"partition {scheme!r} would divide the batches of {order.subject}: use iid or own.")
+    return [Sampled(order, among=np.asarray(share, np.int64)) for share in shares]
+
+
 def _dirichlet(
     labels: NDArray[np.int64], order: Indices, num_peers: int, alpha: float, rng: np.random.Generator
 ) -> list[Indices]:
@@ -236,6 +249,9 @@ class SampleStream:
         private: PrivateSeeds | None = None,
     ) -> None:
         self.every = share if isinstance(share, EveryNth) else None
+        self._sampled = share if isinstance(share, Sampled) else None
+        if isinstance(share, Sampled):
+            share = share.epoch(0)
         if not isinstance(share, RotatingShards):
             # An IterableDataset has no known length, so it counts as a dataset with one sample.
             indices = np.zeros(1, np.int64) if isinstance(share, EveryNth) else np.asarray(share, np.int64)
@@ -282,8 +298,12 @@ class SampleStream:
         shard = bisect_right(self._bounds, place) - 1
         self._pass = cycles * self._num_shards + shard - self._first  # how many shards the peer has finished
         self._offset, self._num_read = place - self._bounds[shard], position
-        self._order = self._shuffled() if self.every is None else self._indices
+        self._order: Indices | None = None  # only `next` may run the task's sampler
         self._returned.clear()
+
+    def aligned(self, position: int) -> int:
+        """Return the beginning of the sampler's batch that contains a position."""
+        return position - position % ((self._sampled and self._sampled.order.batch_size) or 1)
 
     def take_part(self, position: int, num_samples: int) -> None:
         """Select the shard that `next` returns.
@@ -314,8 +334,9 @@ class SampleStream:
             return self.every.first + self.every.step * np.arange(begin, self._num_read)
         parts, missing = [], self.chunk_samples
         while missing:
-            if self._offset == len(self._order):
-                self._pass, self._offset = self._pass + 1, 0
+            if self._order is not None and self._offset == len(self._order):
+                self._pass, self._offset, self._order = self._pass + 1, 0, None
+            if self._order is None:
                 self._order = self._shuffled()
             parts.append(self._order[self._offset : self._offset + missing])
             self._offset += len(parts[-1])
@@ -327,6 +348,9 @@ class SampleStream:
         self._returned += reversed(np.split(indices, range(self.chunk_samples, len(indices), self.chunk_samples)))
 
     def _shuffled(self) -> Indices:
+        if self._sampled is not None:  # `seek` needs epochs of one length
+            order = self._sampled.epoch(self._pass)
+            return np.resize(order if len(order) else self._indices, len(self._indices))
         if self._pass not in self._orders:
             # With hundreds of peers, each has few samples and starts several epochs per round. Shuffling them together is faster.
             ahead = range(self._pass, self._pass + 1 + SHUFFLED_AHEAD // self._bounds[1])

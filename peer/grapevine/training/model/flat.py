@@ -365,14 +365,17 @@ class FlatModel:
         self.derive_scales()
 
     @contextmanager
-    def keeping_vector(self) -> Iterator[None]:
-        """Discard what a `with` block writes to the module's entries in the working vector. The caller holds `lock`."""
+    def keeping_vector(self, shown: Tensor | None = None) -> Iterator[None]:
+        """Discard what a `with` block writes to the entries of the vector. It sees `shown` [d], if given. The caller holds `lock`."""
         if self.device.type == "cpu":  # a gradient process may use the working vector
-            with self.bound(self.bind(self.read_vector(torch.empty(self.layout.dim, dtype=torch.float32)))):
+            vector = torch.empty(self.layout.dim, dtype=torch.float32)
+            with self.bound(self.bind(self.read_vector(vector) if shown is None else vector.copy_(shown))):
                 yield
             return
         try:
             self._park()
+            if shown is not None:
+                self.load_vector(shown)
             yield
             self.entries.keep_assignments(self._working.places)
         finally:

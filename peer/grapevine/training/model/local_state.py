@@ -165,7 +165,7 @@ class LocalState:
 
     def _digest_attribute(self, value: object) -> list[object]:
         # A plain tensor may be a whole dataset, and only a warning depends on it.
-        return [*map(_digest_tensor if isinstance(value, Stateful) else _digest_start, self._own_tensors(value))]
+        return [*map(digest_tensor if isinstance(value, Stateful) else _digest_start, self._own_tensors(value))]
 
 
 class UnchangedEntries:
@@ -211,18 +211,18 @@ def _states(objects: Mapping[str, Stateful]) -> dict[str, Any]:
 
 def _digest(value: Any) -> object:
     if isinstance(value, Tensor):
-        return _digest_tensor(value)
+        return digest_tensor(value)
     try:
-        return json.dumps(encode(value, _digest_tensor))
+        return json.dumps(encode(value, digest_tensor))
     except Unsupported:
         return type(value)
 
 
-def _digest_tensor(tensor: Tensor) -> object:
+def digest_tensor(tensor: Tensor) -> object:
     values = dense(tensor)
     return "" if values is None else ([*values.shape], ordered_checksum(values))
 
 
 def _digest_start(tensor: Tensor) -> object:
     values = dense(tensor)
-    return "" if values is None else _digest_tensor(values[:8] if values.ndim else values)
+    return "" if values is None else digest_tensor(values[:8] if values.ndim else values)

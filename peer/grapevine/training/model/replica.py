@@ -27,7 +27,9 @@ from torch.utils.data import Dataset
 from torch.utils.weak import WeakIdKeyDictionary
 
 from grapevine.checkpoints.registered import Registry
+from grapevine.training.data.samplers import SamplerOrder, check_loader, sampler_of
 from grapevine.training.devices import CPU, accelerators_of, is_accelerator, is_single_threaded, selected
+from grapevine.training.hooks import hooks_of
 from grapevine.training.loading import Setup, create_task
 from grapevine.training.model.fair_lock import FairLock
 from grapevine.training.model.flat import FlatModel, check_tensors
@@ -36,7 +38,17 @@ from grapevine.training.model.references import is_held, tensors_in
 from grapevine.training.model.rollback import storage_of
 from grapevine.training.model.task_check import Findings, check_task, two_samples
 from grapevine.training.seeding import SetupRandomness, preserved_generators, seeded
-from grapevine.training.task import Batch, Task, TaskError, build_model, explained, has_step_code, hook, uses
+from grapevine.training.task import (
+    Batch,
+    Task,
+    TaskError,
+    build_model,
+    check_signatures,
+    explained,
+    has_step_code,
+    hook,
+    uses,
+)
 
 #: A snapshot waits this long for an evaluation to pause.
 STATE_SECONDS: Final = 20.0
@@ -67,6 +79,8 @@ class Replica:
         lr: The learning rate that was passed to `optimizer()`.
         written: The trainable parameters that the forward pass may write to.
         evaluates_on_cpu: Whether `Task.evaluate` has failed on the accelerator.
+        hooks: The task's methods that get events, by name.
+        is_trained: Whether the training has ended.
         missing: The attributes and registered objects of a restored replica that lack their trained values.
     """
 
@@ -77,6 +91,8 @@ class Replica:
         self._host_integers: dict[str, Tensor] = {}
         self._randomness, self._registry = setup or Setup(SetupRandomness(seed), Registry())
         self._before_data = copy.copy(self._randomness)
+        check_signatures(task)
+        self.hooks, self.is_trained, self._order_seed = hooks_of(task), False, seed
         self._build()
         self.findings, self.lr = Findings(), 0.0
         self.written: tuple[str, ...] = ()
@@ -120,6 +136,7 @@ class Replica:
                 setup = setup._replace(randomness=SetupRandomness(secret, is_secret=True))
             made = cls(task, seed, setup, device)
             made._spec, made._options = spec, options
+            made._order_seed = seed if secret is None else secret
             return made
 
         try:
@@ -155,6 +172,16 @@ class Replica:
     def test_data(self) -> Dataset[Any]:
         return self._datasets[1]
 
+    @cached_property
+    def sampler(self) -> SamplerOrder | None:
+        """The order of the training set, if the task declares one."""
+        return sampler_of(self.task, self.train_data, self._order_seed)
+
+    @property
+    def epoch_data(self) -> Dataset[Any] | SamplerOrder:
+        """The object whose length is that of an epoch."""
+        return self.train_data if self.sampler is None else self.sampler
+
     def reload_train_data(self) -> Dataset[Any]:
         """Return another training set, with the same random numbers."""
         with copy.copy(self._before_data).resumed(), selected(self.device):
@@ -166,7 +193,7 @@ class Replica:
 
     def share_data(self, other: Replica) -> None:
         """Free the datasets, and use the equal ones of another replica."""
-        self._datasets = other._datasets
+        self._datasets, self.sampler = other._datasets, other.sampler
 
     @contextmanager
     def setting_up(self) -> Iterator[None]:
@@ -208,6 +235,7 @@ class Replica:
         before = {**vars(self.task)}
         samples = two_samples(self.task, self.train_data, "train_data")
         two_samples(self.task, self.test_data, "test_data")
+        check_loader(self.task)
         if any(before.get(n) is not value and uses(self.task, "model", n) for n, value in vars(self.task).items()):
             self._build()  # the data methods have changed a value that `model()` reads
         return samples
@@ -321,7 +349,7 @@ class Replica:
 
     def end_training(self) -> None:
         """Make the module available, even if a pass, a step or an evaluation hangs."""
-        model = self.model
+        model, self.is_trained = self.model, True
         # On an accelerator, an abandoned pass would continue in the memory of the next user.
         model.recover(_patience(model.lock, HUNG_SECONDS) if is_accelerator(self.device) else HUNG_SECONDS)
         with model.lock:

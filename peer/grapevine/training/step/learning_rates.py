@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import inspect
-import json
-import warnings
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from grapevine.checkpoints.encoding import TensorTable, Unsupported, decode, encode
 from grapevine.gossip.core.run_length import TICKS
 from grapevine.system.torch_internals import step_post_hooks
-from grapevine.training.devices import CPU
 from grapevine.training.step.own_optimizer import has_step_hooks, takes_num_steps
 from grapevine.training.task import Optimizer, Task, explained, overrides
 
@@ -29,6 +26,8 @@ class ScheduleClock(NamedTuple):
         step_ticks: The same for an optimizer step.
         steps: Returns how many steps the run has finished. If its argument is True, it divides the run into TICKS steps.
         totals: Returns the current values of `planned` and `num_steps` for `RateSchedule`, because the run's limits can change.
+        epochs: Returns how many epochs the run has finished.
+        monitors: The default metric of a plateau scheduler, for the modes "min" and "max".
     """
 
     planned: Callable[[], int] = int
@@ -36,6 +35,8 @@ class ScheduleClock(NamedTuple):
     step_ticks: Callable[[], int] = int
     steps: Callable[[bool], int] | None = None
     totals: Callable[[], tuple[int | None, int | None]] | None = None
+    epochs: Callable[[], int] = int
+    monitors: Mapping[str, str] = MappingProxyType({"min": "loss", "max": "accuracy"})
 
 
 class RateSchedule:
@@ -117,70 +118,3 @@ def scaled_step(optimizer: Optimizer, factor: float) -> None:
         else:
             scale()
         optimizer.step()
-
-
-class Schedulers:
-    """Keeps the schedulers of a task's optimizer on the run's clock.
-
-    Args:
-        returned: The scheduler that `Task.optimizer` has returned, or None. It has no saved state, because a resume repeats its steps.
-        own: The schedulers that the task steps itself.
-    """
-
-    def __init__(self, optimizer: Optimizer, returned: Any, own: Sequence[Any]) -> None:
-        self._optimizer, self._returned, self._own = optimizer, returned, own
-        self._initial = rates_of(optimizer)
-        self._returned_steps = 0
-        self._num_steps = 0  # of the optimizer, including those that it has skipped
-        self._origins = [getattr(each, "last_epoch", 0) for each in own]
-        if returned is not None:  # it skips the steps that this peer has missed, also before the peer's first step
-            warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
-
-    @property
-    def has_stepped(self) -> bool:
-        return self._num_steps > 0
-
-    def advance_to(self, step: int) -> None:
-        """Prepare the optimizer step that follows this many steps of the run."""
-        if self._returned is not None:
-            _advance(self._returned, step - self._returned_steps)
-            self._returned_steps = max(step, self._returned_steps)
-        # A single step does not show whether the task steps a scheduler each time, or only once per epoch.
-        missed = max(step - self._num_steps, 0) if self._num_steps > 1 else 0
-        for scheduler, origin in zip(self._own, self._origins, strict=True):
-            if missed and getattr(scheduler, "last_epoch", 0) - origin == self._num_steps:
-                _advance(scheduler, missed)
-        self._num_steps += missed + 1
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of the schedule that the task runs itself, or {} if it has none."""
-        if self._returned is not None or not (self._own or rates_of(self._optimizer) != self._initial):
-            return {}
-        table = TensorTable()
-        states = [encode(_storable(each.state_dict()), table.add) for each in self._own]
-        return {"steps": self._num_steps, "states": json.dumps(states), "tensors": table.tensors}
-
-    def kept_settings(self, state: Mapping[str, Any]) -> tuple[str, ...]:
-        """Return the settings of the parameter groups that a resume with this result of `state_dict` must not load."""
-        return SCHEDULED if self._returned is not None else () if state else ("lr",)
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if state:
-            self._num_steps = int(state["steps"])
-            for scheduler, saved in zip(self._own, json.loads(state["states"]), strict=False):
-                scheduler.load_state_dict(scheduler.state_dict() | decode(saved, state["tensors"], CPU))
-
-
-def _advance(scheduler: Any, steps: int) -> None:
-    for _ in range(steps):
-        scheduler.step()
-
-
-def _storable(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out functions and other objects, which the scheduler's constructor creates again."""
-    values = {}
-    for name, value in state.items():
-        with suppress(Unsupported):
-            encode(value, id)
-            values[name] = value
-    return values

@@ -14,18 +14,20 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import step_post_hooks, step_pre_hooks, tree_map_only
+from grapevine.training.hooks import VALIDATION_END, hooks_of
 from grapevine.training.model.references import reachable, tensors_in
 from grapevine.training.model.rollback import Rollback
-from grapevine.training.task import Optimizer, Task, TaskError, explained, mentions, overrides
+from grapevine.training.step.optimizer_forms import Scheduled, is_optimizer, parse
+from grapevine.training.task import AS_SCRIPT, Optimizer, Task, TaskError, explained, mentions, overrides
 
 log = logging.getLogger("grapevine.peer")
 
 
 class OwnOptimizer(NamedTuple):
-    """A task's optimizer, the scheduler that it has returned or None, the schedulers that it steps itself, and its argument `lr`."""
+    """A task's optimizer, the schedulers that it has returned, those that it steps itself, and its argument `lr`."""
 
     optimizer: Optimizer
-    returned: Any
+    returned: list[Scheduled]
     schedulers: list[Any]
     lr: float
 
@@ -36,24 +38,31 @@ def takes_num_steps(task: Task) -> bool:
 
 
 def build_optimizer(
-    task: Task, params: Mapping[str, nn.Parameter], name: str, lr: float, num_steps: int, *, is_lr_given: bool = True
+    task: Task,
+    params: Mapping[str, nn.Parameter],
+    name: str,
+    lr: float,
+    num_steps: int,
+    monitors: Mapping[str, str],
+    *,
+    is_lr_given: bool = True,
 ) -> OwnOptimizer:
     """Return the checked result of `Task.optimizer`. Raises TaskError.
 
     If `lr` is only Grapevine's default and the task passes it on, the call is undone, and repeated with the optimizer's own default.
     """
     before = None if is_lr_given else Rollback([task])
-    optimizer, returned = _call(task, params, name, lr, num_steps)
+    optimizer, returned = _call(task, params, name, lr, num_steps, monitors)
     if before is not None and (default := _default_rate(optimizer, lr)) != lr:
         before.restore()
-        optimizer, returned = _call(task, params, name, lr := default, num_steps)
+        optimizer, returned = _call(task, params, name, lr := default, num_steps, monitors)
         message = "no learning rate is given, so optimizer() gets the default of %s, %s"
         log.info(message, type(optimizer).__name__, default, extra=event("default-learning-rate", lr=default))
-    known = [task, *_closures(optimizer)]
-    schedulers = [each for each in reachable(known, without=[returned]) if _schedules(each, optimizer)]
+    known, stepped = [task, *_closures(optimizer)], [each.scheduler for each in returned]
+    schedulers = [each for each in reachable(known, without=stepped) if _schedules(each, optimizer)]
     inner = {
         id(each)
-        for outer in (returned, *schedulers)
+        for outer in (*stepped, *schedulers)
         for each in reachable([outer], without=[task, optimizer])
         if each is not outer
     }
@@ -88,31 +97,21 @@ def replace_parameters(optimizer: Optimizer, replacements: Mapping[Tensor, Tenso
         optimizer.state[new] = tree_map_only(Tensor, partial(Tensor.to, device=new.device), state) if moves else state
 
 
-def _call(task: Task, params: Mapping[str, nn.Parameter], name: str, lr: float, num_steps: int) -> tuple[Any, Any]:
-    length = {"num_training_steps": num_steps} if takes_num_steps(task) else {}
-    with explained(f"optimizer() of task {task.name!r} failed"):
-        result: Any = task.optimizer(dict(params), name, lr, **length)
-    is_sequence = isinstance(result, tuple | list)
-    optimizer, scheduler = result if is_sequence and len(result) == 2 else (result, None)
-    if _is_optimizer(optimizer) and (
-        scheduler is None or (hasattr(scheduler, "step") and not _is_optimizer(scheduler))
-    ):
-        return optimizer, scheduler
-    found = f"({', '.join(type(each).__name__ for each in result)})" if is_sequence else type(result).__name__
-    raise TaskError(
-        f"optimizer() of task {task.name!r} must return one optimizer or a pair (optimizer, scheduler), not {found}; "
-        "use parameter groups instead of several optimizers."
+def _call(
+    task: Task, params: Mapping[str, nn.Parameter], name: str, lr: float, num_steps: int, monitors: Mapping[str, str]
+) -> tuple[Any, list[Scheduled]]:
+    length, subject = (
+        {"num_training_steps": num_steps} if takes_num_steps(task) else {},
+        f"optimizer() of task {task.name!r}",
     )
-
-
-def _is_optimizer(value: object) -> bool:
-    return all(hasattr(value, name) for name in ("step", "param_groups"))
+    with explained(f"{subject} failed"):
+        return parse(task.optimizer(dict(params), name, lr, **length), subject, monitors)
 
 
 def _schedules(value: object, optimizer: Optimizer) -> bool:
     """Return whether a value is a scheduler of this optimizer, of torch or of another library."""
     has_methods = all(hasattr(type(value), name) for name in ("step", "state_dict", "load_state_dict"))
-    return has_methods and not _is_optimizer(value) and getattr(value, "optimizer", None) is optimizer
+    return has_methods and not is_optimizer(value) and getattr(value, "optimizer", None) is optimizer
 
 
 def _step_hooks(optimizer: Optimizer) -> list[Any]:
@@ -156,15 +155,18 @@ def _problem(task: Task, params: Mapping[str, nn.Parameter], made: OwnOptimizer)
     optimizer, returned, schedulers, _ = made
     kind, groups = type(optimizer).__name__, optimizer.param_groups
     if _needs_arguments(optimizer):
-        return f"returns {kind}, whose step() needs a closure, but peers compute each gradient only once; use another optimizer"
+        return f"returns {kind}, whose step() needs a closure, but peers compute each gradient only once; use another optimizer, or {AS_SCRIPT}"
     if isinstance(optimizer, torch.optim.SparseAdam):
         return f"returns {kind}, but peers exchange dense gradients; use Adam"
-    if any(isinstance(each, ReduceLROnPlateau) for each in (returned, *schedulers)):
-        return "uses ReduceLROnPlateau, but the peers have no common metric; use a scheduler that counts steps"
-    if returned is not None and _needs_arguments(returned):
-        return f"returns {type(returned).__name__}, whose step() needs an argument; step it in before_optimizer_step() instead"
+    if any(isinstance(each, ReduceLROnPlateau) for each in schedulers) and VALIDATION_END not in hooks_of(task):
+        return (
+            "keeps a ReduceLROnPlateau, which needs the validations of the run; return the pair (optimizer, scheduler)"
+        )
+    for each in returned:
+        if not each.monitor and _needs_arguments(each.scheduler):
+            return f"returns {type(each.scheduler).__name__}, whose step() needs an argument; step it in a hook instead"
     may_step = overrides(task, "before_optimizer_step") or not is_plain_torch(optimizer) or mentions(type(task), "step")
-    if returned is None and not may_step and any("initial_lr" in group for group in groups):
+    if not returned and not may_step and any("initial_lr" in group for group in groups):
         return "builds a scheduler that is never stepped; return the pair (optimizer, scheduler)"
     own = {*map(id, params.values())}
     for param in (each for group in groups for each in group["params"] if each.requires_grad and id(each) not in own):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Final
@@ -18,9 +18,10 @@ from grapevine.system.torch_internals import tree_map_only
 from grapevine.training.devices import CPU, has_streams, is_out_of_memory
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.step.host_step import HostFallback
-from grapevine.training.step.learning_rates import RateSchedule, Schedulers, rates_of, scaled_step
+from grapevine.training.step.learning_rates import RateSchedule, rates_of, scaled_step
 from grapevine.training.step.optimizer_reset import reset_state
 from grapevine.training.step.own_optimizer import OwnOptimizer, build_optimizer, is_plain_torch, replace_parameters
+from grapevine.training.step.schedulers import Schedulers
 from grapevine.training.step.step_view import StepView
 from grapevine.training.task import Optimizer, Task, TaskError, overrides
 
@@ -229,7 +230,13 @@ class BuiltInRule(_TorchRule):
 
 
 class OwnRule(_TorchRule):
-    """The result of `Task.optimizer`, which gets each parameter with its name. Its schedulers follow the steps of the run."""
+    """The result of `Task.optimizer`, which gets each parameter with its name. Its schedulers follow the run.
+
+    Attributes:
+        has_events: Whether training/events/ tells it about the epochs and about a new length, in one order with the task's hooks.
+    """
+
+    has_events = False
 
     def __init__(
         self,
@@ -259,35 +266,65 @@ class OwnRule(_TorchRule):
 
     def _build(self, lr: float, *, is_lr_given: bool = True) -> OwnOptimizer:
         self._num_steps = self._schedule.num_steps
-        made = self._build_for(lr, self._num_steps, is_lr_given=is_lr_given)
-        if self._schedule.steps_in_ticks and made.returned is None:
+        made = self._build_for(lr, self._num_steps, self._schedule.clock.monitors, is_lr_given=is_lr_given)
+        if self._schedule.steps_in_ticks and not made.returned:
             raise TaskError(
                 f"optimizer() of task {self._task.name!r} takes num_training_steps, but the number of steps is not known in advance; "
                 "return the pair (optimizer, scheduler), so that Grapevine can step the scheduler."
             )
-        self._schedulers = Schedulers(made.optimizer, made.returned, made.schedulers)
+        self.schedulers = Schedulers(made.optimizer, made.returned, made.schedulers)
         if self._model is not None:
-            self._model.optimizers[:] = [made.optimizer, made.returned, *made.schedulers]
+            self._model.optimizers[:] = [made.optimizer, *(each.scheduler for each in made.returned), *made.schedulers]
         return made
 
-    def _rebuild(self) -> None:
-        """Build the optimizer for the run's new length, and load the state of the old one, as a resume with another limit does."""
-        state = self._state() if self._schedulers.has_stepped or self._optimizer.state else None
-        optimizer = self._build(self.lr).optimizer
+    @property
+    def optimizer(self) -> Optimizer:
+        return self._optimizer
+
+    @property
+    def follows_length(self) -> bool:
+        return self._schedule.takes_steps
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether it was built for another length of the run."""
+        return self.follows_length and self._num_steps != self._schedule.num_steps
+
+    def rebuild(self, replay: Callable[[], None] | None = None) -> None:
+        """Build the optimizer again, and load the state of the old one, as a resume does. `replay` repeats the events in between."""
+        state = self._state() if self.schedulers.has_stepped or self._optimizer.state else None
+        with self._view.entered() if replay else nullcontext():
+            optimizer = self._build(self.lr).optimizer
         if self._replacements:
             replace_parameters(optimizer, self._replacements)
         self._use(optimizer)
-        if state is not None and not self._try_to_load(state):
-            self.make_room()
-            self._try_to_load(state)
+        if replay is not None:
+            replay()
+            if state is not None and not overrides(self._task, "before_optimizer_step") and is_plain_torch(optimizer):
+                state = {
+                    "state": state["state"],
+                    "param_groups": optimizer.state_dict()["param_groups"],
+                }  # only events change these
+        with self._view.entered() if replay else nullcontext():
+            if state is not None and not self._try_to_load(state):
+                self.make_room()
+                self._try_to_load(state)
+
+    def follow_steps(self, steps: int) -> None:
+        """Bring the schedulers that count steps to the place of an event, which may change the rate too."""
+        if not self._schedule.steps_in_ticks:
+            self.schedulers.follow_steps(min(steps, self._num_steps - 1) if self.follows_length else steps)
 
     def begin_step(self) -> None:
         if self._is_reset:
             reset_state(self._optimizer)
             self._is_reset = False
-        if self._schedule.takes_steps and self._num_steps != self._schedule.num_steps:
-            self._rebuild()
-        self._schedulers.advance_to(self._schedule.run_steps())
+        if not self.has_events:
+            if self.is_outdated:
+                self.rebuild()
+            self.schedulers.follow_epochs(self._schedule.clock.epochs())
+        steps = self._schedule.run_steps()
+        self.schedulers.advance_to(min(steps, self._num_steps - 1) if self.follows_length else steps)
         self.scheduled_rate = max((each for each in rates_of(self._optimizer) if each is not None), default=1.0)
 
     def reset(self) -> None:
@@ -295,7 +332,7 @@ class OwnRule(_TorchRule):
         self._is_reset = True  # the end of an evaluation may restore the state, so the next step repeats this
 
     def _state(self) -> dict[str, Any]:
-        schedule = self._schedulers.state_dict()
+        schedule = self.schedulers.state_dict()
         return {**self._optimizer.state_dict(), **({SCHEDULE: schedule} if schedule else {})}
 
     def _load(self, state: dict[str, Any]) -> None:
@@ -304,9 +341,9 @@ class OwnRule(_TorchRule):
         if not is_plain_torch(optimizer):  # it may load in place
             before = copy.deepcopy(before)
         try:
-            self._load_into(optimizer, state, (*IMPLEMENTATION, *self._schedulers.kept_settings(schedule)))
+            self._load_into(optimizer, state, (*IMPLEMENTATION, *self.schedulers.kept_settings(schedule)))
             _check_fused_state(optimizer)
-            self._schedulers.load_state_dict(schedule)
+            self.schedulers.load_state_dict(schedule)
         except Exception:
             self._load_into(optimizer, before)
             raise

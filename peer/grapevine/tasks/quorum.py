@@ -24,7 +24,7 @@ from grapevine.members.absence import FORGETTING_STEPS, Absence
 from grapevine.members.records import Member, State
 from grapevine.monitoring.report.totals import Totals
 from grapevine.options.config import Config
-from grapevine.tasks.validation.batch_losses import BatchLosses
+from grapevine.tasks.batch_losses import BatchLosses
 
 #: A run without a length would never end. So after this many seconds of objections, any model may end it.
 OVERDUE_SECONDS: Final = 600.0

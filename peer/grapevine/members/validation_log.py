@@ -1,0 +1,87 @@
+"""The validations that a task's hooks and plateau schedulers get, in the order that all peers share.
+
+The evaluating peer appends each entry. Every peer publishes the head of its log, and copies a log with a higher head
+(tasks/task_events.py). Each part of a partitioned run continues the log by itself. The head grows with the peers that an entry
+stands for, so the larger part wins when they meet again.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+from grapevine.members.digest import MAX_COUNT
+from grapevine.members.validation import MAX_METRICS
+
+#: The weight of a log and its checksum, or () for an empty one.
+Head: TypeAlias = tuple[float, ...]
+#: A peer accepts a log of at most this size, which holds about a million validations.
+MAX_BYTES: Final = 1 << 27
+
+
+class Entry(NamedTuple):
+    """One validation.
+
+    Attributes:
+        samples, round: The progress of the evaluated model.
+        num_peers: How many peers have a part in that model.
+        metrics: Empty if no validation was due, or if it has not counted.
+    """
+
+    samples: int
+    round: int
+    num_peers: int = 0
+    metrics: tuple[tuple[str, float], ...] = ()
+
+
+class ValidationLog:
+    """Entries with increasing samples."""
+
+    def __init__(self, entries: Iterable[Entry] = ()) -> None:
+        self.entries: list[Entry] = []
+        self._heads: list[Head] = [()]
+        for entry in entries:
+            self.append(entry)
+
+    @property
+    def head(self) -> Head:
+        return self._heads[-1]
+
+    @property
+    def last(self) -> Entry:
+        return self.entries[-1] if self.entries else Entry(0, 0)
+
+    def head_at(self, length: int) -> Head | None:
+        """Return the head of the first entries, or None if the log is shorter."""
+        return self._heads[length] if length < len(self._heads) else None
+
+    def append(self, entry: Entry) -> None:
+        """Add an entry, unless the log already covers its samples."""
+        if (more := entry.samples - self.last.samples) > 0:
+            weight, checksum = self.head or (0.0, 0.0)
+            self._heads.append(
+                (weight + more * (1 + entry.num_peers), zlib.crc32(encode([entry]).encode(), int(checksum)))
+            )
+            self.entries.append(entry)
+
+
+def encode(entries: Sequence[Entry]) -> str:
+    return json.dumps(entries, separators=(",", ":"))
+
+
+def decode(text: str | bytes) -> list[Entry]:
+    """Invert `encode`. Raises ValueError."""
+    try:
+        entries = [
+            Entry(samples, round, peers, tuple((name, float(value)) for name, value in metrics))
+            for samples, round, peers, metrics in json.loads(text)
+        ]
+    except (TypeError, OverflowError, RecursionError) as error:
+        raise ValueError(f"the log of the validations is invalid: {error}") from None
+    for *numbers, metrics in entries:
+        has_counts = all(type(each) is int and 0 <= each <= MAX_COUNT for each in numbers)
+        if not has_counts or len(metrics) > MAX_METRICS + 2 or not all(isinstance(name, str) for name, _ in metrics):
+            raise ValueError("the log of the validations has an invalid entry")
+    return entries

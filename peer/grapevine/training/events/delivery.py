@@ -1,0 +1,226 @@
+"""Calls the hooks and steps the schedulers of one peer's task. Real peers, simulated ones and the single machine use it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any, Final
+
+from torch import Tensor
+
+from grapevine.gossip.core.run_length import RunLength
+from grapevine.members.validation_log import Entry, ValidationLog, decode, encode
+from grapevine.training.devices import selected
+from grapevine.training.evaluate import Evaluator
+from grapevine.training.events.changes import Originals, check_unfrozen, only_effective_changes
+from grapevine.training.events.order import Event, Order
+from grapevine.training.hooks import EPOCH_END, EPOCH_START, VALIDATION_END, Progress, hooks_of
+from grapevine.training.model.replica import Replica
+from grapevine.training.seeding import preserved_generators, seeded
+from grapevine.training.step.update_rules import OwnRule
+from grapevine.training.task import explained, uses
+from grapevine_topology.randomness import stable_seed
+
+#: `rehearse` tries at most this many epochs.
+REHEARSED_EPOCHS: Final = 200
+
+
+class Events:
+    """The events of one replica. All methods may raise TaskError. They wait for a running pass only if the task has hooks.
+
+    Args:
+        rule: The task's own optimizer, if it has one.
+        step_samples: The samples of one full batch of all peers.
+        eval_steps: The rounds between two validations; 0 means one per epoch.
+
+    Attributes:
+        log: The driver appends to it, or replaces it.
+        gets_validations: Whether the task has a hook or a scheduler for them.
+        saved: The argument of `restore`. It is updated in place, so that it always matches the optimizer.
+    """
+
+    def __init__(
+        self, replica: Replica, rule: OwnRule | None, length: RunLength, step_samples: int, eval_steps: int
+    ) -> None:
+        self._hooks = hooks_of(replica.task)
+        self.log, self.gets_validations = (
+            ValidationLog(),
+            VALIDATION_END in self._hooks or bool(rule and rule.schedulers.plateaus),
+        )
+        self.saved: dict[str, Any] = {"clock": -1, "epoch": 0, "log": encode([])}
+        self._replica, self._rule, self._length = replica, rule, length
+        self._step_samples, self._eval_steps = step_samples, eval_steps
+        self._order, self._head, self._originals = Order(), self.log.head, Originals()
+        self._due: list[Event] = []
+        if rule is not None:
+            rule.has_events = True
+
+    @property
+    def has_epoch_hooks(self) -> bool:
+        return not self._hooks.keys().isdisjoint((EPOCH_START, EPOCH_END))
+
+    def rehearse(self) -> None:
+        """Find out now if a later epoch would unfreeze a parameter that is not in the vector. This leaves no trace."""
+        replica, names = self._replica, ("requires_grad", "requires_grad_", "unfreeze")
+        may_unfreeze = any(uses(replica.task, hook, name) for hook in self._hooks for name in names)
+        if not may_unfreeze or all(each.requires_grad for each in replica.module.parameters()):
+            return
+        epoch = self._length.epoch_samples or self._step_samples
+        clock = int(min(self._length.sample_limit, REHEARSED_EPOCHS * epoch))
+        with replica.lend(replica.model.vector):
+            for event in Order().advance(clock, epoch, None, is_last=True):
+                self._call(event, is_replay=True)
+                check_unfrozen(replica)
+
+    # the log
+
+    def awaits_entry(self, round: int, clock: int) -> bool:
+        """Return whether the next event needs a further entry in the log."""
+        epoch = self._length.epoch_samples
+        has_epoch_ended = epoch and clock // epoch > self.log.last.samples // epoch
+        return (
+            self.gets_validations
+            and clock > self.log.last.samples
+            and bool(has_epoch_ended or self._has_interval_ended(round))
+        )
+
+    def needs_validation(self, round: int) -> bool:
+        """Return whether that entry needs metrics. With `eval_steps`, the end of an epoch alone does not."""
+        return not self._eval_steps or self._has_interval_ended(round)
+
+    def _has_interval_ended(self, round: int) -> bool:
+        return bool(self._eval_steps) and round // self._eval_steps > self.log.last.round // self._eval_steps
+
+    def validate_if_due(
+        self, round: int, clock: int, evaluator: Callable[[], Evaluator], model: Callable[[], Tensor]
+    ) -> None:
+        """Append the awaited entry, if the whole run is in this process."""
+        if self.awaits_entry(round, clock):
+            with explained("the task failed in a validation"):
+                values = evaluator().evaluate(model()).values() if self.needs_validation(round) else {}
+            self.log.append(Entry(clock, round, 1, (*values.items(),)))
+
+    # the events
+
+    def has_due(self, clock: int) -> bool:
+        """Return whether `deliver` has work. This is quick, and runs no code of the task."""
+        if self._must_start_again():
+            return True
+        self._due += self._advance(clock, self._length.epoch_samples)
+        return bool(self._due)
+
+    def deliver(self, clock: int, model: Tensor, *, is_last: bool = False) -> None:
+        """Deliver all events up to a sample clock. The hooks see a model [d]."""
+        epoch, log = self._length.epoch_samples, self.log
+        if self._must_start_again():
+            self._start_again(partial(self._replay, log, self.saved["clock"], epoch, model))
+        due, self._due = [*self._due, *self._advance(clock, epoch, log, is_last=is_last)], []
+        self._apply(due, epoch, model, is_replay=False)
+        if not is_last:
+            self._save(log, clock, epoch)
+
+    def finish(self, clock: int, model: Tensor) -> None:
+        """Deliver the end of the last epoch of a complete run."""
+        if (
+            limit := self._length.sample_limit
+        ) - clock < self._length.epoch_samples / 2:  # the clock may be an estimate
+            clock = int(limit)
+        self.deliver(clock, model, is_last=True)
+
+    def restore(self, saved: object, clock: int, model: Tensor) -> None:
+        """Replay the events that a snapshot at this clock has had. Load its optimizer and its local state afterwards. Raises ValueError."""
+        match saved:
+            case {"clock": int(until), "epoch": int(epoch), "log": str(text)} if epoch >= 0:
+                log = ValidationLog(decode(text))
+            case _:  # the task had no events then
+                until, epoch, log = clock - 1, 0, ValidationLog()
+        replay = partial(self._replay, log, until := min(until, clock), self._length.epoch_samples or epoch, model)
+        if self._due or until < self.saved["clock"] or log.head_at(self._order.num_entries) != self._head:
+            self._start_again(replay)
+        else:
+            replay()
+        self.log = max(self.log, log, key=lambda each: each.head)
+
+    def _advance(
+        self, clock: int, epoch: int, log: ValidationLog | None = None, *, is_last: bool = False
+    ) -> list[Event]:
+        log = log or self.log
+        events = [*self._order.advance(clock, epoch, log.entries if self.gets_validations else None, is_last=is_last)]
+        self._head = log.head_at(self._order.num_entries) or ()
+        return events
+
+    def _save(self, log: ValidationLog, clock: int, epoch: int) -> None:
+        self.saved.update(clock=clock, epoch=epoch, log=encode(log.entries[: self._order.num_entries]))
+
+    def _must_start_again(self) -> bool:
+        return self.log.head_at(self._order.num_entries) != self._head or bool(self._rule and self._rule.is_outdated)
+
+    def _replay(self, log: ValidationLog, clock: int, epoch: int, model: Tensor) -> None:
+        if clock >= 0:
+            self._apply(self._advance(clock, epoch, log), epoch, model, is_replay=True)
+        self._save(log, clock, epoch)
+
+    def _start_again(self, replay: Callable[[], None]) -> None:
+        """Undo all events, and replay others. The state of the optimizer and the local state stay as they are."""
+        replica = self._replica
+        with replica.model.lock, replica.model.step_lock:
+            state = replica.state_dict()
+            self._originals.restore()
+            self._order, self._head, self._due = Order(), (), []
+            if self._rule is None:
+                replay()
+            else:
+                self._rule.rebuild(replay)
+            replica.load_state_dict(state, {})
+
+    def _apply(self, events: Sequence[Event], epoch: int, model: Tensor, *, is_replay: bool) -> None:
+        if not events:
+            return
+        with (
+            self._showing(model) if any(each.hook in self._hooks for each in events) else self._replica.model.step_lock
+        ):
+            for event in events:
+                self._step_schedulers(event, epoch)
+                self._call(event, is_replay=is_replay)
+
+    @contextmanager
+    def _showing(self, vector: Tensor) -> Iterator[None]:
+        replica, model = self._replica, self._replica.model
+        roots: Iterable[object] = replica.task, replica.module, model.step_parameters
+        with model.lock, model.step_lock, model.registry.active(), selected(replica.device), ExitStack() as stack:
+            model.run_deferred()
+            stack.enter_context(model.keeping_vector(vector))
+            stack.enter_context(only_effective_changes(replica))
+            stack.enter_context(self._originals.recording(roots, without=model.optimizers))
+            yield
+
+    def _step_schedulers(self, event: Event, epoch: int) -> None:
+        if (rule := self._rule) is None:
+            return
+        with explained(f"a scheduler of task {self._replica.task.name!r} failed"):
+            rule.follow_steps(self._step_of(event))
+            if event.hook == EPOCH_START:
+                rule.schedulers.follow_epochs(event.epoch)
+            elif event.hook == VALIDATION_END:
+                rule.schedulers.validated(dict(event.metrics), event.samples // epoch if epoch else None)
+
+    def _step_of(self, event: Event) -> int:
+        return -(-event.samples // self._step_samples)
+
+    def _call(self, event: Event, *, is_replay: bool) -> None:
+        if (hook := self._hooks.get(event.hook)) is None:
+            return
+        replica, length = self._replica, self._length
+        limit = length.sample_limit
+        max_epochs = length.epochs(int(limit)) if limit < math.inf and not length.ends_by_epochs else length.max_epochs
+        metrics: Mapping[str, float] = dict(event.metrics)
+        progress = Progress(event.epoch, max_epochs, self._step_of(event), event.samples, metrics, is_replay)
+        seed = stable_seed(replica.seed, event.hook, event.samples)
+        with (
+            explained(f"{event.hook}() of task {replica.task.name!r} failed"),
+            preserved_generators(),
+            seeded(seed, replica.device),
+        ):
+            hook(progress)
