@@ -14,6 +14,7 @@ class DeclaredOption:
     default: Any
     help: str
     bounds: Mapping[str, Any]
+    per_host: bool = False
 
     def __get__(self, instance: object, owner: type) -> Any:
         if instance is None and getattr(
@@ -31,6 +32,7 @@ def option(
     gt: float | None = None,
     le: float | None = None,
     lt: float | None = None,
+    per_host: bool = False,
 ) -> Any:
     """Declare a class attribute of a task or a plug-in as an option.
 
@@ -46,9 +48,11 @@ def option(
         gt: An exclusive lower bound.
         le: An inclusive upper bound.
         lt: An exclusive upper bound.
+        per_host: Whether each host has its own value, such as the path of the data. Peers do not compare it, and a host that joins does
+            not get it from the run. Only for tasks.
 
     Returns:
         A declaration, as in ``period: int = option(4, ge=1)``. Methods read the value from ``self.period``, or in a topology from
         ``cls.period``.
     """
-    return DeclaredOption(default, help, {"ge": ge, "gt": gt, "le": le, "lt": lt})
+    return DeclaredOption(default, help, {"ge": ge, "gt": gt, "le": le, "lt": lt}, per_host)

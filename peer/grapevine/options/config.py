@@ -80,7 +80,7 @@ DAEMON_OPTIONS = (
 #: Options for the validations during the training, which the simulator does not make.
 VALIDATION_OPTIONS = ("monitor", "monitor_mode", "early_stopping_patience", "early_stopping_threshold", "eval_steps")
 #: The default of `--monitor-mode`. The name of another metric does not show its direction.
-MONITOR_MODES = {"loss": "min", "accuracy": "max"}
+MONITOR_MODES = {"loss": "min", "accuracy": "max", "acc": "max"}
 #: Options that may differ between hosts. `grapevine join` gets all other options from the cluster.
 HOST_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
 
@@ -94,6 +94,11 @@ REMOVED_OPTIONS = {
     "data_plane": "tensors use shared memory within a host, and gRPC between hosts",
     "data_port": "one port is enough",
 }
+
+
+def default_monitor_mode(monitor: object) -> str | None:
+    """Return "min" or "max" for a name of the loss or the accuracy, such as val_loss or Test/Acc. Return None for other metrics."""
+    return MONITOR_MODES.get(re.sub(r"^(val|valid|validation|test|eval)[_/]", "", str(monitor).lower()))
 
 
 def split_list(value: object) -> object:
@@ -265,11 +270,12 @@ class Config(BaseModel):
         None,
         min_length=1,
         description="Save the best model by this result of the validations: loss, accuracy, or a metric of the task. "
-        "The file is that of --save with .best in its name",
+        "Names such as val_loss, test_loss and val_acc work too, in any letter case. The file is that of --save with .best in its name",
     )
     monitor_mode: Alike[Literal["min", "max"] | None] = Field(
         None,
-        description="Whether the best value of --monitor is the lowest or the highest (default: min for loss, max for accuracy)",
+        description="Whether the best value of --monitor is the lowest or the highest (default: min for loss, max for accuracy, "
+        "also under names such as val_loss and val_acc)",
     )
     early_stopping_patience: Alike[int | None] = Field(
         None,
@@ -450,7 +456,7 @@ class Config(BaseModel):
             defaults["lr"] = rate
         if values.get("early_stopping_patience") is not None:
             defaults["monitor"] = "loss"
-        if mode := MONITOR_MODES.get(str(values.get("monitor", defaults.get("monitor")))):
+        if mode := default_monitor_mode(values.get("monitor", defaults.get("monitor"))):
             defaults["monitor_mode"] = mode
         made = handler({**defaults, **{name: value for name, value in values.items() if name not in CHOICE_OPTIONS}})
         made.model_fields_set.difference_update(defaults.keys() - values.keys())

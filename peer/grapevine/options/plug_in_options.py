@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 from pydantic_core import to_jsonable_python
 
-from grapevine.options.config import message_of
+from grapevine.options.config import OPTIONS, message_of
 from grapevine.options.plug_ins import option_texts
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.declared_option import DeclaredOption
@@ -31,23 +32,40 @@ def option_values(flag: str, spec: str, plug_in: type, given: Sequence[str]) -> 
     declared, texts = declarations(plug_in, DeclaredOption), option_texts(given)
     for name in sorted(texts.keys() - declared.keys()):
         hint = suggest(name, declared) if declared else f"declare it in the class, as in {name} = option(DEFAULT)"
+        if name in OPTIONS:
+            hint += f" (to set Grapevine's own {name} in a config file, write it above all tables)"
         raise ConfigError(f"{flag}: {spec} has no option {name!r}; {hint}")
-    values = {}
+    values, advice = {}, separator_advice(flag, texts, declared)
     for name, option in declared.items():
         described = f"{name} ({option.help})" if option.help else name
+        if option.per_host and flag != "--task-option":
+            raise ConfigError(f"{flag}: all peers need the same {name} of {spec}; remove per_host, which is for tasks")
         if name not in texts and option.default is ...:
-            raise ConfigError(f"{flag}: {spec} needs {described}; add {flag} {name}=VALUE")
+            raise ConfigError(f"{flag}: {spec} needs {described}; {advice or f'add {flag} {name}=VALUE'}")
         bounded: Any = Annotated[type_of(plug_in, name, option), Field(**option.bounds)]
         adapter = TypeAdapter(bounded, config=ConfigDict(allow_inf_nan=False))
         try:
             values[name] = _parse(adapter, texts[name]) if name in texts else adapter.validate_python(option.default)
         except ValidationError as error:
             problem = message_of(error.errors()[0]).replace("a valid list", "a list").replace("a list", "a JSON list")
+            problem += f"; {advice}" if advice else ""
             value = f"value {texts[name]!r}" if name in texts else f"default {option.default!r}"
             raise ConfigError(
                 f"{flag}: invalid {value} for {described} of {spec}: {problem[0].lower()}{problem[1:]}"
             ) from None
     return values
+
+
+def separator_advice(flag: str, texts: Mapping[str, str], declared: Collection[str]) -> str:
+    """Return advice if the value of one option seems to contain another option, as in "a=1,b=2". Otherwise return ""."""
+    for name, text in texts.items():
+        for found in re.findall(r"[,;]\s*([\w-]+)\s*=", text):
+            if (other := found.replace("-", "_")) in declared and other not in texts:
+                return (
+                    f"{other} is not set, because it is part of the value of {name}; "
+                    f"separate options with ; in an environment variable, and repeat {flag} on the command line"
+                )
+    return ""
 
 
 def canonical(values: Mapping[str, object]) -> dict[str, str]:
@@ -62,9 +80,12 @@ def canonical(values: Mapping[str, object]) -> dict[str, str]:
 
 
 def _parse(adapter: TypeAdapter[Any], text: str) -> object:
-    """Read a text as JSON if that gives the right type, and otherwise as a plain word."""
+    """Read a text as JSON if that gives the right type, and otherwise as a plain word. Only text keeps white space at its ends."""
     with suppress(ValidationError):
         return adapter.validate_json(text, strict=True)
+    with suppress(ValidationError):
+        return adapter.validate_python(text)
+    text = text.strip()
     return adapter.validate_json(text) if _is_collection(adapter, text) else adapter.validate_python(text)
 
 

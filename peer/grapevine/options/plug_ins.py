@@ -10,6 +10,7 @@ import json
 import os
 import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 from grapevine.options.task_names import is_own_task
@@ -42,19 +43,32 @@ def names_class(option: str, value: object) -> bool:
 
 
 def option_texts(given: object) -> dict[str, str]:
-    """Return the text of each option in a table, a list of NAME=VALUE, or one text with semicolons. Raise ValueError."""
+    """Return the text of each option in a table, a list of NAME=VALUE, or one text with semicolons. Raise ValueError.
+
+    A value keeps its white space, except in the form `NAME = VALUE`.
+    """
     if isinstance(given, str):
         given = [word for word in given.split(";") if word.strip()]
     elif isinstance(given, Mapping):
-        given = [f"{k}={v if isinstance(v, str) else json.dumps(v, default=str)}" for k, v in given.items()]
+        given = [f"{name}={_text_of(value)}" for name, value in given.items()]
     texts = {}
     for word in given if isinstance(given, list | tuple) else [given]:
-        name, equals, text = str(word).partition("=")
-        name = name.strip().replace("-", "_")
+        written, equals, text = str(word).partition("=")
+        name = written.strip().replace("-", "_")
         if not (equals and name.isidentifier()):
             raise ValueError("write each option as NAME=VALUE")
-        texts[name] = text.strip()
+        texts[name] = text.strip() if written[-1].isspace() else text
     return texts
+
+
+def _text_of(value: object) -> str:
+    """Return the text for a value of a table. A string that is itself in double quotes is quoted again, so that it keeps them."""
+    if not isinstance(value, str):
+        return json.dumps(value, default=str)
+    with suppress(ValueError):
+        if value.lstrip().startswith('"') and isinstance(json.loads(value), str):
+            return json.dumps(value)
+    return value
 
 
 def overridden(*sources: Mapping[str, object]) -> dict[str, object]:
@@ -65,7 +79,8 @@ def overridden(*sources: Mapping[str, object]) -> dict[str, object]:
             texts: dict[str, str] = {}
             for table in tables:
                 try:
-                    merged[name] = texts = texts | option_texts(table)
+                    texts |= option_texts(table)
+                    merged[name] = [f"{key}={text}" for key, text in texts.items()]
                 except ValueError:
                     merged[name] = table  # the validation reports it
                     break

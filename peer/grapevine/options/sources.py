@@ -11,7 +11,16 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
-from grapevine.options.config import ADAPTIVE_RATES, OPTIONS, REMOVED_OPTIONS, Config, flag, validated
+from grapevine.options.config import (
+    ADAPTIVE_RATES,
+    CHOICE_OPTIONS,
+    OPTIONS,
+    REMOVED_OPTIONS,
+    Config,
+    default_monitor_mode,
+    flag,
+    validated,
+)
 from grapevine.options.plan import TYPED, Origins
 from grapevine.options.plug_ins import OPTION_TABLES, overridden
 from grapevine.options.selection import Selection
@@ -54,6 +63,8 @@ def load(
     kept_graph: Callable[[Config], str | None] = lambda config: None,
     *,
     placed: Placed | None = None,
+    declared_by: Callable[[str], Collection[str]] = lambda task: (),
+    joined_task: str | None = None,
 ) -> Config:
     """Build the config of a run from the user's options and the defaults. Raise ConfigError if an option is invalid.
 
@@ -67,30 +78,41 @@ def load(
         select: Returns the final algorithm, given the config with the one that the options alone select.
         kept_graph: Returns the graph that a resumed run keeps instead of the default, or None.
         placed: Returns the options that a launcher such as Slurm sets, given those of the user.
+        declared_by: Returns the names of the options of a task. It is only called for an error message.
+        joined_task: The --task of `grapevine join`. Its defaults are not read, because they may depend on the options of the run.
     """
-    in_file = from_file(file) if file else {}
-    in_environment = _from_environment(environment)
+
+    def names_of_task(in_file: Mapping[str, object]) -> Collection[str]:
+        named = command_line.get("task") or joined_task or environment.get(ENV_PREFIX + "TASK") or in_file.get("task")
+        return declared_by(str(named))
+
+    in_file = from_file(file, names_of_task=names_of_task) if file else {}
+    in_environment = _from_environment(environment, lambda: names_of_task(in_file))
     given = overridden(in_file, in_environment, command_line)
     seen(given)
     given = without_removed(given)
     given |= placed(given) if placed else {}
     task = given.get("task", Config.model_fields["task"].default)
-    full_name, own_defaults = of_task(task, given) if isinstance(task, str) else (task, {})
-    defaults = dict(own_defaults)
+    is_read = isinstance(task, str) and ("task" in given or not joined_task)
+    full_name, own_defaults = of_task(str(task), given) if is_read else (given.get("task", joined_task), {})
     if full_name != task:
         given["task"] = full_name
-    # A task that names no optimizer keeps its rate, which may be meant for the one on the command line.
-    if defaults.get("optimizer") in ("sgd", "momentum") and str(given.get("optimizer")) in ADAPTIVE_RATES:
-        defaults.pop("lr", None)
+    defaults = _suitable(own_defaults, given)
+    values = overridden(defaults, given)
     try:
-        config = validated({**defaults, **given})
+        config = validated(values)
     except ConfigError as error:
-        option = next((name for name in in_file if str(error).startswith(f"{flag(name)}: ")), None)
-        if option is None or given[option] is not in_file[option]:
-            raise
-        raise ConfigError(f"{file}: {error}") from None
-    unwanted = config.misplaced().keys() - given.keys()
-    values = {name: value for name, value in {**defaults, **given}.items() if name not in unwanted}
+        option = next((name for name in values if str(error).startswith(f"{flag(name)}: ")), None)
+        if option in in_file and given[option] is in_file[option]:
+            raise ConfigError(f"{file}: {error}") from None
+        if option is not None and option not in given:
+            raise ConfigError(f"defaults of task {full_name}: {error}") from None
+        raise
+    for name, message in config.misplaced().items():
+        if name not in given:
+            del values[name]
+            if (CHOICE_OPTIONS[name].choice if name in CHOICE_OPTIONS else name.removesuffix("_options")) not in given:
+                log.warning("one of the defaults of task %s has no effect: %s", full_name, message)
     places = {"task": defaults, "file": in_file, "environment": in_environment, TYPED: command_line}
     sources = {name: source for source, names in places.items() for name in names if name in values}
     config = validated(values)
@@ -103,6 +125,17 @@ def load(
     return config if "seed" in given else config.with_inherited_seed()
 
 
+def _suitable(of_task: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:
+    """Return the defaults of a task without those that belong to an optimizer or a metric that the user has replaced."""
+    defaults = dict(of_task)
+    # A task that names no optimizer keeps its rate, which may be meant for the one on the command line.
+    if defaults.get("optimizer") in ("sgd", "momentum") and str(given.get("optimizer")) in ADAPTIVE_RATES:
+        defaults.pop("lr", None)
+    if default_monitor_mode(given.get("monitor")) and given["monitor"] != defaults.get("monitor"):
+        defaults.pop("monitor_mode", None)
+    return defaults
+
+
 def without_removed(given: Mapping[str, object]) -> dict[str, object]:
     """Return the options without those that only earlier versions had, and log a warning about these."""
     if removed := [f"{flag(name)} ({why})" for name, why in REMOVED_OPTIONS.items() if given.get(name) is not None]:
@@ -110,8 +143,16 @@ def without_removed(given: Mapping[str, object]) -> dict[str, object]:
     return {name: value for name, value in given.items() if name not in REMOVED_OPTIONS}
 
 
-def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
-    """Return the unvalidated options in a config file, which may also contain the keys in `further`. Raise ConfigError."""
+def from_file(
+    path: Path,
+    further: Collection[str] = (),
+    names_of_task: Callable[[Mapping[str, object]], Collection[str]] = lambda values: (),
+) -> dict[str, object]:
+    """Return the unvalidated options in a config file, which may also contain the keys in `further`. Raise ConfigError.
+
+    Args:
+        names_of_task: Returns the names of the task's own options, given the content of the file. It is only called for an unknown key.
+    """
     from grapevine.options.scenario import Scenario  # slow to import, and most commands have no file
 
     try:
@@ -121,6 +162,10 @@ def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
     for name, value in values.items():
+        if name not in (*OPTIONS, *REMOVED_OPTIONS, *further) and name.replace("-", "_") in names_of_task(values):
+            raise ConfigError(
+                f"{path}: {name!r} is an option of the task; move it to the end of the file, below a line [task_options]"
+            )
         if isinstance(value, dict) and name == "env":
             raise ConfigError(f'{path}: env must be a list, as in env = ["NAME=VALUE"]')
         if f"{name.replace('-', '_').removesuffix('s')}s" in OPTION_TABLES and name not in OPTION_TABLES:
@@ -137,13 +182,17 @@ def from_file(path: Path, further: Collection[str] = ()) -> dict[str, object]:
     return values
 
 
-def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
+def _from_environment(
+    environment: Mapping[str, str], names_of_task: Callable[[], Collection[str]]
+) -> dict[str, object]:
     known = {ENV_PREFIX + name.upper(): name for name in (*OPTIONS, *REMOVED_OPTIONS)}
     environment = {name: text for name, text in environment.items() if not _is_from_kubernetes(name, text)}
     for name in environment:
         # The secret is no option, because reports and logs contain all options.
         if name.startswith(ENV_PREFIX) and name not in known and name not in (VARIABLE, DATA_VARIABLE):
-            raise ConfigError(f"environment: unknown variable {name}; {suggest(name, known)}")
+            own = name.removeprefix(ENV_PREFIX).lower()
+            hint = f"set {ENV_PREFIX}TASK_OPTIONS={own}=VALUE" if own in names_of_task() else suggest(name, known)
+            raise ConfigError(f"environment: unknown variable {name}; {hint}")
     values: dict[str, object] = {
         field: environment[alias] for field, alias in ENV_ALIASES.items() if alias in environment
     }

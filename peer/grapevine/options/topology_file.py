@@ -70,7 +70,8 @@ def static_graph(
 
 
 def _format(options: Sequence[str]) -> str | None:
-    for name, value in (texts := option_texts(options)).items():
+    texts = {name: text.strip() for name, text in option_texts(options).items()}
+    for name, value in texts.items():
         if name != "format" or value not in FORMATS:
             raise ConfigError(f"--topology-option: a file has only format={joined(FORMATS, 'or')}, not {name}={value}")
     return texts.get("format")

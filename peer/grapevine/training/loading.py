@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
+from numbers import Integral
 from pathlib import Path
 from types import ModuleType
 from typing import Final, NamedTuple
@@ -17,7 +18,9 @@ from weakref import WeakKeyDictionary
 import torch
 
 from grapevine.checkpoints.registered import Registry
+from grapevine.options.config import OPTIONS, REMOVED_OPTIONS
 from grapevine.options.plug_in_options import declarations, option_values
+from grapevine.options.sources import OF_LAUNCHERS, ONLY_OF_SCRIPTS
 from grapevine.options.task_names import MAIN, is_own_task, split_task
 from grapevine.system.caller_code import has_stored_class, load_stored_class
 from grapevine.system.exit_codes import ConfigError
@@ -27,9 +30,12 @@ from grapevine.training.devices import device_of_peer
 from grapevine.training.seeding import SetupRandomness
 from grapevine.training.task import BUILT_IN, Task, TaskError, explained, mentions, suggest
 from grapevine_topology.declared_option import DeclaredOption
+from grapevine_topology.suggestion import closest_name
 
 #: The import can't use the seed of the run, because the task's defaults are needed to resolve the options.
 IMPORT_SEED: Final = 0
+#: Names that other trainers have for options of Grapevine.
+_USUAL_NAMES: Final = {"learning_rate": "lr", "epochs": "max_epochs", "max_steps": "max_rounds"}
 
 
 class Setup(NamedTuple):
@@ -103,6 +109,17 @@ def declared_options(spec: str) -> dict[str, DeclaredOption]:
     return declarations(load_task_class(spec), DeclaredOption) if is_own_task(spec) else {}
 
 
+def per_host_options(spec: str) -> set[str]:
+    """Return the names of the options of a task that may differ between hosts. This imports it. Raises TaskError."""
+    return {name for name, option in declared_options(spec).items() if option.per_host}
+
+
+def shared_options(spec: str, options: Sequence[str]) -> list[str]:
+    """Return the texts NAME=VALUE without those that may differ between hosts. This imports the task. Raises TaskError."""
+    own = per_host_options(spec)
+    return [word for word in options if word.partition("=")[0] not in own]
+
+
 def task_option_values(spec: str, options: Sequence[str]) -> dict[str, object]:
     """Return the values of all options of a task, including defaults. This imports it. Raises TaskError."""
     return _values(load_task_class(spec), spec, options) if is_own_task(spec) else {}
@@ -125,15 +142,53 @@ def device_of_task(spec: str, name: str, peer: int = 0) -> torch.device:
 
 
 def task_defaults(spec: str, options: Sequence[str] = ()) -> Mapping[str, object]:
-    """Return `Task.defaults`, and validate the options. The task is instantiated only if it computes its defaults. Raises TaskError."""
+    """Return `Task.defaults` with the batch size of `Task.loader`, and validate their keys and the options. Raises TaskError.
+
+    The task is instantiated only if it may compute one of the two attributes.
+    """
     task_class = load_task_class(spec)
     _values(task_class, spec, options)
-    defaults: object = task_class.defaults
-    if isinstance(defaults, Mapping) and not mentions(task_class, "defaults"):
-        return task_class.defaults
-    task = load_task(spec, options=options)
-    with explained(f"defaults of task {task.name!r} failed"):
-        return dict(task.defaults)
+    is_constant = all(
+        isinstance(getattr(task_class, name), Mapping) and not mentions(task_class, name)
+        for name in ("defaults", "loader")
+    )
+    task = task_class if is_constant else load_task(spec, options=options)
+    name = task.name or task_class.__name__
+    with explained(f"defaults of task {name!r} failed"):
+        defaults = dict(task.defaults)
+    for key in defaults:
+        if key == "task" or key not in OPTIONS:
+            raise TaskError(f"defaults of task {name!r} has the key {key!r}, {_advice_for_key(str(key), task_class)}")
+    with explained(f"loader of task {name!r} failed"):
+        loader: object = task.loader
+    size = loader.get("batch_size") if isinstance(loader, Mapping) else None
+    if size is not None and (not isinstance(size, Integral) or int(size) < 1):
+        raise TaskError(f"loader of task {name!r} has the batch_size {size!r}; use a positive integer.")
+    if size is not None and str(defaults.setdefault("batch_size", int(size))) != str(size):
+        raise TaskError(
+            f"task {name!r} has the batch_size {size} in loader, but {defaults['batch_size']} in defaults; remove one of them."
+        )
+    return defaults
+
+
+def _advice_for_key(key: str, task_class: type[Task]) -> str:
+    """Return the end of the error message for a key that `Task.defaults` can't have."""
+    if key in declarations(task_class, DeclaredOption):
+        return f"which is an option of the task; set its default with {key} = option(VALUE)."
+    if key == "task":
+        return "but only --task selects the task; remove the key."
+    if key in REMOVED_OPTIONS:
+        return f"an option that was removed ({REMOVED_OPTIONS[key]}); remove the key."
+    if key in (*ONLY_OF_SCRIPTS, *OF_LAUNCHERS):
+        return "which is an option of `grapevine run`; remove the key."
+    if key in vars(Task) and key not in _USUAL_NAMES:
+        return f"which is not an option; define {key} in the class instead."
+    if key in ("collate_fn", "num_workers", "pin_memory", "prefetch_factor", "sampler", "batch_sampler"):
+        return "which is an argument of DataLoader; move it to the task's loader."
+    if key in ("weight_decay", "momentum", "betas", "eps"):
+        return "which is an argument of the optimizer; pass it in the task's optimizer()."
+    close = _USUAL_NAMES.get(key) or closest_name(key, OPTIONS)
+    return "which is not an option; " + (f"did you mean {close}?" if close else "`grapevine init` lists them.")
 
 
 def _load_class(spec: str, *, imports_again: bool) -> tuple[type[Task], Setup]:
