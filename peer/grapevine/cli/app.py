@@ -16,7 +16,6 @@ from grapevine.cli.certificates import app as certificates_app
 from grapevine.cli.options import (
     JOIN_OPTIONS,
     Certificates,
-    JoinCommand,
     SecretFile,
     all_but,
     parameters_option,
@@ -25,7 +24,7 @@ from grapevine.cli.options import (
 )
 from grapevine.cli.root import make_app
 from grapevine.cli.slurm_peer import slurm_options
-from grapevine.cli.task_flags import TaskCommand
+from grapevine.cli.task_flags import JoinCommand, TaskCommand
 from grapevine.launch.addresses import check_address
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import DAEMON_OPTIONS, VALIDATION_OPTIONS, Config
@@ -364,6 +363,10 @@ def export(
     ],
     save: Annotated[Path, typer.Option("--save", help="File to write")] = Path("grapevine-model.safetensors"),
     task: Task = None,
+    task_options: Annotated[
+        list[str] | None,
+        typer.Option("--task-option", metavar="NAME=VALUE", help="Set a per-host option of the task for this host"),
+    ] = None,
     secret_file: SecretFile = None,
     certificates: Certificates = None,
 ) -> None:
@@ -372,10 +375,10 @@ def export(
 
     folders = [Path(source) for source in sources]
     if len(sources) > 1 or folders[0].is_dir() or ":" not in sources[0]:
-        export_checkpoints(folders, save, console, task)
+        export_checkpoints(folders, save, console, task, task_options or ())
         return
     keyrings = _keyrings(sources[0], secret_file, certificates)
-    run_loop(export_running(sources[0], keyrings, save, console, task))
+    run_loop(export_running(sources[0], keyrings, save, console, task, task_options or ()))
 
 
 @app.command()

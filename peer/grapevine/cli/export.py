@@ -25,7 +25,7 @@ from grapevine.scripts.export import checkpoints_in, newest_state, write_mean, w
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
-from grapevine.training.loading import declared_options, load_task_class
+from grapevine.training.loading import declared_options, load_task_class, shared_options
 from grapevine.training.model.replica import progress_of
 from grapevine.training.task import Task, TaskError
 
@@ -44,10 +44,11 @@ class Mean:
 
     Args:
         task: The task whose code the user allows to run on this host (--task).
+        options: Per-host options of the task, as NAME=VALUE. They replace the values in the snapshots.
     """
 
-    def __init__(self, task: str | None) -> None:
-        self._allowed = task
+    def __init__(self, task: str | None, options: Sequence[str] = ()) -> None:
+        self._allowed, self._options = task, options
         self.peers: list[int] = []
         self.first: Snapshot | None = None  # its model becomes the mean
 
@@ -91,6 +92,14 @@ class Mean:
             if progress_of(snapshot.task_state) > progress_of(self.first.task_state):
                 self.first = replace(self.first, integers=snapshot.integers, task_state=snapshot.task_state)
 
+    def _task_options(self, task: str, snapshot: Snapshot) -> tuple[str, ...]:
+        """Return the saved options that the task still has, and then the typed ones. Raise ConfigError or TaskError."""
+        typed = validated({"task": task, "task_options": self._options}).task_options
+        for word in shared_options(task, typed):
+            raise ConfigError(f"--task-option: export takes only options with per_host=True; leave out {word}")
+        saved = snapshot.settings.get("task options", {}) | snapshot.settings.get("host options", {})
+        return (*(f"{name}={saved[name]}" for name in declared_options(task) if name in saved), *typed)
+
     def write(self, path: Path, reporter: Reporter) -> None:
         first = self.first
         assert first is not None
@@ -101,13 +110,12 @@ class Mean:
             write_mean(first, len(self.peers), path, reporter)
             return
         config = validated({name: first.settings[name] for name in ("run", "task", "algorithm", "peers", "seed")})
-        task, saved = allowed_task(config.task, self._allowed), first.settings.get("task options", {})
+        task = allowed_task(config.task, self._allowed)
         optimizer = first.optimizer if "optimizer" in self.parts_needed(first) else None
         try:
-            options = tuple(f"{name}={saved[name]}" for name in declared_options(task) if name in saved)
             of_run = {
                 "task": task,
-                "task_options": options,
+                "task_options": self._task_options(task, first),
                 "optimizer": first.settings.get("optimizer", config.optimizer),
             }
             config = config.model_copy(update=of_run)
@@ -145,10 +153,15 @@ def _shares_batches(snapshot: Snapshot) -> bool:
 
 
 async def export_running(
-    address: str, keyrings: Sequence[Keyring], path: Path, console: Console, task: str | None = None
+    address: str,
+    keyrings: Sequence[Keyring],
+    path: Path,
+    console: Console,
+    task: str | None = None,
+    options: Sequence[str] = (),
 ) -> None:
     """Write the mean model of a running cluster to a file, given the address of any peer. Raise ConfigError or Fatal."""
-    crawl, mean, reporter = Crawl(address, keyrings, timeout=5.0), Mean(task), Reporter(console)
+    crawl, mean, reporter = Crawl(address, keyrings, timeout=5.0), Mean(task, options), Reporter(console)
     try:
         await crawl.refresh()
         answering = crawl.answering
@@ -169,12 +182,14 @@ async def export_running(
     mean.write(path, reporter)
 
 
-def export_checkpoints(folders: Sequence[Path], path: Path, console: Console, task: str | None = None) -> None:
+def export_checkpoints(
+    folders: Sequence[Path], path: Path, console: Console, task: str | None = None, options: Sequence[str] = ()
+) -> None:
     """Write the mean of the models in the checkpoints of a run to a file. Raise ConfigError and Fatal.
 
     It uses the newest round of which all peers have a checkpoint. If there is none, it leaves out the peers whose checkpoints are too
     old. With `shared-batch`, it uses only the newest checkpoint."""
-    mean, reporter = Mean(task), Reporter(console)
+    mean, reporter = Mean(task, options), Reporter(console)
     if of_script := checkpoints_in(folders):
         write_weights(newest_state(of_script, reporter), path, reporter)
         return

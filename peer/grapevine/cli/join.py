@@ -16,12 +16,12 @@ from pathlib import Path
 from rich.console import Console
 
 from grapevine.checkpoints.notes import has_ended, limits_of
-from grapevine.cli.options import allowed_task
+from grapevine.cli.options import JOIN_OPTIONS, allowed_task
 from grapevine.launch.addresses import check_address
 from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
 from grapevine.launch.slots.tickets import Ticket, TicketFile
 from grapevine.monitoring.terminal.console import Reporter
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import HOST_OPTIONS, SCRIPT, Config, validated
 from grapevine.options.plug_ins import PLUG_IN_OPTIONS, names_class
 from grapevine.options.run_names import name_of
 from grapevine.options.task_names import file_of, is_own_task
@@ -58,7 +58,11 @@ def join(
         Fatal: If the peer can't join, or its training fails.
     """
     check_address(address)
-    options = own.model_dump(exclude_unset=True)
+    # The run's values replace the defaults of the task. `_for_this_host` adds the options of the task.
+    of_run = {name for name, source in own.origins.sources.items() if source == "task"}
+    of_run -= {*HOST_OPTIONS, *PLUG_IN_OPTIONS}
+    of_run |= {"task_options", "task"} if own.task == task else {"task_options"}
+    options = {name: value for name, value in own.model_dump(exclude_unset=True).items() if name not in of_run}
     for name, value in (("algorithm", algorithm), ("topology", topology)):
         if names_class(name, value):
             options[name] = value
@@ -80,6 +84,7 @@ def join(
         from grapevine.cli.standalone import run_peer
 
         _check_task(slot.config.task)
+        slot = slot._replace(config=_for_this_host(slot.config, own))
 
         def remember(addresses: Mapping[int, str]) -> None:
             file.store(Ticket(slot=slot.number, addresses=dict(addresses), limits=limits_of(slot.config)))
@@ -151,6 +156,25 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
             lines += ["- Paste the secret of the cluster when the command asks for it:", f"    {keyring.secrets[0]}"]
     for line in lines:
         console.print(line, soft_wrap=True)
+
+
+def _for_this_host(config: Config, own: Config) -> Config:
+    """Return the run's config with this host's options of the task, and the task's defaults for a host. Raise Fatal or ConfigError."""
+    from grapevine.training.loading import shared_options, task_defaults
+    from grapevine.training.task import TaskError
+
+    if not is_own_task(config.task):
+        return config
+    try:
+        words = [*shared_options(config.task, config.task_options), *own.task_options]
+        options = validated({"task": config.task, "task_options": words}).task_options
+        defaults = task_defaults(config.task, options)
+    except TaskError as error:
+        raise Fatal(ExitCode.CONFIG, str(error)) from None
+    unset = defaults.keys() & {*JOIN_OPTIONS} - config.model_fields_set
+    changed = {name: defaults[name] for name in unset} | {"task_options": options}
+    parsed = validated(config.model_dump(exclude_unset=True) | changed)
+    return config.model_copy(update={name: getattr(parsed, name) for name in changed})
 
 
 def _check_task(task: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import os
 import re
 import shlex
@@ -16,7 +17,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import typer
 from rich.markup import escape
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperGroup
 
 from grapevine.cli.selecting import kept_graph, select
 from grapevine.options.config import (
@@ -33,11 +34,14 @@ from grapevine.options.config import (
     validated,
 )
 from grapevine.options.methods import CHOICES
+from grapevine.options.plug_in_options import separator_advice
 from grapevine.options.plug_ins import OPTION_TABLES, option_texts
 from grapevine.options.sources import ENV_PREFIX, Placed, load
 from grapevine.options.task_names import MAIN, is_own_task, is_same_task, split_task
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import as_json, configure_logs
+
+log = logging.getLogger("grapevine.run")
 
 #: The groups of options in the help, the reference and the config file: the first option of each group, and its title.
 GROUPS = {
@@ -100,7 +104,10 @@ def with_options(
             file: Path | None = arguments.pop("config", None)
             arguments.pop("help_all")
             chosen = _take_typed(arguments, (*names, *REMOVED_OPTIONS)) | always
-            command(config=load_config(chosen, file, selects="topology" in names, placed=placed), **arguments)
+            config = load_config(
+                chosen, file, selects="topology" in names, placed=placed, joined_task=arguments.get("task")
+            )
+            command(config=config, **arguments)
 
         options = (made for name in names for made in _parameters(name))
         return with_parameters(run, [*own, *_common(), *_removed(), *options])
@@ -109,17 +116,31 @@ def with_options(
 
 
 def load_config(
-    chosen: Mapping[str, object], file: Path | None, *, selects: bool = True, placed: Placed | None = None
+    chosen: Mapping[str, object],
+    file: Path | None,
+    *,
+    selects: bool = True,
+    placed: Placed | None = None,
+    joined_task: str | None = None,
 ) -> Config:
     """Return the config of a command from its typed options, the environment and a file. Raise ConfigError or Fatal.
 
     Args:
         selects: Whether to select the algorithm and the graph. `join` gets both from the cluster.
+        joined_task: The --task of `join`.
     """
     # Set the log format before the config file is read, so that errors in the file are also reported in this format.
     set_error_format({"log_format": chosen.get("log_format", os.environ.get(ENV_PREFIX + "LOG_FORMAT"))})
     return load(
-        chosen, os.environ, file, _of_task, set_error_format, *((select, kept_graph) if selects else ()), placed=placed
+        chosen,
+        os.environ,
+        file,
+        _of_task,
+        set_error_format,
+        *((select, kept_graph) if selects else ()),
+        placed=placed,
+        declared_by=declared_by,
+        joined_task=joined_task,
     )
 
 
@@ -193,9 +214,23 @@ def _of_task(task: str, given: Mapping[str, object]) -> tuple[str, Mapping[str, 
             raise ConfigError(
                 f"{flag(name)} is an option of Grapevine, and does not set that of {task}; add --task-option {name}=VALUE"
             )
-        return task, task_defaults(task, options)
+        defaults = task_defaults(task, options)
     except TaskError as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
+    if advice := separator_advice("--task-option", option_texts(options), declared_options(task)):
+        log.warning("--task-option: %s", advice)  # no error, because the text may be intended
+    return task, defaults
+
+
+def declared_by(task: str) -> Collection[str]:
+    """Return the names of the options of a task, or none if it can't be loaded."""
+    if is_own_task(task):
+        from grapevine.training.loading import declared_options
+        from grapevine.training.task import TaskError
+
+        with suppress(TaskError):
+            return declared_options(task)
+    return ()
 
 
 def set_error_format(given: Mapping[str, object]) -> None:
@@ -212,7 +247,9 @@ def all_but(*names: str) -> list[str]:
 
 
 #: The options of `grapevine join`. The new peer gets all other options from the cluster.
-JOIN_OPTIONS = [name for name in OPTIONS if name in HOST_OPTIONS - {"peer", "addresses", "min_peers", "resume"}]
+JOIN_OPTIONS = [
+    name for name in OPTIONS if name in {*HOST_OPTIONS, "task_options"} - {"peer", "addresses", "min_peers", "resume"}
+]
 
 
 class Commands(TyperGroup):
@@ -222,17 +259,6 @@ class Commands(TyperGroup):
         for command in (self, *self.commands.values()):
             if (option := command.get_help_option(ctx)) is not None:
                 option.metavar = ""
-        return super().parse_args(ctx, args)
-
-
-class JoinCommand(TyperCommand):
-    """The command `grapevine join`. It rejects cluster-wide options with an explanation, instead of reporting them as unknown."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        of_run = {flag(name) for name in OPTIONS} - {option for parameter in self.params for option in parameter.opts}
-        for word in args:
-            if (option := word.partition("=")[0]) in of_run:
-                raise ConfigError(f"{option}: the cluster sets this option; leave it out")
         return super().parse_args(ctx, args)
 
 

@@ -11,8 +11,8 @@ import typer
 from rich.markup import escape
 from typer.core import TyperCommand
 
-from grapevine.cli.options import keyword, set_error_format, with_parameters
-from grapevine.options.config import OPTIONS
+from grapevine.cli.options import declared_by, keyword, set_error_format, with_parameters
+from grapevine.options.config import OPTIONS, flag
 from grapevine.options.plug_in_options import type_of
 from grapevine.options.sources import ENV_PREFIX, from_file
 from grapevine.options.task_names import is_own_task
@@ -45,6 +45,17 @@ class TaskCommand(TyperCommand):
         return left
 
 
+class JoinCommand(TaskCommand):
+    """The command `grapevine join`. It rejects cluster-wide options with an explanation, instead of reporting them as unknown."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        of_run = {flag(name) for name in OPTIONS} - {option for parameter in self.params for option in parameter.opts}
+        for word in args:
+            if (option := word.partition("=")[0]) in of_run:
+                raise ConfigError(f"{option}: the cluster sets this option; leave it out")
+        return super().parse_args(ctx, args)
+
+
 def options_of_task(task: str) -> dict[str, tuple[DeclaredOption, Any]]:
     """Import a task, and return the declaration and the type of each of its options. Raise Fatal."""
     from grapevine.training.loading import declared_options, load_task_class
@@ -61,7 +72,8 @@ def options_of_task(task: str) -> dict[str, tuple[DeclaredOption, Any]]:
 def _flags(args: Sequence[str], taken: set[str]) -> list[Any]:
     """Return the flags of the task that the command line, the environment or the config file names. Raise Fatal or ConfigError."""
     file = _typed(args, "--config", "-c")
-    in_file = from_file(Path(file)) if file else {}
+    named = _typed(args, "--task") or os.environ.get(ENV_PREFIX + "TASK")
+    in_file = from_file(Path(file), (), lambda values: declared_by(named or str(values.get("task")))) if file else {}
     given = {
         name: _typed(args, f"--{name.replace('_', '-')}")
         or os.environ.get(ENV_PREFIX + name.upper(), in_file.get(name))

@@ -148,7 +148,9 @@ def check_hello(
     # An option of the task, such as a width, explains a different model best.
     for key in sorted(local.settings.keys() & remote.settings.keys()):
         if key.startswith("--task-option ") and (theirs := remote.settings[key]) != local.settings[key]:
-            return Refusal(key, f"{name} has {key}={_quote(theirs)}, but this peer has {_quote(local.settings[key])}")
+            ours = local.settings[key]
+            hint = "; if this path may differ, declare the option with per_host=True" if "/" in theirs + ours else ""
+            return Refusal(key, f"{name} has {key}={_quote(theirs)}, but this peer has {_quote(ours)}{hint}")
     if remote.fingerprint != local.fingerprint:
         return Refusal("fingerprint", f"{name} trains a different model; all peers must train the same tensors")
     for key in sorted(local.settings.keys() | remote.settings.keys()):

@@ -12,6 +12,7 @@ from grapevine.members.limits import Limits
 from grapevine.options.config import Config, options_of_run
 from grapevine.system.exit_codes import Fatal
 from grapevine.system.logs import event
+from grapevine.training.loading import shared_options
 
 log = logging.getLogger("grapevine.checkpoint")
 
@@ -25,6 +26,8 @@ class Restarts:
         of_run = options_of_run(config.model_dump(mode="json", exclude_defaults=True, exclude_unset=True))
         if config.origins.selection:
             of_run.pop("algorithm", None)
+        if config.task_options:
+            of_run["task_options"] = shared_options(config.task, config.task_options)
         self._command = {**of_run, "resume": config.resume}
         self._is_repeated = self._folder is not None and notes.has_started(self._folder, peer, self._command)
 
