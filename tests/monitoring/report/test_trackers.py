@@ -11,6 +11,7 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from grapevine.members.validation import Validation
 from grapevine.monitoring.report.trackers import Adapter, Tracker, open_tracker, with_distinct_names
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError
@@ -131,3 +132,20 @@ def test_a_simulation_needs_no_tracker(monkeypatch: pytest.MonkeyPatch) -> None:
     """GRAPEVINE_TRACK may be set for all commands, but only those with real peers use it."""
     monkeypatch.setitem(sys.modules, "wandb", None)
     Results(validated({"track": "wandb", "save": "none"}), Mock()).close()
+
+
+@pytest.mark.parametrize(("name", "steps"), [("wandb", [9, 9]), ("mlflow", [9, 7]), ("tensorboard", [9, 7])])
+def test_only_wandb_gets_a_validation_at_a_later_step_than_its_model(
+    name: str, steps: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen: list[int] = []
+    library = MagicMock()
+    library.init().log = library.log_metrics = lambda values, step: seen.append(step)
+    library.SummaryWriter().add_scalar = lambda key, value, step: seen.append(step)
+    monkeypatch.setitem(sys.modules, "torch.utils.tensorboard" if name == "tensorboard" else name, library)
+    monkeypatch.setitem(sys.modules, "sqlalchemy", library)
+    with Results(validated({"track": name, "save": "none"}), Mock()) as results:
+        results.connect()
+        results.track({"train loss": 1.0}, 9)
+        results.add_validation(Validation(1, 0, "mean", 7, 70, 1.0, 0.5, None))
+    assert seen == steps

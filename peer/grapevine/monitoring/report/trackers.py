@@ -132,7 +132,14 @@ def wandb(name: str, options: dict[str, str]) -> Adapter:
     # wandb prefers arguments to its own environment variables
     project, name = os.environ.get("WANDB_PROJECT") or "grapevine", os.environ.get("WANDB_NAME") or name
     run = import_module("wandb").init(project=project, name=name, config=options)
-    return Adapter(lambda values, step: run.log(values, step=step), run.finish, _wandb_spelling)
+    latest = 0
+
+    def add(values: dict[str, float], step: int) -> None:
+        nonlocal latest
+        latest = max(latest, step)  # a validation ends after later rounds, and Weights & Biases drops older steps
+        run.log(values, step=latest)
+
+    return Adapter(add, run.finish, _wandb_spelling)
 
 
 def mlflow(name: str, options: dict[str, str]) -> Adapter:

@@ -53,7 +53,8 @@ class Results:
         model_path: Path of the saved model.
         has_write_failed: Whether an error has prevented saving the model.
         validations: The periodic validations of the run's model.
-        best: The report's entry for the best model.
+        best: The report's entry for the best model, until it is printed.
+        last_step: The highest step of the tracked values.
     """
 
     def __init__(self, config: Config, reporter: Reporter) -> None:
@@ -65,7 +66,7 @@ class Results:
         self.has_write_failed = False
         self.validations = History()
         self.best: Mapping[str, Any] | None = None
-        self._step = 0
+        self.last_step = 0
         self._reporter = reporter
         self._report_path: Path | None = None
         self._why_no_model = ""
@@ -117,11 +118,9 @@ class Results:
 
     def track(self, values: Mapping[str, float | None], step: int) -> None:
         """Send values to the tracker, if there is one."""
-        self._step = max(
-            self._step, step
-        )  # a validation ends after later rounds, and Weights & Biases drops older steps
+        self.last_step = max(self.last_step, step)
         if self._tracker is not None:
-            self._tracker.log(values, self._step)
+            self._tracker.log(values, step)
 
     def add_validation(self, seen: Validation) -> None:
         """Record a validation of the run's model for the report, the terminal and the tracker."""
@@ -213,16 +212,21 @@ class Results:
         if reason:
             self._reporter.emit(reason, "no-model", reason=reason)
 
+    def announce_best(self) -> None:
+        """Print the best model, if there is one and the user has not seen it already."""
+        best, self.best = self.best, None
+        if best is not None:
+            self._reporter.best_model(best, is_wanted=self._model_file is not None)
+
     def announce(self) -> None:
         """Print which files were written, after the summary of a run. If an error has ended the run, raise it."""
+        self.announce_best()
         if (path := self._report_path) is not None:
             self._reporter.emit(f"report: {path}", "report", style="dim", path=str(path))
         if self.model_path is not None:
             self._reporter.model(self.model_path, is_state_dict=self._is_state_dict)
         else:
             self.explain_missing_model()
-        if self.best is not None:
-            self._reporter.best_model(self.best, is_wanted=self._model_file is not None)
         if self.fatal is not None:
             raise self.fatal
 

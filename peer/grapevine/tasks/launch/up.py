@@ -221,7 +221,8 @@ class LocalRun:
         if results.fatal is not None and results.fatal.code is ExitCode.NONFINITE:
             report["error"] = results.fatal.message
         results.best = report["best"]
-        results.track_test(report["test_loss"], report["test_accuracy"], report["metrics"], report["rounds"] or 0)
+        step = max(report["rounds"] or 0, results.last_step)  # `rounds` lacks those before a resume
+        results.track_test(report["test_loss"], report["test_accuracy"], report["metrics"], step)
         results.write_report(report)
         return report
 
