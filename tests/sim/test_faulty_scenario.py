@@ -46,7 +46,7 @@ def test_only_the_healthy_peers_are_scored() -> None:
 @pytest.mark.parametrize(
     ("fault", "text"),
     [
-        ("gradient_scale = 2", "the quarantine changed no update"),
+        ("gradient_scale = 2", ""),
         ("gradient_scale = 30", "withheld none of the updates of peer 1: 8 were unusually large"),
         ("gradient_scale = 1000\nuntil = 2.5", "% of the updates of peer 1: 2 were capped"),
     ],
@@ -63,6 +63,7 @@ def test_the_summary_says_what_was_withheld_without_a_verdict(tmp_path: Path, fa
     with (console := Console(width=300)).capture() as shown:
         console.print(summary(report, None))
     assert text in shown.get()
+    assert ("withheld updates" in shown.get()) == bool(text)
 
 
 @pytest.mark.slow

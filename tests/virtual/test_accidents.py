@@ -175,7 +175,7 @@ async def test_a_lone_site_sets_neither_the_best_model_nor_the_patience(tmp_path
     assert len(lone) > 4, "more than the patience"
     assert ended[0].report["best"]["round"] not in lone
     assert ended[0].metadata["rounds"] == "130"
-    assert "(not the model of the whole run)" in ended[0].output
+    assert "(does not count)" in ended[0].output
 
 
 @in_virtual_time

@@ -12,7 +12,7 @@ from grapevine.balancing.gossip_advice import rate_advice
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.members.outcome import Outcome
 from grapevine.members.validation import Validation
-from grapevine.monitoring.report.divergence import collapsed, is_suspicious
+from grapevine.monitoring.report.divergence import collapsed, has_stopped_improving, is_suspicious
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.monitoring.terminal.console import Reporter
@@ -71,7 +71,7 @@ async def conclude(
     if (has_model or (peer.has_reached_limit and has_diverged)) and not results.has_write_failed:
         await asyncio.wait([detached(restarts.note_end, results.fatal, peer.limits.applied)], timeout=NOTE_SECONDS)
     if results.fatal is None:
-        _advise(peer, reporter)
+        _advise(peer, report, reporter)
     absences = [each.message(has_ended=True) for each in missing if peer.end.is_allowed(each)]
     for message in (*peer.fault_watch.summary(), *absences):
         reporter.emit(message, "said", style="red")
@@ -94,12 +94,13 @@ async def _save_model(peer: TaskPeer, results: Results, facts: Mapping[str, obje
         results.fatal, results.has_write_failed = results.fatal or save_hangs(seconds), True
 
 
-def _advise(peer: TaskPeer, reporter: Reporter) -> None:
+def _advise(peer: TaskPeer, report: Mapping[str, Any], reporter: Reporter) -> None:
     """Print what has limited the steps or the speedup of gossip."""
     config, outcome = peer.config, peer.outcome
     num_batches = outcome.samples / (outcome.rounds * config.batch_size) if outcome and outcome.rounds else 1.0
     corrects = bool(peer.parts.algorithm.state.plan.correct_drift)
     rate = rate_advice(num_batches, config.model_dump(), peer.totals.slow_edge(peer.peer), corrects_drift=corrects)
+    rate = "" if has_stopped_improving(report) else rate
     for message in filter(None, (peer.fault_watch.shortened(), peer.edge_advice(), rate)):
         reporter.emit(message, "said")
 

@@ -24,7 +24,7 @@ from grapevine.launch.slots.start import Slot, configured_slot
 from grapevine.monitoring.report.model_file import expected_bytes
 from grapevine.monitoring.report.trackers import check_tracker
 from grapevine.monitoring.terminal.console import Reporter, results_text
-from grapevine.monitoring.terminal.progress import RunProgress
+from grapevine.monitoring.terminal.progress import BestProgress, RunProgress
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config
 from grapevine.system.event_loop import Background, Signals, run_loop
@@ -79,6 +79,7 @@ async def run_peer(slot: Slot, reporter: Reporter, on_listening: OnListening = l
         report, has_resumed = await _run(
             slot._replace(config=results.peer_config), reporter, results, restarts, on_listening
         )
+    results.announce_best()
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
     own = f" ({report['rounds']} since this start)" if has_resumed else f" (it took part in {report['rounds']})"
     own = "" if report["rounds"] == report["round"] else own
@@ -165,15 +166,16 @@ def _announce_training(peer: TaskPeer, reporter: Reporter) -> None:
 
 
 async def _show_progress(peer: TaskPeer, reporter: Reporter) -> None:
-    """Print the round, the epoch and the time left every PROGRESS_SECONDS."""
+    """Print the round, the epoch, the time left and the best value every PROGRESS_SECONDS."""
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
         if peer.state == "training":
             now = peer.status()
-            progress = RunProgress.of([now], peer.config)
+            progress, best = RunProgress.of([now], peer.config), BestProgress.of([now])
             loss = [] if math.isnan(now.train_loss) else [f"batch loss {now.train_loss:.4f}"]
-            line = ", ".join([f"peer {peer.peer}: round {now.round}", *loss, *progress.words(peer.config)])
-            facts = {"round": now.round, "batch_loss": now.train_loss, **progress._asdict()}
+            words = *loss, *progress.words(peer.config), *best.words(peer.config)
+            line = ", ".join([f"peer {peer.peer}: round {now.round}", *words])
+            facts = {"round": now.round, "batch_loss": now.train_loss, **progress._asdict(), **best._asdict()}
             reporter.emit(line, "peer-progress", **facts)
 
 

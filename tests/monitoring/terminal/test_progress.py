@@ -8,8 +8,8 @@ import pytest
 
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import LiteralConsole
-from grapevine.monitoring.terminal.live import ProgressView
-from grapevine.monitoring.terminal.progress import ProgressRow, RunProgress, time_text
+from grapevine.monitoring.terminal.live import LiveView, ProgressView
+from grapevine.monitoring.terminal.progress import BestProgress, ProgressRow, RunProgress, time_text
 from grapevine.options.config import validated
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -39,3 +39,28 @@ def test_the_slowest_peer_counts_if_each_has_its_own_rounds() -> None:
 
 def test_long_times_are_in_hours() -> None:
     assert [*map(time_text, (0.2, 59.5, 7500))] == ["1 s", "1 min 0 s", "2 h 5 min"]
+
+
+@pytest.mark.parametrize("kind", [ProgressView, LiveView])
+def test_a_run_with_early_stopping_shows_its_best_value_and_its_patience(kind: type[ProgressView]) -> None:
+    config = validated({"peers": 2, "max_epochs": 3, "early_stopping_patience": 10})
+    old = {"best_value": 0.6, "best_round": 50, "patience_left": 1}
+    new = {"best_value": 0.55, "best_round": 109, "patience_left": 7, "patience_seconds": 40}
+    view = kind(console := LiteralConsole(file=(output := io.StringIO()), width=200), config)
+    view.show(
+        [Observation(1.0, 5, 0.5, 0.0, 40)], [StatusReply(further={**FAST.further, **each}) for each in (old, new)]
+    )
+    if isinstance(view, LiveView):
+        console.print(view._live.renderable)
+    assert "at most 1 min 10 s left" in output.getvalue()
+    assert "best loss 0.5500 in round 109" in output.getvalue()
+    assert "early stopping in 7 epochs (40 s) unless it improves" in output.getvalue()
+
+
+def test_the_patience_counts_validations_with_eval_steps() -> None:
+    config = validated({"monitor": "accuracy", "early_stopping_patience": 3, "eval_steps": 5})
+    assert BestProgress(0.912, 5, 1).words(config) == [
+        "best accuracy 91.2% in round 5",
+        "early stopping in 1 validation unless it improves",
+    ]
+    assert BestProgress.of([FAST, None]).words(config) == []

@@ -16,9 +16,10 @@ import torch
 from rich.console import Console
 from torch import Tensor
 
+from grapevine.members.validation import Validation
 from grapevine.monitoring.report.observation import Observation, RemoteModel
 from grapevine.monitoring.report.report import SIZES, Run, make_report, write_report
-from grapevine.monitoring.terminal.live import summary
+from grapevine.monitoring.terminal.live import advice, summary
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.output import OutputFile
@@ -186,3 +187,45 @@ def test_if_the_final_evaluation_fails_only_a_failed_run_has_a_report_without_lo
     assert (report["train_loss"], report["samples"]) == (None, 80)
     with pytest.raises(ArithmeticError):
         make_report(run(None, [SUMMARY], {1: torch.ones(2)}), evaluator)
+
+
+def report_of_equal_peers(**values: Any) -> dict[str, Any]:
+    """Return the report of four peers of D-PSGD, whose final model has a test loss of 3. `values` are fields of `Run`."""
+    evaluator: Any = SumOfModel()
+    ended = run(None, [{**SUMMARY, "peer": peer, "samples": 80 + peer} for peer in range(4)], {0: torch.ones(2)})
+    config = validated({"peers": 4, "algorithm": "dpsgd", "batch_size": 16, "quarantine": False})
+    return make_report(replace(ended, config=config, **values), evaluator)
+
+
+def test_the_summary_leads_with_the_best_model_and_has_no_counters_of_a_healthy_run() -> None:
+    best = {"monitor": "loss", "value": 0.55, "round": 3, "samples": 30}
+    text = summary_text(report_of_equal_peers(best=best, validations=[Validation(1, 0, "mean", 3, 30, 1.0, 0.55, 0.8)]))
+    rows = [" ".join(line.strip("│ ").split()) for line in text.splitlines()[1:]]
+    assert rows[:2] == [
+        "best model 0.5500 test loss in round 3; accuracy 80.0%",
+        "test loss 3.0000 the final model, whole test set",
+    ]
+    assert not re.search("staleness|closed|data share|contributed", text)
+
+
+@pytest.mark.parametrize(
+    ("values", "row"),
+    [
+        ({"max_staleness": 20}, "staleness +20"),
+        (
+            {"rounds_by_reason": {"quota": 9, "timeout": 2}},
+            "stalled rounds +2 .*closed 2 because there was no progress",
+        ),
+        ({"least_share": 0.3}, "min data share +30%"),
+    ],
+)
+def test_the_summary_has_a_counter_that_shows_a_problem(values: dict[str, Any], row: str) -> None:
+    assert re.search(row, summary_text(report_of_equal_peers() | values))
+
+
+def test_a_run_that_overfits_gets_no_advice_to_raise_the_rate() -> None:
+    seen = Validation(1, 0, "mean", 3, 30, 1.0, 2.5, None)
+    for harmless in (seen._replace(loss=3.5), seen._replace(counts=False)):
+        assert advice(report_of_equal_peers(validations=[harmless]))[0].endswith("times that rate")
+    assert not advice(report_of_equal_peers(validations=[seen]))
+    assert not advice(report_of_equal_peers(stop_reason="stopped early: loss has not improved for 3 epochs"))

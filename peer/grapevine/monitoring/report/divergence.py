@@ -6,8 +6,8 @@ The final model is compared with the untrained one. So the result depends neithe
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from typing import Final, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NamedTuple
 
 from grapevine.system.exit_codes import ExitCode, Fatal
 
@@ -17,6 +17,8 @@ EXPLOSION: Final = 1000.0
 LOSS_TOLERANCE: Final = 0.1
 #: A model that keeps this fraction of its accuracy has not collapsed, whatever its loss is.
 KEPT_ACCURACY: Final = 0.98
+#: A final test loss that exceeds the lowest one by this fraction of its magnitude is a sign of overfitting.
+OVERFITTING: Final = 0.02
 
 
 class Lowest(NamedTuple):
@@ -31,6 +33,14 @@ class Lowest(NamedTuple):
 def is_worse(loss: float, lowest: float) -> bool:
     """Return whether a loss is clearly higher than `lowest`, or is not finite."""
     return not (math.isfinite(loss) and loss <= lowest + LOSS_TOLERANCE * abs(lowest))
+
+
+def has_stopped_improving(report: Mapping[str, Any]) -> bool:
+    """Return whether the run of a report was stopped early, or its test loss has risen. A higher learning rate does not help then."""
+    losses = (each["loss"] for each in report["validations"] if each["counts"] and math.isfinite(each["loss"]))
+    lowest, final = min(losses, default=math.inf), report["test_loss"]
+    has_risen = final is not None and final > lowest + OVERFITTING * abs(lowest)
+    return has_risen or report["stop_reason"].startswith("stopped early")
 
 
 def has_collapsed(

@@ -119,7 +119,7 @@ def results_text(values: Mapping[str, float | None]) -> str:
 
 def validation_text(seen: Validation) -> str:
     model = "the mean model" if seen.model == MEAN else f"peer {seen.peer}'s replica"
-    note = "" if seen.counts else " (not the model of the whole run)"
+    note = "" if seen.counts else " (does not count)"
     return f"validation of {model} in round {seen.round}: {results_text(seen.values())}{note}"
 
 

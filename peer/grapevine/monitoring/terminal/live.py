@@ -21,9 +21,10 @@ from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice
 from grapevine.gossip.algorithms import traits_of
 from grapevine.members.anomaly import Screened, format_share
 from grapevine.members.validation import Validation
+from grapevine.monitoring.report.divergence import has_stopped_improving
 from grapevine.monitoring.report.observation import Observation
-from grapevine.monitoring.terminal.console import Reporter, validation_text
-from grapevine.monitoring.terminal.progress import ProgressRow, RunProgress
+from grapevine.monitoring.terminal.console import Reporter, results_text, validation_text
+from grapevine.monitoring.terminal.progress import BestProgress, ProgressRow, RunProgress, value_text
 from grapevine.monitoring.terminal.table import (
     Row,
     Screen,
@@ -40,6 +41,12 @@ from grapevine.wire.gossip_pb2 import StatusReply
 Curve: TypeAlias = Sequence[Observation]
 #: Maximum number of lost peers for which the summary gives a reason.
 MAX_LOST = 3
+#: The summary names a peer whose share of the samples or of the updates is below this fraction of an equal share.
+SMALL_SHARE = 0.75
+#: The summary shows a staleness above this number, and above twice the number of peers. A parameter server causes about one per peer.
+HIGH_STALENESS = 8
+#: The summary counts the rounds that ended for these reasons.
+STALLED = ("timeout", "missed")
 #: How often a line or a JSON event shows the progress.
 EVERY_SECONDS = 2.0
 #: If the evaluation of the loss takes longer than this, `ProgressView` prints a line without the loss. So the user sees that the run
@@ -103,8 +110,9 @@ class ProgressView(Reporter):
         if alone:
             facts |= {"seconds_alone": alone[-1].seconds, "loss_alone": alone[-1].loss}
             line += f"  one machine alone {alone[-1].loss:7.4f} after {alone[-1].seconds:.1f} s"
-        progress = RunProgress.of(answering, self._config)
-        self.emit("  ".join([line, *progress.words(self._config)]), "progress", **facts, **progress._asdict())
+        progress, best = RunProgress.of(answering, self._config), BestProgress.of(answering)
+        line = "  ".join([line, *progress.words(self._config), *best.words(self._config)])
+        self.emit(line, "progress", **facts, **progress._asdict(), **best._asdict())
 
     def _show_without_loss(self, statuses: Sequence[StatusReply]) -> None:
         if not statuses or time.monotonic() < self._shown_at + SILENT_SECONDS:
@@ -113,6 +121,7 @@ class ProgressView(Reporter):
         mean_round = sum(status.round for status in statuses) / len(statuses)
         seconds = max(status.seconds for status in statuses)
         words = RunProgress.of(statuses, self._config).words(self._config)
+        words += BestProgress.of(statuses).words(self._config)
         self.note("  ".join([f"{seconds:7.1f} s  round {mean_round:6.0f}", *words, "evaluating the loss ..."]))
 
     def show_summary(self, report: Mapping[str, Any]) -> None:
@@ -180,6 +189,8 @@ class LiveView(ProgressView):
         header = progress_text(self._config, curve, alone)
         if self._validation:
             header.append(f"\n{self._validation}")
+        if best := BestProgress.of(statuses).words(self._config):
+            header.append(f"\n{'; '.join(best)}")
         if gain := gain_of(statuses):
             header.append(f"\n{len(statuses)} peers: speedup {gain:.1f} over the fastest single machine")
         if reason := reason_of(statuses):
@@ -262,15 +273,9 @@ def summary(report: Mapping[str, Any], target: float | None) -> Panel:
     table.add_column(justify="right", style="bold")
     table.add_column(style="dim")
     seconds, error = report["seconds_to_target"], report["error"]
-    if target is not None:
-        reached = f"{seconds:.1f} s" if seconds is not None else "not reached"
-        table.add_row("target loss", reached, f"to {target:g}, from the moment the last peer was ready")
-    ended = "" if error is not None else f"; {report['stop_reason']}"
-    table.add_row(
-        "wall time", f"{report['wall_seconds']:.1f} s", f"after {report['start_seconds']:.1f} s to start{ended}"
-    )
     faults = [*_faults(report)]
-    for row in (*_lost(report), *faults, *_work(report), *_withheld(report), *_models(report), *_costs(report)):
+    results = *_best(report), *_models(report), *_length(report, target)
+    for row in (*results, *_lost(report), *faults, *_withheld(report), *_problems(report), *_costs(report)):
         table.add_row(*row)
     is_clean = not faults and (target is None or seconds is not None)
     style = "red" if error is not None else "green" if is_clean else "yellow"
@@ -281,6 +286,17 @@ def summary(report: Mapping[str, Any], target: float | None) -> Panel:
 
 #: A row of the summary: a name, a value and an explanation.
 SummaryRow: TypeAlias = tuple[str, str | Text, str | Text]
+
+
+def _best(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    """Yield the monitored value of the best model, with the other results of its validation."""
+    if not (best := report["best"]):
+        return
+    name, key = best["monitor"], (best["round"], best["samples"])
+    found = (Validation.from_dict(each) for each in report["validations"] if (each["round"], each["samples"]) == key)
+    others = {other: value for seen in found for other, value in seen.values().items() if other != name}
+    note = f"test {name} in round {best['round']}" + (f"; {results_text(others)}" if others else "")
+    yield "best model", value_text(name, best["value"]), note
 
 
 def _lost(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
@@ -311,35 +327,36 @@ def _withheld(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         lines[MAX_LOST:] = [f"and {len(lines) - MAX_LOST} more; --report lists all peers"]
     share = Text(format_share(peers[0][0].withheld), style="yellow" if lines else "")
     count = sum(each.num_shortened for each, _ in peers)
-    usual = (
-        f"{count:,} large step{' was' if count == 1 else 's were'} shortened"
-        if count
-        else "the quarantine changed no update"
-    )
-    yield "withheld updates", share, Text("\n".join(lines) or usual)
+    if lines or count:
+        shortened = f"{count:,} large step{' was' if count == 1 else 's were'} shortened"
+        yield "withheld updates", share, Text("\n".join(lines) or shortened)
 
 
-def _work(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
-    if not report["peers"]:
-        return
+def _length(report: Mapping[str, Any], target: float | None) -> Iterator[SummaryRow]:
+    """Yield how long the run has trained, and why it has ended."""
+    if target is not None:
+        seconds = report["seconds_to_target"]
+        reached = f"{seconds:.1f} s" if seconds is not None else "not reached"
+        yield "target loss", reached, f"to {target:g}, from the moment the last peer was ready"
+    ended = "" if report["error"] is not None else f"; {report['stop_reason']}"
+    yield "wall time", f"{report['wall_seconds']:.1f} s", f"after {report['start_seconds']:.1f} s to start{ended}"
     if report.get("epochs") is not None:
         yield "epochs", f"{report['epochs']:.2f}", ""
-    if report["config"]["peers"] == 1:
-        yield "rounds", known(report["rounds"]), ""
-        yield "samples", f"{report['samples']:,}", ""
+    if report["peers"]:
+        yield "samples", f"{report['samples']:,}", f"in {known(report['rounds'])} rounds"
+
+
+def _problems(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    """Yield those counters of the rounds that show a problem."""
+    config = report["config"]
+    if not report["peers"] or config["peers"] == 1:
         return
-    kind, full = traits_of(report["config"]["algorithm"]), "of all peers"
-    if kind.has_rounds:
-        how = f"all peers together closed {by_reason(report['rounds_by_reason'])}"
-        full = f"{report['finished_fraction']:.0%} of the samples in full rounds"
-    elif kind.shares_batches:
-        how = "synchronous steps"
-    else:
-        how = "of the peer with the most rounds"
-    yield "rounds", known(report["rounds"]), how
-    yield "samples", f"{report['samples']:,}", full
-    has_common_data = kind.shares_batches and report["config"]["partition"] == "iid"
-    if report["least_share"] is not None and not has_common_data:
+    if stalled := {reason: count for reason, count in report["rounds_by_reason"].items() if reason in STALLED}:
+        yield "stalled rounds", f"{sum(stalled.values()):,}", f"all peers together closed {by_reason(stalled)}"
+    if (report["max_staleness"] or 0) > max(HIGH_STALENESS, 2 * config["peers"]):
+        yield "staleness", str(report["max_staleness"]), "updates at most, for a gradient"
+    has_common_data = traits_of(config["algorithm"]).shares_batches and config["partition"] == "iid"
+    if report["least_share"] is not None and report["least_share"] < SMALL_SHARE and not has_common_data:
         which = f"weight of peer {report['least_share_peer']}'s data in the updates, relative to an equal share"
         yield "min data share", f"{report['least_share']:.0%}", which
     if report["wasted_fraction"]:  # with backup workers, the parameter server drops the gradients that arrive last
@@ -356,21 +373,24 @@ def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     servers = [row for row in report["peers"] if row["peer"] == config.get("head")]
     if name == SERVER_MODEL and (not servers or servers[0]["consensus_distance"] is None):
         name = "mean of the workers; the parameter server died"
-    if report["train_loss"] is None and report["stop_reason"] == "interrupted":
-        yield "train loss", known(None), "interrupted before it was evaluated"
-    if report["train_loss"] is not None:
-        yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
+    elif report["best"]:
+        name = "the final model"
     if report.get("test_loss") is not None:
         yield "test loss", f"{report['test_loss']:.4f}", f"{name}, {_share_of(report, 'test', 'test')}"
     if report["test_accuracy"] is not None:
         yield "test accuracy", f"{report['test_accuracy']:.1%}", f"{name}, {_share_of(report, 'test', 'test')}"
-    has_one_model = config["peers"] == 1 or traits_of(config["algorithm"]).shares_batches
-    if report["worst_peer_test_accuracy"] is not None and not has_one_model:
+    if report["worst_peer_test_accuracy"] is not None and not _has_one_model(config):
         yield "", f"{report['worst_peer_test_accuracy']:.1%}", "worst peer"
     for metric, value in report["metrics"].items():
         yield metric, f"{value:.4g}", name
-    if report["consensus_distance"] is not None and not has_one_model:
-        yield "consensus distance", f"{report['consensus_distance']:.4f}", "between the peers' models"
+    if report["train_loss"] is None and report["stop_reason"] == "interrupted":
+        yield "train loss", known(None), "interrupted before it was evaluated"
+    if report["train_loss"] is not None:
+        yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
+
+
+def _has_one_model(config: Mapping[str, Any]) -> bool:
+    return config["peers"] == 1 or traits_of(config["algorithm"]).shares_batches
 
 
 def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
@@ -380,11 +400,11 @@ def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
 
 
 def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
+    if report["consensus_distance"] is not None and not _has_one_model(report["config"]):
+        yield "consensus distance", f"{report['consensus_distance']:.4f}", "between the peers' models"
     if report["peers"]:
         yield "idle time", f"{report['idle_fraction']:.1%}", "of the trainers' time"
     if report["peers"] and report["config"]["peers"] > 1:
-        if traits_of(report["config"]["algorithm"]).has_rounds or report["max_staleness"]:
-            yield "staleness", known(report["max_staleness"]), "updates at most, for a gradient"
         yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
 
 
@@ -406,7 +426,7 @@ def advice(report: Mapping[str, Any]) -> list[str]:
     )
     slowest = max(edges, key=lambda edge: edge.rounds, default=None)
     messages = [edge_advice(slowest, config)]
-    if report["train_loss"] is not None:  # the task `timing` has no model
+    if report["train_loss"] is not None and not has_stopped_improving(report):  # the task `timing` has no model
         corrects = bool(report["plan"] and report["plan"]["correct_drift"]["value"])
         num_batches = report["samples"] / (report["rounds"] * config["batch_size"])
         messages.append(rate_advice(num_batches, config, slowest, corrects_drift=corrects))
@@ -414,25 +434,26 @@ def advice(report: Mapping[str, Any]) -> list[str]:
 
 
 def gain_text(report: Mapping[str, Any]) -> str:
-    """Return how much time the cluster saved against its fastest machine alone (`up --alone`), and what the slowest peer contributed."""
+    """Return how much time the cluster saved against its fastest machine alone (`up --alone`), and which peer contributed little."""
     samples = {row["peer"]: row["samples"] for row in report["peers"] if row["samples_started"]}
     total = sum(samples.values())
     if len(samples) < 2 or not total:
         return ""
     least = min(samples, key=lambda peer: samples[peer])
-    contributed = f"peer {least} contributed {samples[least] / total:.0%} of the samples"
+    is_small = samples[least] < SMALL_SHARE * total / len(samples)
+    contributed = f"; peer {least} contributed {samples[least] / total:.0%} of the samples" if is_small else ""
     loss, seconds, alone = (report[f"compared_{name}"] for name in ("loss", "seconds", "seconds_alone"))
     if (
         loss is None
         and traits_of(report["config"]["algorithm"]).shares_batches
         and (gain := speed_up(report)) is not None
     ):
-        return f"{len(samples)} peers: speedup {gain:.1f} over the fastest single machine; {contributed}"
+        return f"{len(samples)} peers: speedup {gain:.1f} over the fastest single machine{contributed}"
     if loss is None:
-        return f"{contributed}, the least of {len(samples)} peers"
+        return contributed and f"{contributed.removeprefix('; ')}, the least of {len(samples)} peers"
     gained = "saved" if seconds <= alone else "lost"
     return (
-        f"{len(samples)} peers {gained} {duration(abs(alone - seconds))} compared with the fastest single machine; {contributed}\n"
+        f"{len(samples)} peers {gained} {duration(abs(alone - seconds))} compared with the fastest single machine{contributed}\n"
         f" loss {loss:.3g} after {duration(seconds)} instead of {duration(alone)}"
     )
 

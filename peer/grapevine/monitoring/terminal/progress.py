@@ -1,4 +1,4 @@
-"""Shows how far a task's run is: its epoch, the percentage and the time left, as words or as a bar."""
+"""Shows how far a task's run is: its epoch, the percentage and the time left, as words or as a bar, and its best value."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from grapevine.wire.gossip_pb2 import StatusReply
 MAX_BAR_WIDTH = 60
 #: The columns beside the bar that are kept for the words, so that its width does not change with them.
 WORDS_WIDTH = 46
+AT_MOST = "at most "
 
 
 class RunProgress(NamedTuple):
@@ -46,8 +47,55 @@ class RunProgress(NamedTuple):
         if self.progress is not None:
             words.append(f"{math.floor(100 * self.progress)}%")
         if self.seconds_left is not None:
-            words.append(f"{time_text(self.seconds_left)} left")
+            words.append(f"{AT_MOST * may_end_early(config)}{time_text(self.seconds_left)} left")
         return words
+
+
+class BestProgress(NamedTuple):
+    """The values of a peer's status about `--monitor` and early stopping. None means unknown, or that the option is not set.
+
+    Attributes:
+        patience_left: The run stops after this many more epochs, or intervals of `--eval-steps`, without an improvement.
+        patience_seconds: How long these take at the mean rate of the run.
+    """
+
+    best_value: float | None = None
+    best_round: float | None = None
+    patience_left: float | None = None
+    patience_seconds: float | None = None
+
+    @classmethod
+    def of(cls, statuses: Iterable[StatusReply | None]) -> BestProgress:
+        """Return the values of the peer with the newest best model."""
+        peers = (cls(*(status.further.get(name) for name in cls._fields)) for status in statuses if status is not None)
+        known = (each for each in peers if each.best_value is not None)
+        return max(known, key=lambda each: (each.best_round or 0.0, -(each.patience_left or 0.0)), default=cls())
+
+    def words(self, config: Config) -> list[str]:
+        """Return for instance ["best loss 0.5521 in round 109", "early stopping in 7 epochs (40 s) unless it improves"]."""
+        if self.best_value is None:
+            return []
+        words = [f"best {config.monitor} {value_text(config.monitor, self.best_value)} in round {self.best_round:.0f}"]
+        if (left := self.patience_left) is not None:
+            time = "" if self.patience_seconds is None else f" ({time_text(self.patience_seconds)})"
+            words.append(
+                f"early stopping in {left:.0f} {patience_unit(config)}{'s' * (left != 1)}{time} unless it improves"
+            )
+        return words
+
+
+def may_end_early(config: Config) -> bool:
+    """Return whether the run may end before its limit, so that the time left is only an upper bound."""
+    return bool(config.early_stopping_patience) or config.target_loss is not None
+
+
+def patience_unit(config: Config) -> str:
+    return "validation" if config.eval_steps else "epoch"
+
+
+def value_text(name: str | None, value: float) -> str:
+    """Return the value of the loss, the accuracy or a metric of the task."""
+    return format(value, {"loss": ".4f", "accuracy": ".1%"}.get(str(name), ".4g"))
 
 
 def time_text(seconds: float) -> str:
@@ -62,10 +110,11 @@ class ProgressRow:
 
     def __init__(self, progress: RunProgress, config: Config) -> None:
         self._fraction, self._words = progress.progress, progress.words(config)
+        self._words_width = WORDS_WIDTH + len(AT_MOST) * may_end_early(config)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         text = Text("  ".join(self._words), style="bold", no_wrap=True, overflow="ellipsis")
-        width = min(options.max_width - WORDS_WIDTH, MAX_BAR_WIDTH)
+        width = min(options.max_width - self._words_width, MAX_BAR_WIDTH)
         if self._fraction is not None and width >= 10:
             row = Table.grid(padding=(0, 2))
             row.add_column(width=width)
