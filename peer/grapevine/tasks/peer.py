@@ -144,6 +144,10 @@ class TaskPeer(Peer):
             epoch_samples=epoch,
             has_memory=parts.memory.host_bytes + master.params.nbytes <= VALIDATION_MEMORY * (host_bytes() or math.inf),
         )
+        self.monitor.progress = self._progress
+        self.validator.listeners.append(
+            lambda seen: self.monitor.add_validation(seen, self.snapshots.clock.seconds() - self.seconds())
+        )
         self.health.watch("evaluation", self.validator.current_work)
         self.health.watch("trainer", parts.trainer.current_work)
         self.health.watch("optimizer", runner.current_work)
@@ -416,6 +420,9 @@ class TaskPeer(Peer):
     def _sharding(self) -> Progress:
         progress = Progress() if self._steps is None else self._steps.progress()
         return progress if self.config.peers > 1 else progress._replace(gain=0.0)
+
+    def _progress(self) -> dict[str, float]:
+        return super()._progress() | self.validator.best_progress()
 
     def _validation(self) -> Validation | None:
         return self.validator.shown

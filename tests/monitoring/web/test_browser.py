@@ -19,6 +19,7 @@ from grapevine.members.absence import Absence
 from grapevine.members.anomaly import Anomaly
 from grapevine.members.links import LinkStatus
 from grapevine.members.script_status import ScriptStatus
+from grapevine.members.validation import Validation
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from tests.monitoring.web.rig import RunningServer, make_monitor, member, receive_records, running_server
 from tests.tasks.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
@@ -348,4 +349,26 @@ def test_the_page_names_a_quarantined_peer(browser: Browser) -> None:
         expect(page.locator("#warnings")).to_contain_text("Peer 1 is quarantined since round 7", timeout=TIMEOUT_MS)
         expect(page.locator("#peer-1 .bad")).to_have_text("quarantined")
         expect(page.locator(".has-faults #node-1.faulty")).to_have_count(1)
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_page_shows_the_epoch_the_time_left_the_best_value_and_the_test_loss(browser: Browser) -> None:
+    monitor = make_monitor(run="grapevine", max_epochs=200, early_stopping_patience=10)
+    seen = Validation(1, 0, "mean", 109, 70, 11.0, 0.55, 0.8)
+    best = {"best_value": 0.55, "best_round": 109, "patience_left": 7, "patience_seconds": 40}
+    monitor.progress = lambda: {"epoch": 20.5, "progress": 0.1025, "seconds_left": 240, **best}
+    monitor.validation = lambda: seen
+    monitor.add_validation(seen, 10.0)
+    with server_thread(monitor) as server:
+        page = browser.new_page()
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#where")).to_have_text("grapevine, page of peer 0", timeout=TIMEOUT_MS)
+        expect(page.locator("#facts")).to_contain_text("best loss, round\u00a01090.5500epoch20.50/200")
+        expect(page.locator("#facts")).to_contain_text("validation of the mean modelround 109")
+        expect(page.locator("#progress")).to_have_text(
+            "10\u00a0%, at most 4 min left, early stopping in 7 epochs (40 s) unless the loss improves"
+        )
+        monitor.add_validation(seen._replace(seconds=12.0, loss=0.6), 10.0)
+        expect(page.locator("#loss path.test")).to_have_attribute("d", re.compile("^M[^L]+L[^L]+$"), timeout=TIMEOUT_MS)
         page.close()

@@ -22,11 +22,12 @@ from grapevine.members.findings import finding_of
 from grapevine.members.links import LinkStatus, Pair, by_pair
 from grapevine.members.records import Held, NewRecord, State
 from grapevine.members.script_status import ScriptStatus, recomputed_samples, representative
-from grapevine.members.validation import Validation
+from grapevine.members.validation import History, Validation
 from grapevine.members.watchers import EXPIRES_AFTER, RENEW_AFTER
 from grapevine.monitoring.report.event_log import Event, EventLog
 from grapevine.monitoring.report.loss_history import completed, own_history
 from grapevine.monitoring.report.recent_rounds import LossCurve, Point, RecentRounds, loss_point, mean_loss
+from grapevine.monitoring.terminal.progress import may_end_early, patience_unit
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.run_names import name_of
 from grapevine.wire.gossip_pb2 import Neighbor
@@ -50,6 +51,8 @@ MAX_PEERS = 256
 MAX_EDGES = 2048
 #: How many events an update contains: the latest ones. If a browser misses several updates, its event log can have a gap.
 RECENT_EVENTS = 20
+#: How many of the latest points of the test loss an update contains.
+RECENT_VALIDATIONS = 20
 #: Peers publish their records at regular intervals. A record counts as old if it is older than this number of intervals.
 OLD_AFTER = 3.0
 
@@ -81,6 +84,8 @@ class ClusterMonitor:
     Attributes:
         every: Seconds between two records of a peer.
         about: The options of the run.
+        progress: Returns the epoch, the time left and the best value of a task, as far as they are known.
+        validations: Those of a task, with `seconds` as in the loss curve.
         scrape_by: A stopping peer waits for the last scrape of Prometheus at most until this time.
     """
 
@@ -102,13 +107,19 @@ class ClusterMonitor:
         self._first_peers = config.peers
         self.every = publish_every(config.peers)
         options = in_effect(config)
-        self.about: Mapping[str, str] = {
+        self.about: Mapping[str, Any] = {
             "run": name_of(config.run),
             **{
                 name: str(getattr(options, name)) for name in ("algorithm", "topology", "closing", "task", "wire_dtype")
             },
             "model": "" if config.save is None else str(config.save.absolute()),
+            "monitor": config.monitor,
+            "max_epochs": config.max_epochs,
+            "may_end_early": may_end_early(config),
+            "patience_unit": patience_unit(config),
         }
+        self.progress: Callable[[], Mapping[str, float]] = dict
+        self.validations = History()
         self._shares_batches = config.method.shares_batches
         self.recent_rounds = RecentRounds()
         self.links, self.validation, self.parts = links, validation, parts
@@ -205,6 +216,11 @@ class ClusterMonitor:
 
     def round(self, report: RoundReport) -> None:
         self._dropped.update(report.lost.items())
+
+    def add_validation(self, seen: Validation, began: float) -> None:
+        """Add a validation to the curve of the test loss. `began` is the time of the run at which this peer began to train."""
+        if seen.seconds >= began and math.isfinite(seen.loss):
+            self.validations.add(seen._replace(seconds=seen.seconds - began, metrics=()))
 
     def left(self, other: int) -> None:
         self.note("left", other, f"peer {other} left")
@@ -328,21 +344,22 @@ def full_state(monitor: ClusterMonitor) -> str:
         "old_after": OLD_AFTER * monitor.every,
     }
     curve = monitor.loss_curve()
-    current = _current(monitor, monitor.events)
+    current = _current(monitor, monitor.events, monitor.validations)
     return _to_json({"about": about, **current, "curve": [list(map(_number, point)) for point in curve]})
 
 
 def state_update(monitor: ClusterMonitor) -> str:
-    """Return an update of the state as JSON: the state without the options of the run, old events and the old part of the loss curve.
+    """Return an update of the state as JSON: the state without the options of the run, old events and the old parts of the loss curves.
 
     An update does not depend on the update before it, so a browser can miss some.
     """
     events = list(monitor.events)[-RECENT_EVENTS:]
     latest = monitor.curve.latest
-    return _to_json({**_current(monitor, events), "point": None if latest is None else list(map(_number, latest))})
+    current = _current(monitor, events, monitor.validations[-RECENT_VALIDATIONS:])
+    return _to_json({**current, "point": None if latest is None else list(map(_number, latest))})
 
 
-def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]:
+def _current(monitor: ClusterMonitor, events: Iterable[Event], validations: Iterable[Validation]) -> dict[str, Any]:
     """Return the values that are both in the complete state and in an update."""
     now, held, seen = monitor.now(), monitor.held, monitor.validation()
     routes = monitor.routes()
@@ -364,6 +381,8 @@ def _current(monitor: ClusterMonitor, events: Iterable[Event]) -> dict[str, Any]
         "links": [_link(link) for link in monitor.links()],
         "evaluation": {name: _number(value) for name, value in seen.values().items()} if seen else {},
         "evaluated": seen and {"model": seen.model, "peer": seen.peer, "round": seen.round},
+        "test_curve": [[_number(each.seconds), _number(each.loss)] for each in validations],
+        "progress": {name: _number(value) for name, value in monitor.progress().items()},
         "reasons": dict(reasons),
         "gain_reason": monitor.reason(),
         **(_of_scripts(monitor, now) if monitor.about["task"] == SCRIPT else {}),

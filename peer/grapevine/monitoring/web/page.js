@@ -10,7 +10,7 @@ const SVG = "http://www.w3.org/2000/svg";
 const $ = (id) => document.getElementById(id);
 
 /* about: the options of the run. current: the newest state. receivedAt: when this state arrived. drawnGraph: the graph that the page shows now */
-let about = null, current = null, curve = [], events = new Map(), receivedAt = 0, drawnGraph = "";
+let about = null, current = null, curve = [], testCurve = [], events = new Map(), receivedAt = 0, drawnGraph = "";
 
 /* helpers */
 
@@ -95,7 +95,7 @@ function waitText({ peers, seconds }) {
 function drawHeader() {
   const rows = rowsWithData(), online = rows.filter((row) => !isOld(row) && !isLost(row) && (current.end || !hasLeft(row)));
   const own = rows.find((row) => row.peer === about.peer);
-  setText($("where"), `grapevine, run ${about.run}, page of peer ${about.peer}`);
+  setText($("where"), `grapevine, ${about.run === "grapevine" ? "" : `run ${about.run}, `}page of peer ${about.peer}`);
   const how = !sharesBatches() ? `, ${about.algorithm}, topology ${about.topology}, ${CLOSING[about.closing] || about.closing}`
     : numPeers() > 1 ? " share each batch" : "";
   const hosts = new Set(rows.filter((row) => row.script).map((row) => row.script.host)), script = current.script;
@@ -105,7 +105,8 @@ function drawHeader() {
   document.title = `peer ${about.peer} – grapevine`;
   const rounds = (online.length ? online : rows).map((row) => row.round), low = Math.min(...rounds), high = Math.max(...rounds);
   const point = curve[curve.length - 1], seen = current.evaluated;
-  const MAX_RESULTS = 8;
+  const MAX_RESULTS = 8, { epoch, best_value: best, best_round: bestRound } = current.progress;
+  const result = (name, value) => name === "accuracy" && value !== null ? `${(100 * value).toFixed(1)}\u00a0%` : loss(value);
   const steps = sharesBatches() || low === high ? whole(high) : `${whole(low)} – ${whole(high)}`;
   const gain = script ? script.gain : own?.gain, reason = script ? script.reason : current.gain_reason;
   const running = [
@@ -115,13 +116,15 @@ function drawHeader() {
     ...(online.includes(own) && gain && numPeers() > 1 ? [["speedup", `${gain.toFixed(1)}x`]] : []),
   ];
   const facts = [
+    ...(best === undefined ? [] : [[`best ${about.monitor}, round\u00a0${whole(bestRound)}`, result(about.monitor, best)]]),
+    ...(epoch === undefined ? [] : [["epoch", `${epoch.toFixed(2)}${about.max_epochs ? `/${about.max_epochs}` : ""}`]]),
     ...(current.end ? [] : running),
     ["training time", own ? duration(own.seconds) : "–"],
     [sharesBatches() ? "steps" : "round", rounds.length ? steps : "–"],
     ...(point || !isScript() ? [[sharesBatches() ? "training loss" : "loss, mean of the peers", point ? loss(point[1]) : "–"]] : []),
     ...Object.entries(current.evaluation).slice(0, MAX_RESULTS)
-      .map(([name, value]) => [`test ${name}`, name === "accuracy" ? percent(value) : loss(value)]),
-    ...(seen ? [[`validated in round ${whole(seen.round)}`, seen.model === "mean" ? "mean model" : `replica of peer ${seen.peer}`]] : []),
+      .map(([name, value]) => [`test ${name}`, result(name, value)]),
+    ...(seen ? [[`validation of ${seen.model === "mean" ? "the mean model" : `peer ${seen.peer}'s replica`}`, `round ${whole(seen.round)}`]] : []),
   ];
   const list = $("facts");
   if (list.children.length !== facts.length || facts.some(([name], i) => list.children[i].firstChild.textContent !== name)) {
@@ -133,12 +136,18 @@ function drawHeader() {
 }
 
 function drawProgress() {
-  const script = current.script;
-  $("progress").hidden = !script?.counter || Boolean(current.end);
-  if ($("progress").hidden) return;
-  $("progress").querySelector("i").style.width = `${100 * script.progress}%`;
-  const left = script.seconds_left === null ? "" : `, ${duration(script.seconds_left)} left`;
-  setText($("done"), `${percent(Math.floor(100 * script.progress) / 100)} (${script.counter})${left}`);
+  const script = current.script?.counter ? current.script : null, has = Number.isFinite;
+  const { progress, seconds_left: left, patience_left: patience, patience_seconds: seconds } = script || current.progress;
+  const text = [
+    has(progress) && `${percent(Math.floor(100 * progress) / 100)}${script ? ` (${script.counter})` : ""}`,
+    has(left) && `${about.may_end_early ? "at most " : ""}${duration(left)} left`,
+    has(patience) && `early stopping in ${patience} ${about.patience_unit}${patience === 1 ? "" : "s"}`
+      + `${has(seconds) ? ` (${duration(seconds)})` : ""} unless the ${about.monitor} improves`,
+  ].filter(Boolean).join(", ");
+  $("progress").hidden = !text || Boolean(current.end);
+  $("progress").querySelector(".bar").hidden = !has(progress);
+  $("progress").querySelector("i").style.width = `${100 * (progress || 0)}%`;
+  setText($("done"), text);
 }
 
 function drawTimes() {
@@ -326,11 +335,11 @@ function drawLoss() {
     svg.replaceChildren(element("text", { class: "axis", x: width / 2, y: height / 2, "text-anchor": "middle" }, `The curve starts after the first ${sharesBatches() ? "steps" : "rounds"}.`));
     return;
   }
-  const values = points.flatMap((point) => point.slice(1)).filter((value) => value !== null);
+  const values = [...points, ...testCurve].flatMap((point) => point.slice(1)).filter((value) => value !== null);
   let low = Math.min(...values), high = Math.max(...values);
   const logarithmic = low > 0 && high / low > 4;
   if (!logarithmic) [low, high] = [low - 0.05 * (high - low || 1), high + 0.05 * (high - low || 1)];
-  const first = points[0][0], last = Math.max(points[points.length - 1][0], first + 1);
+  const times = [...points, ...testCurve].map(([seconds]) => seconds), first = Math.min(...times), last = Math.max(...times, first + 1);
   const scale = logarithmic ? Math.log : (value) => value;
   const x = (seconds) => (plot.left + (plot.right - plot.left) * (seconds - first) / (last - first)).toFixed(1);
   const y = (value) => (plot.bottom - (plot.bottom - plot.top) * (scale(value) - scale(low)) / (scale(high) - scale(low))).toFixed(1);
@@ -348,7 +357,13 @@ function drawLoss() {
   parts.push(element("path", { class: "band", d: `M${minimum}L${maximum}Z` }));
   if (!sharesBatches()) parts.push(element("path", { class: "own", d: path(line(4)) }));
   parts.push(element("path", { class: "mean", d: path(line(1)) }));
+  if (testCurve.length) {
+    const [seconds, value] = testCurve[testCurve.length - 1];
+    parts.push(element("path", { class: "test", d: path(testCurve.map((point) => `${x(point[0])} ${y(point[1])}`).join("L")) }));
+    parts.push(element("circle", { class: "test", cx: x(seconds), cy: y(value), r: 2 }));
+  }
   svg.replaceChildren(...parts);
+  setText($("h-loss"), testCurve.length ? "Training and test loss" : "Training loss");
   set(svg, { "aria-label": `Training loss over time, now ${loss(points[points.length - 1][1])} after ${duration(last)}` });
   setText($("own-name"), `peer ${about.peer}`);
 }
@@ -425,7 +440,7 @@ function drawPeers() {
 function choosePanels() {
   const shared = sharesBatches(), relay = about.algorithm === "relay";
   const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript(), lossless: isScript() && !curve.length,
-    exchanges: [...current.links, ...current.routes].some(hasExchanged) };
+    replicas: !shared, tested: testCurve.length > 0, exchanges: [...current.links, ...current.routes].some(hasExchanged) };
   document.querySelector(".peers").classList.toggle("scripts", isScript());
   if (isScript()) setText($("exchanging"), "communication and waiting for peers");
   for (const node of document.querySelectorAll("[data-only], [data-not]")) {
@@ -503,7 +518,7 @@ function draw() {
   drawHeader(); drawProgress(); drawEnd(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawTimes(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
 }
 function receive(data) {
-  if (data.about) { about = data.about; events = new Map(); curve = data.curve; recent = []; }
+  if (data.about) { about = data.about; events = new Map(); curve = data.curve; testCurve = []; recent = []; }
   if (!about) return;
   current = data;
   receivedAt = performance.now();
@@ -511,6 +526,9 @@ function receive(data) {
   const last = curve[curve.length - 1];
   if (data.point && (!last || data.point[0] > last[0])) curve.push(data.point);
   if (curve.length > MAX_POINTS) curve = curve.filter((_, i) => i % 2 === 0 || i === curve.length - 1);
+  const tested = testCurve[testCurve.length - 1];
+  testCurve.push(...data.test_curve.filter(([seconds]) => !tested || seconds > tested[0]));
+  if (testCurve.length > MAX_POINTS) testCurve = testCurve.filter((_, i) => i % 2 === 0 || i === testCurve.length - 1);
   for (const event of data.events) events.set(event.id, event);
   draw();
 }

@@ -124,6 +124,20 @@ class Validator:
     def best(self) -> Best | None:
         return self.best_model.best
 
+    def best_progress(self) -> dict[str, float]:
+        """Return the values of `BestProgress` in monitoring/terminal/progress.py that are known."""
+        if (best := self.best) is None:
+            return {}
+        known = {"best_value": best.value, "best_round": best.round}
+        if (patience := self._config.early_stopping_patience) and self.newest is not None:
+            round_now, samples, seconds = self._progress()
+            end = round(self._position(best.improved_round, best.improved_samples)) + patience
+            left = end - math.floor(self._position(self.newest.round, self.newest.samples))
+            known["patience_left"] = min(max(left, 0), patience)
+            if now := self._position(round_now, samples):
+                known["patience_seconds"] = max(end - now, 0.0) * seconds / now
+        return known
+
     def current_work(self) -> int | None:
         """Return a number that changes with each batch, or None between evaluations."""
         return None if (work := self.thread.current_work()) is None else work + self._evaluator.num_batches
