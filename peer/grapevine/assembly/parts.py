@@ -64,7 +64,7 @@ from grapevine.training.data.sampling import (
     partition_dataset,
 )
 from grapevine.training.devices import CPU, free_bytes
-from grapevine.training.loading import task_option_values
+from grapevine.training.loading import per_host_options, task_option_values
 from grapevine.training.memory_wait import MemoryWait
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.step.optimizer import MasterOptimizer
@@ -280,9 +280,12 @@ def handshake_options(config: Config) -> dict[str, object]:
 
 
 def plug_in_options(config: Config, choice: str) -> dict[str, str]:
-    """Return the options of the "task", "algorithm" or "topology", including defaults, in one spelling. This imports its class."""
+    """Return the options of the "task", "algorithm" or "topology", including defaults, in one spelling. This imports its class.
+
+    The result lacks a task's `host_options`."""
     if choice == "task":
-        return canonical(task_option_values(config.task, config.task_options))
+        values, own = task_option_values(config.task, config.task_options), per_host_options(config.task)
+        return canonical({name: value for name, value in values.items() if name not in own})
     if choice == "algorithm":
         return canonical({name: getattr(configured_class(config), name) for name in option_names(config.algorithm)})
     if not is_plug_in(config.topology):
@@ -291,9 +294,15 @@ def plug_in_options(config: Config, choice: str) -> dict[str, str]:
     return canonical(option_values("--topology-option", config.topology, plug_in, config.topology_options))
 
 
+def host_options(config: Config) -> dict[str, str]:
+    """Return the options of the task that may differ between hosts, as `plug_in_options` returns the others."""
+    values = task_option_values(config.task, config.task_options)
+    return canonical({name: values[name] for name in sorted(per_host_options(config.task))})
+
+
 def reported_task_options(config: Config) -> dict[str, object]:
     """Return the values of all options of the task, including defaults, for a report."""
-    return {name: json.loads(text) for name, text in plug_in_options(config, "task").items()}
+    return {name: json.loads(text) for name, text in (plug_in_options(config, "task") | host_options(config)).items()}
 
 
 def steps_locally(config: Config) -> bool:

@@ -25,6 +25,7 @@ from grapevine.options.config import Config
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.output import write_whole
+from grapevine.training.loading import shared_options
 
 log = logging.getLogger("grapevine.evaluation")
 
@@ -55,7 +56,7 @@ class BestFile:
     def __init__(self, config: Config, peer: int, task: str) -> None:
         self._config, self._peer = config, peer
         self._options = {"task": task, **{name: getattr(config, name) for name in COMPARABLE}}
-        self._run = [config.run, *config.task_options]
+        self._run = [config.run, *shared_options(config.task, config.task_options)]
         self._copy = None if config.checkpoint is None else config.checkpoint / f"peer-{peer}" / IN_CHECKPOINTS
         self.path = best_path(config.save) or self._copy
         self._initial: Best | None = None
