@@ -81,6 +81,15 @@ def test_a_momentum_is_justified_by_the_loss_of_an_earlier_batch() -> None:
     assert [rule.of_steps(Descent(0.1, gain), 5.0) for gain in (1, 10)] == pytest.approx([2 / 250, 160 / 25])
 
 
+@pytest.mark.parametrize(("losses", "last"), [((20.0, 20.0), 2 * 40 / 125), ((1.0, 39.0), 10 * 2 * 40 / 125)])
+def test_a_momentum_does_not_justify_changes_that_stay_large_without_a_hard_batch(losses: Any, last: float) -> None:
+    rule, shares = Shortening(), []
+    for _ in range(6):
+        rule.add(losses)
+        shares.append(rule.of_steps(Descent(0.1, 10), 5.0))
+    assert shares == pytest.approx([10 * 2 * 40 / 125] * 5 + [last])
+
+
 @pytest.mark.parametrize(("size", "share", "factor"), [(2.9, 0.01, 1), (30, 0.5, 0.5), (30, 0.01, 1 / 30), (30, 9, 1)])
 def test_only_a_large_step_is_shortened_and_never_below_the_usual_size(
     size: float, share: float, factor: float

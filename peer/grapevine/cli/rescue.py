@@ -8,6 +8,7 @@ from rich.console import Console
 
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.good_checkpoint import GOOD
+from grapevine.checkpoints.snapshot import read_facts
 from grapevine.monitoring.report.best_model import best_path
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -20,9 +21,10 @@ def rescue(results: Results, reporter: Reporter) -> None:
     if results.fatal is None or results.fatal.code is not ExitCode.NONFINITE:
         return
     folder = config.checkpoint and config.checkpoint / GOOD
-    if folder is None or not any(files_of(folder, peer) for peer in range(config.peers)):
+    files = [] if folder is None else [file for peer in range(config.peers) for file in files_of(folder, peer)]
+    if folder is None or not files:
         if folder is not None:
-            advice = "the checkpoints may hold the diverged model; to start from scratch, add --run with a new name"
+            advice = f"this host has no checkpoint of a good validation; if no other one has {folder}, start again with a new --run"
             reporter.emit(advice, "said", style="yellow")
         elif results.validations and not config.monitor:
             reporter.emit("to keep the last good model of a run, add --checkpoint FOLDER", "said", style="yellow")
@@ -38,8 +40,9 @@ def rescue(results: Results, reporter: Reporter) -> None:
         path = None
     export = shlex.join(["grapevine", "export", str(folder), "--task", config.task])
     lines = [
-        f"the checkpoint of the last good validation is in {folder}" + (f", and its model in {path}" if path else ""),
+        f"the last good checkpoint, from round {max(read_facts(each).round for each in files)}, is in {folder}"
+        + (f", and its model in {path}" if path else ""),
         f"to export it: {export}",
-        f"to continue from it, fix the cause, and repeat the command on all hosts with: --resume {shlex.quote(str(folder))}",
+        f"to continue from it, fix the cause, copy it to all hosts, and repeat the command with: --resume {shlex.quote(str(folder))}",
     ]
     reporter.emit("\n".join(lines), "good-model", style="yellow", folder=str(folder), path=path and str(path))

@@ -14,6 +14,7 @@ from grapevine.gossip.core.run_length import RunLength
 from grapevine.members.limits import LENGTHS, Limits, majority
 from grapevine.members.records import Members
 from grapevine.options.config import Config, flag
+from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 
 log = logging.getLogger("grapevine.peer")
@@ -33,11 +34,18 @@ class RunLimits:
         self._members, self._length, self._server = members, length, parameter_server_of(config)
         self._earlier: set[tuple[int, int]] | None = None  # the processes that had completed a run before this one
         self._reported = self._scheduled = self.own
+        self._is_mixed = False
 
     def begin(self) -> None:
-        """Count the votes at the start of the training. From now on, warn if this peer is outvoted."""
+        """Count the votes at the start of the training. From now on, warn if this peer is outvoted. Raises Fatal."""
         self._earlier = self._complete()
         self.update()
+        if self._is_mixed and self._length.has_schedule:
+            raise Fatal(
+                ExitCode.CONFIG,
+                "the hosts have limits in different units, such as --max-rounds and --max-epochs, so the task's learning-rate schedule has "
+                "no length; give most of them the same limit",
+            )
 
     def update(self) -> bool:
         """Count the votes again. Return whether the result has changed."""
@@ -51,8 +59,8 @@ class RunLimits:
         if self.agreed != before:
             self.applied = self.own.lowest(self.agreed)
         # Limits in different units have no majority. Each schedule then keeps the length of its own peer.
-        is_mixed = not self.agreed.has_length and 2 * sum(each.has_length for each in votes.values()) > len(votes)
-        if (scheduled := self.own if is_mixed else self.agreed) != self._scheduled:
+        self._is_mixed = not self.agreed.has_length and 2 * sum(each.has_length for each in votes.values()) > len(votes)
+        if (scheduled := self.own if self._is_mixed else self.agreed) != self._scheduled:
             self._scheduled = scheduled
             for name, value in scheduled.lengths().items():
                 setattr(self._length, name, value)
@@ -76,7 +84,9 @@ class RunLimits:
         for name in LENGTHS:
             if (own := self.own.of(name)) != (agreed := self.agreed.of(name)):
                 effect = (
-                    "it ends with the run" if agreed < own else "it leaves at its own limit, without the final model"
+                    "it ends with the run"
+                    if agreed < own
+                    else "it leaves at its own limit, and the others may train on"
                 )
                 log.warning(
                     "peer %d has %s, but the run has %s; %s",

@@ -159,7 +159,16 @@ class TaskEnd(FinalModel):
         """Return whether the run continues after this peer has reached its limit, for instance `max_seconds`."""
         records = (self._members.held[slot].member for slot in self._control.coordination.connected())
         others = (each.limits.of(option) for each in records if each.state <= State.TRAINING)
-        return self._limits.is_lower(option) and max(others, default=0) > self._limits.own.of(option)
+        # With limits in different units, the run has ended when more than half of its peers have reached theirs.
+        voters = [each for each, _ in self._members.held.values() if not each.is_evicted]
+        num_ended = 1 + sum(
+            any(each.cause == "ended" and each.site == m.slot for each in m.outcome.missing) for m in voters
+        )
+        return (
+            2 * num_ended <= len(voters)
+            and self._limits.is_lower(option)
+            and max(others, default=0) > self._limits.own.of(option)
+        )
 
     def leave_at_own_limit(self) -> None:
         """Publish that this peer's training has ended normally, so that its missing data are no error."""

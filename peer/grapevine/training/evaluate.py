@@ -31,6 +31,7 @@ from grapevine.training.host_calls import accepting_host_inputs
 from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import SMALL, Rollback
 from grapevine.training.moving import moved, tensors_of
+from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import Batch, Task, TaskError, hook, num_samples, overrides, share_attribute
 
 #: The largest default batch size. It is small, because an evaluation can be cancelled only between two batches.
@@ -81,6 +82,8 @@ class Evaluates(Protocol):
     def loss(self, vector: Tensor, cancelled: Callable[[], bool], /) -> float: ...
 
     def untrained_loss(self, cancelled: Callable[[], bool], /) -> float: ...
+
+    def untrained_loss_now(self, cancelled: Callable[[], bool], /) -> float: ...
 
     def test(self, vector: Tensor, cancelled: Callable[[], bool], /) -> tuple[float, float | None]: ...
 
@@ -140,6 +143,15 @@ class Evaluator:
 
     def untrained_loss(self, cancelled: Callable[[], bool] = _never) -> float:
         """Return `loss` for the model with which a new run begins. This is slow, because it builds another replica."""
+        with self._turn(cancelled), preserved_generators(), seeded(0, self._device):
+            return self._untrained_loss(cancelled, uses_own_task=False)
+
+    def untrained_loss_now(self, cancelled: Callable[[], bool] = _never) -> float:
+        """Like `untrained_loss`, but the task and the layers keep the attributes that the training has given them."""
+        with self._turn(cancelled), preserved_generators(), seeded(0, self._device):
+            return self._untrained_loss(cancelled, uses_own_task=True)
+
+    def _untrained_loss(self, cancelled: Callable[[], bool], *, uses_own_task: bool) -> float:
         replica = self._replica
         try:
             with self._turn(cancelled):  # `model()` may use the device
@@ -149,7 +161,7 @@ class Evaluator:
                 raise
             return math.nan
         vector = other.model.read_vector(torch.empty(other.model.layout.dim, dtype=torch.float32))
-        if not is_accelerator(self._device):
+        if not (is_accelerator(self._device) or uses_own_task):
             return Evaluator(other, self._max_samples, self._batch_size).loss(vector, cancelled)
 
         @contextmanager

@@ -26,8 +26,11 @@ from grapevine.gossip.robustness.quarantine import STREAK, UNQUESTIONED, WINDOW
 
 #: The largest decrease that a step may promise, as a multiple of the height of its loss.
 MAX_PROMISE: Final = 2.0
-#: A large gradient may promise this many times more if most of the recent ones were normal. A wide model needs that for a rare class.
-RARE_ALLOWANCE: Final = 4.0
+#: A large gradient may promise this many times more if most of the recent ones were normal, which a wide model needs for a rare class.
+#: On a parabola, such a step ends as high as it began.
+RARE_ALLOWANCE: Final = 2.0
+#: Local steps contain a hard batch if their losses differ by more than this factor.
+HARD_BATCH: Final = 4.0
 
 
 class Shortening:
@@ -41,6 +44,7 @@ class Shortening:
         self._latest: Sequence[float] = ()
         self._floor, self._is_signed = 0.0, False
         self._were_large: deque[bool] = deque(maxlen=2 * STREAK)
+        self._shares: deque[float] = deque(maxlen=2 * STREAK)  # of the last large changes by local steps
 
     def add(self, losses: Sequence[float]) -> None:
         """Record the mean loss of each batch in an update."""
@@ -66,10 +70,9 @@ class Shortening:
         # Later steps correct much of the momentum. In bench/large_steps.py, the whole gain loses a rare class, and none admits a fault.
         height, rate = self._latest[-1] - self._floor, descent.rate * math.sqrt(descent.gain)
         self._were_large[-1] = excess > UNQUESTIONED
-        is_rare = sum(self._were_large) <= STREAK
         if not descent.is_adaptive:
-            return _share(height * (RARE_ALLOWANCE if is_rare else 1.0), rate * (scale * norm) ** 2)
-        if is_rare:
+            return _share(height * (RARE_ALLOWANCE if self._is_rare else 1.0), rate * (scale * norm) ** 2)
+        if self._is_rare:
             return math.inf
         slope = excess * scale * sum(float(torch.linalg.vector_norm(each, 1)) for each in parts)
         return _share(height, rate * slope)
@@ -87,7 +90,20 @@ class Shortening:
             height = max(
                 height, *(each - floor for each in [*self._recent][-count - 2 * round(descent.gain) : -count]), 0.0
             )
-        return _share(height, norm**2 / (descent.rate * descent.gain * count))
+        share = _share(height, norm**2 / (descent.rate * count))
+        if descent.gain > 1 and max(losses) - floor <= HARD_BATCH * (min(losses) - floor):
+            self._were_large[-1] = True
+            self._shares.append(share)
+            if (
+                not self._is_rare
+            ):  # no hard batch explains these changes, and the momentum carries each one into the next
+                return min(self._shares)
+        return share * descent.gain
+
+    @property
+    def _is_rare(self) -> bool:
+        """Whether most of the recent updates were normal."""
+        return sum(self._were_large) <= STREAK
 
 
 def _share(height: float, promise: float) -> float:

@@ -48,6 +48,7 @@ def has_collapsed(
     test: tuple[float, float | None],
     train_loss: Callable[[], float],
     untrained_loss: Callable[[], float],
+    untrained_loss_now: Callable[[], float] | None = None,
 ) -> bool:
     """Return whether a final model has lost more than half of the run's gain. The functions are called only if that is possible.
 
@@ -55,6 +56,8 @@ def has_collapsed(
 
     Args:
         test: The loss and the accuracy of the final model on the test set.
+        untrained_loss_now: Like `untrained_loss`, but with the task's current attributes. If that differs, the task has changed its loss
+            function, as with a rising KL weight. Then only a model that is no better than the untrained one has collapsed.
     """
     loss, accuracy = test
     is_accurate = bool(lowest.accuracy) and (accuracy or 0.0) >= KEPT_ACCURACY * (lowest.accuracy or 0.0)
@@ -62,7 +65,10 @@ def has_collapsed(
         return False
     first = untrained_loss()
     middle = (first + lowest.loss) / 2
-    return math.isfinite(first) and is_worse(first, lowest.loss) and not (loss <= middle or train <= middle)
+    if not (math.isfinite(first) and is_worse(first, lowest.loss)) or loss <= middle or train <= middle:
+        return False
+    now = first if untrained_loss_now is None else untrained_loss_now()
+    return math.isclose(now, first, rel_tol=1e-5) or not (train < now or math.isnan(now))
 
 
 def collapsed(lowest: Lowest, loss: float | None) -> Fatal:

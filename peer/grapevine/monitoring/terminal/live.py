@@ -20,7 +20,7 @@ from rich.text import Text
 from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice
 from grapevine.gossip.algorithms import traits_of
 from grapevine.members.anomaly import Screened, format_share
-from grapevine.members.validation import Validation
+from grapevine.members.validation import Validation, metric_name
 from grapevine.monitoring.report.divergence import has_stopped_improving
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import Reporter, results_text, validation_text
@@ -294,7 +294,8 @@ def _best(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         return
     name, key = best["monitor"], (best["round"], best["samples"])
     found = (Validation.from_dict(each) for each in report["validations"] if (each["round"], each["samples"]) == key)
-    others = {other: value for seen in found for other, value in seen.values().items() if other != name}
+    others = {other: value for seen in found for other, value in seen.values().items()}
+    others.pop(name := metric_name(name, others) or name, None)
     note = f"test {name} in round {best['round']}" + (f"; {results_text(others)}" if others else "")
     yield "best model", value_text(name, best["value"]), note
 

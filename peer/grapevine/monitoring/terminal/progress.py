@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.gossip.algorithms import traits_of
+from grapevine.members.validation import metric_name
 from grapevine.options.config import Config
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -95,7 +96,8 @@ def patience_unit(config: Config) -> str:
 
 def value_text(name: str | None, value: float) -> str:
     """Return the value of the loss, the accuracy or a metric of the task."""
-    return format(value, {"loss": ".4f", "accuracy": ".1%"}.get(str(name), ".4g"))
+    formats = {"loss": ".4f", "accuracy": ".1%"}
+    return format(value, formats.get(metric_name(str(name), formats) or "", ".4g"))
 
 
 def time_text(seconds: float) -> str:

@@ -67,6 +67,9 @@ class RemoteReplica:
     def untrained_loss(self, cancelled: IsCancelled) -> float:
         return float(self._call({"method": "untrained_loss"}, None, cancelled)[0])
 
+    def untrained_loss_now(self, cancelled: IsCancelled) -> float:
+        return float(self._call({"method": "untrained_loss_now"}, None, cancelled)[0])
+
     def test(self, vector: Tensor | RemoteModel, cancelled: IsCancelled) -> tuple[float, float | None]:
         loss, accuracy = self._call({"method": "test"}, vector, cancelled)[0]
         self._sizes = self._sizes or self._call({"method": "sizes"}, None, cancelled)[0]

@@ -159,7 +159,9 @@ class Results:
         """Fail the run if its final model [d], with this test loss and accuracy, has collapsed. Raise Fatal if the task fails."""
         with suppress(Cancelled), code_of_task():
             losses = partial(evaluator.loss, model, cancelled), partial(evaluator.untrained_loss, cancelled)
-            if self.fatal is None and has_collapsed(lowest, test, *losses):
+            if self.fatal is None and has_collapsed(
+                lowest, test, *losses, partial(evaluator.untrained_loss_now, cancelled)
+            ):
                 self.fatal = collapsed(lowest, test[0])
 
     def save_model(self, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> None:

@@ -166,7 +166,13 @@ class BestModel:
 
     async def _find(self, best: Best | None) -> bool:
         """Return whether this host has that model, in its file or in its checkpoint folder."""
-        if best is None or not await asyncio.to_thread(self._file.restore, best):
+        if best is None:
+            return False
+        written = await asyncio.to_thread(self._file.written)
+        if written is not None and not best.is_same(self.monitor.choose(best, written)):
+            self._keep(written)  # a peer that shares the folder has found a better one, perhaps while this one slept
+            return True
+        if not await asyncio.to_thread(self._file.restore, best):
             return False
         self._keep(best)
         return True

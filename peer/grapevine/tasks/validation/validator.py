@@ -271,15 +271,18 @@ class Validator:
         is_best = best is not None and (best.round, best.samples) == (seen.round, seen.samples)
         if lowest is None or is_best or not self._quorum.is_healthy:
             return False
-        batches, untrained = self._quorum.losses, partial(evaluator.untrained_loss, cancelled)
+        batches, untrained = (
+            self._quorum.losses,
+            (partial(evaluator.untrained_loss, cancelled), partial(evaluator.untrained_loss_now, cancelled)),
+        )
         with _errors_of_task():
             if lowest.peer == seen.peer or not has_sites(self._config):
                 return has_collapsed(
-                    lowest, (seen.loss, seen.accuracy), partial(evaluator.loss, model, cancelled), untrained
+                    lowest, (seen.loss, seen.accuracy), partial(evaluator.loss, model, cancelled), *untrained
                 )
             # Another site has made the good validation, so this one can compare only its batch losses.
             lowest = lowest._replace(loss=batches.lowest_own, accuracy=None)
-            return batches.has_relapsed and has_collapsed(lowest, (batches.own, None), lambda: batches.own, untrained)
+            return batches.has_relapsed and has_collapsed(lowest, (batches.own, None), lambda: batches.own, *untrained)
 
     # the periodic validation
 

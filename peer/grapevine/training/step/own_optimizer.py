@@ -155,7 +155,7 @@ def _problem(task: Task, params: Mapping[str, nn.Parameter], made: OwnOptimizer)
     optimizer, returned, schedulers, _ = made
     kind, groups = type(optimizer).__name__, optimizer.param_groups
     if _needs_arguments(optimizer):
-        return f"returns {kind}, whose step() needs a closure, but peers compute each gradient only once; use another optimizer, or {AS_SCRIPT}"
+        return f"returns {kind}, whose step() needs a closure, but a task computes each gradient once; use another one, or {AS_SCRIPT}"
     if isinstance(optimizer, torch.optim.SparseAdam):
         return f"returns {kind}, but peers exchange dense gradients; use Adam"
     if any(isinstance(each, ReduceLROnPlateau) for each in schedulers) and VALIDATION_END not in hooks_of(task):
