@@ -35,6 +35,7 @@ NAVIGATION = {
         "federated",
         "start-a-cluster",
         "own-task",
+        "epochs",
         "standalone-peers",
         "restarts",
         "security",

@@ -24,7 +24,7 @@ your own [algorithm](#algorithms) or [topology](#topologies). The examples for t
 #: The title, the module and the names of each section. No names means the module's `__all__`, with the base classes first.
 SECTIONS: Final = (
     ("Training loops", "grapevine", ("join", "part", "clock", "register_state", "Cluster", "ClusterError")),
-    ("Tasks", "grapevine", ("Task", "option", "fit", "FitResult", "FitError")),
+    ("Tasks", "grapevine", ("Task", "option", "hook", "Progress", "fit", "FitResult", "FitError")),
     ("Algorithms", "grapevine.algorithms", ()),
     ("Topologies", "grapevine.topology", ("Topology", "TopologyError")),
 )

@@ -11,8 +11,10 @@ from unittest import mock
 
 import pytest
 import torch
+from safetensors import safe_open
 from torch import nn
 
+import grapevine
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import read_facts
 from grapevine.gossip.ending import absence_of
@@ -153,6 +155,12 @@ async def test_a_limit_below_the_checkpoint_ends_only_its_own_host(tmp_path: Pat
         *others, left = await cluster.results()
     same_model(*others)
     assert (others[0].metadata["rounds"], left.metadata["model"]) == ("40", "replica")
+
+
+@in_virtual_time
+async def test_a_schedule_needs_one_unit_of_length(tmp_path: Path) -> None:
+    async with hosts(tmp_path, {1: {"max_rounds": None, "max_epochs": 1.0}}, peers=2) as cluster:
+        assert [each.code for each in await cluster.results()] == [ExitCode.CONFIG] * 2
 
 
 @in_virtual_time
@@ -329,6 +337,30 @@ async def test_a_collapse_is_no_reason_for_another_site_to_replace_the_best_mode
     assert others[0].accuracy(".best") > 0.8
 
 
+class Annealed(Steady):
+    """Its loss rises in the end, but not because of the model."""
+
+    penalty = 0.0
+
+    @grapevine.hook
+    def on_train_epoch_start(self, progress: grapevine.Progress) -> None:
+        self.penalty = 5.0 * progress.epoch
+
+    def loss(self, outputs: Any, targets: Any) -> Any:
+        return super().loss(outputs, targets) + self.penalty
+
+    def accuracy(self, outputs: Any, targets: Any) -> None:
+        return None
+
+
+@in_virtual_time
+async def test_a_changed_loss_function_is_no_collapse(tmp_path: Path) -> None:
+    async with hosts(tmp_path, task=f"{__name__}:Annealed", max_rounds=40, eval_steps=8) as cluster:
+        ended = await cluster.results()
+    assert same_model(*ended) > 0.85
+    assert ended[0].report["test_loss"] > 5
+
+
 # a pause
 
 
@@ -344,6 +376,17 @@ async def test_a_peer_that_wakes_alone_saves_a_replica_and_fails(algorithm: str,
     same_model(host)
     assert (laptop.code, laptop.metadata["model"]) == (ExitCode.INCOMPLETE, "replica")
     assert f"look for the final model on peer 0, at {cluster.network.address(0)}" in laptop.output
+
+
+@in_virtual_time
+async def test_a_peer_that_wakes_alone_leaves_the_best_file_of_a_shared_folder_alone(tmp_path: Path) -> None:
+    own = {i: {"save": tmp_path / f"grapevine-model-peer-{i}.safetensors"} for i in range(3)}
+    async with hosts(tmp_path, own, max_rounds=None, max_seconds=4.0, checkpoint=True, **MONITORED) as cluster:
+        await cluster.until_round(12)
+        await cluster.inject(Fault(0, "pause", 0, 40.0))
+        laptop, host, _ = await cluster.results()
+    with safe_open(tmp_path / "grapevine-model.best.safetensors", "pt") as file:
+        assert int(file.metadata()["rounds"]) == host.report["best"]["round"] == laptop.report["best"]["round"] > 12
 
 
 @in_virtual_time

@@ -39,7 +39,7 @@ class Recording(Blobs):
 
     @grapevine.hook
     def on_train_epoch_start(self, progress: grapevine.Progress) -> None:
-        self.seen.append(("start", progress.epoch, progress.step, self.sgd.param_groups[0]["lr"]))
+        self.seen.append(("start", progress.epoch, progress.step, self.sgd.param_groups[0]["lr"], len(self.seen)))
 
     @grapevine.hook
     def on_validation_end(self, progress: grapevine.Progress) -> None:
