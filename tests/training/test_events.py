@@ -87,7 +87,7 @@ def test_a_validation_precedes_the_end_of_the_last_epoch_that_it_covers() -> Non
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_order_does_not_depend_on_when_a_peer_learns_of_an_entry(seed: int) -> None:
-    rng, order, events = random.Random(seed), Order(), []
+    rng, order, events = random.Random(seed), Order(), list[object]()
     log = [Entry(n, n, 1, (("loss", n),) * rng.randrange(2)) for n in sorted(rng.sample(range(1, 100), 12))]
     for clock, known in zip(sorted(rng.choices(range(100), k=9)), sorted(rng.choices(range(13), k=9)), strict=True):
         events += order.advance(clock, 10, log[:known])
@@ -142,7 +142,7 @@ def write_weight(self: Any) -> None:
 
 
 def unfreeze(self: Any, progress: grapevine.Progress) -> None:
-    self.net.requires_grad_(progress.epoch == 3)
+    self.net[0].requires_grad_(progress.epoch == 3)
 
 
 @pytest.mark.slow
@@ -151,10 +151,6 @@ def unfreeze(self: Any, progress: grapevine.Progress) -> None:
     [
         ({"on_epoch_start": grapevine.hook(lambda self: None)}, "did you mean 'on_train_epoch_start'"),
         ({"on_validation_end": grapevine.hook(lambda self, trainer, module: None)}, r"\(self, progress\) or \(self\)"),
-        (
-            {"on_train_epoch_start": grapevine.hook(unfreeze)},
-            "trains '0.weight', which model.. has not returned as trainable",
-        ),
         ({"evaluate": lambda self: {}}, r"must take the arguments \(self, model\)"),
         ({"before_optimizer_step": lambda self: None}, r"must take the arguments \(self, params\)"),
         (
@@ -174,6 +170,8 @@ def test_a_mistake_is_refused_before_the_training(members: Any, message: str, mo
 @pytest.mark.parametrize(
     ("change", "message"),
     [
+        (unfreeze, "trains '0.weight', which model.. has not returned as trainable"),
+        (lambda self: setattr(self, "loader", {}), "changes its loader"),
         (write_weight, "changes '1.bias', which the peers exchange"),
         (lambda self: setattr(self.data, "size", 3), "the workers of the loader have copies"),
         (lambda self: 1 / 0, r"on_train_epoch_end\(\) of task 'Changed' failed: ZeroDivisionError"),
@@ -198,7 +196,7 @@ def test_validation_events_need_validations(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def rehearse(kind: type[Small]) -> Any:
-    replica = Replica(kind()).check()
+    replica: Any = Replica(kind()).check()
     replica.model.optimizers.append(vars(replica.task).setdefault("sgd", optim.SGD(replica.model.parameters(), 0.1)))
     return rehearse_metrics(replica, replica.model.vector.clone(), bool), replica.task
 

@@ -26,9 +26,15 @@ class Recording(Blobs):
 
     def __init__(self) -> None:
         self.seen: list[tuple[object, ...]] = []
+        self.counts, self.tensor = [0], torch.zeros(1)
 
     def train_data(self) -> Any:
-        return self._data(240, 1)
+        self.data = self._data(240, 1)
+        vars(self.data)["count"] = 0
+        return self.data
+
+    def before_optimizer_step(self, params: Mapping[str, nn.Parameter]) -> None:
+        nn.utils.clip_grad_norm_(params.values(), 10.0)
 
     def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
         return 1.0
@@ -47,7 +53,10 @@ class Recording(Blobs):
 
     @grapevine.hook
     def on_train_epoch_end(self, progress: grapevine.Progress) -> None:
-        self.seen.append(("end", progress.epoch))
+        self.seen.append(("end", progress.epoch, progress.max_epochs))
+        self.counts[0] += 1
+        self.tensor += 1
+        vars(self.data)["count"] += 1
 
 
 def options(epochs: int, **more: Any) -> dict[str, Any]:
@@ -63,6 +72,7 @@ def same_events(cluster: Hosts, epochs: int) -> list[Any]:
         epoch_events = [each[:2] for each in task.seen if each[0] != "validation"]
         assert epoch_events == [(name, epoch) for epoch in range(epochs) for name in ("start", "end")]
         assert task.sgd.param_groups[0]["lr"] < 0.3
+        assert task.counts == task.tensor.tolist() == [task.data.count] == [epochs]
     return [each for each in logs[0] if each[0] == "validation"]
 
 
@@ -118,6 +128,17 @@ async def test_a_peer_that_was_cut_off_undoes_its_own_events(tmp_path: Path) -> 
         assert alone[1] > 3
         assert same_events(cluster, 24)
         assert alone not in task.seen
+
+
+@in_virtual_time
+async def test_all_peers_replay_their_events_if_the_run_gets_another_length(tmp_path: Path) -> None:
+    async with hosts(tmp_path, **options(14)) as cluster:
+        for i in (2, 1):
+            await cluster.until_round(cluster.current[0].peer.control.round + 7)
+            await cluster.end(cluster.current[i])
+            cluster.start(i, max_epochs=12.0)
+        same_model(*await cluster.results())
+        same_events(cluster, 12)
 
 
 @in_virtual_time

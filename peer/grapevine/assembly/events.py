@@ -47,7 +47,7 @@ def check_events(config: Config, replica: Replica, rule: OwnRule | None, events:
             f"--task: a hook or a scheduler of task {name!r} counts epochs, but the training set has no length; {advice}"
         )
     if events is not None:
-        events.rehearse()
+        events.warn_about_frozen()
     if rule is not None and not rule.follows_length:
         epoch_steps = (epoch or length * config.peers) / samples_per_step(config)
         num_steps = planned_steps(config, epoch or length * config.peers)

@@ -57,6 +57,9 @@ class ValidationLog:
         """Return the head of the first entries, or None if the log is shorter."""
         return self._heads[length] if length < len(self._heads) else None
 
+    def count_until(self, samples: int) -> int:
+        return sum(each.samples <= samples for each in self.entries)
+
     def append(self, entry: Entry) -> None:
         """Add an entry, unless the log already covers its samples."""
         if (more := entry.samples - self.last.samples) > 0:

@@ -318,7 +318,7 @@ class Simulation:
             )
 
         events.validate_if_due(
-            peer.round, state.samples_clock, partial(self._evaluators, self.replicas[peer.peer]), model
+            peer.round, state.samples_clock, lambda: self._evaluators(self.replicas[peer.peer]).evaluate(model())
         )
         if events.has_due(state.samples_clock):
             events.deliver(state.samples_clock, state.params)
@@ -408,7 +408,8 @@ class Simulation:
         for i, events in self._task_events.items():
             state = self.peers[i].algorithm.state
             if i not in self.crashed and self.failure is None:
-                events.finish(state.samples_clock, state.params)
+                evaluate = partial(self._evaluators(self.replicas[i]).evaluate, state.params)
+                events.finish(self.peers[i].round, state.samples_clock, state.params, evaluate)
         if len(self.crashed) == config.peers:
             self._fail(Fatal(ExitCode.LOST, "all peers have crashed"))
         elif self.evaluator is not None and (not self.curve or self.curve[-1].seconds < event_queue.now):

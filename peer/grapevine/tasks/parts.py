@@ -122,11 +122,7 @@ def assemble(
         layout = replica.model.layout
         min_samples = 1 + any(isinstance(layer, BatchNorm) for layer in module.modules())
         release_free_memory()  # that of the module's own parameters
-        pool, place = VectorPool(layout.dim, CPU), CPU
-        if isinstance(worker, LocalGradientWorker) and worker.pool is not None:
-            try_pass = partial(worker.warm_up, _own_data(data, peer), min_samples)
-            pool, place = worker.pool, place_of_model(config, peer, replica, try_pass)
-            worker.free_gradient()
+        pool, place = _places(config, peer, replica, worker, _own_data(data, peer), min_samples)
         vector = replica.model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
         make_optimizer, epoch = partial(optimizer_of, config, replica), epoch_samples(config, replica.epoch_data)
         algorithm, accumulator = make_training(
@@ -171,6 +167,17 @@ def assemble(
     except BaseException:
         worker.close()
         raise
+
+
+def _places(
+    config: Config, peer: int, replica: Replica, worker: GradientWorker, data: Dataset[Any], min_samples: int
+) -> tuple[VectorPool, torch.device]:
+    """Return the memory of the gradients, and the device of the peer's model."""
+    if not isinstance(worker, LocalGradientWorker) or worker.pool is None:
+        return VectorPool(replica.model.layout.dim, CPU), CPU
+    place = place_of_model(config, peer, replica, partial(worker.warm_up, data, min_samples))
+    worker.free_gradient()
+    return worker.pool, place
 
 
 def _identity(config: Config, peer: int, schedule: Schedule, layout: Layout) -> Identity:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
@@ -49,6 +50,7 @@ from grapevine.tasks.validation.good_model import GoodModel
 from grapevine.tasks.validation.validator import Validator
 from grapevine.training.chunks.gradient_process import GradientWorkerDied, GradientWorkerFailed, lower_priority
 from grapevine.training.chunks.trainer import ChunkEvent
+from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.rehearsal import rehearse_batches
 from grapevine.training.task import TaskError
 from grapevine.transport.base import ExchangeKey, Transport
@@ -268,22 +270,26 @@ class TaskPeer(Peer):
         def should_stop() -> bool:
             return bool(self.stop_reason or self._fatal or self.runner.interpreter.waits.is_stopping)
 
-        return self._events is None or await self._events.before_round(should_stop)
+        return self._events is None or await self._events.before_round(should_stop, self._is_trainer_hung)
+
+    def _is_trainer_hung(self) -> bool:
+        return "trainer_hung" in self.health.problems
 
     async def _end_last_epoch(self) -> None:
-        """Deliver the last events of a complete run. A trainer that hangs would keep the module, so this has a deadline."""
-        if (
-            self._events is not None
-            and self._is_complete
-            and self._fatal is None
-            and "trainer_hung" not in self.health.problems
-        ):
-            try:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self.config.round_timeout):
-                        await self._events.finish()
-            except TaskError as error:
+        """Deliver the last events of a complete run. Raises Fatal."""
+        if self._events is None or not self._is_complete or self._fatal is not None or self._is_trainer_hung():
+            return
+        evaluator, config = Evaluator(self.replica, self.config.eval_samples, self.config.batch_size), self.config
+        until = time.monotonic() + config.round_timeout
+        try:
+            await self._events.finish(evaluator, lambda: time.monotonic() > until or self._stopped_at < math.inf)
+        except TaskError as error:
+            if not isinstance(error.__cause__, Cancelled):
                 raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
+            message = (
+                "peer %d skips the hooks of the last epoch, because their validation takes longer than --round-timeout"
+            )
+            log.warning(message, self.peer, extra=event("validation-skipped"))
 
     async def _execute(self, action: Action) -> object:
         if self._steps is not None and isinstance(action, ComputeShard):

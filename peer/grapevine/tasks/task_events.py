@@ -24,6 +24,7 @@ from grapevine.gossip.core.algorithm import PeerState
 from grapevine.members.records import State
 from grapevine.members.validation_log import MAX_BYTES, Entry, ValidationLog, decode, encode
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.training.evaluate import Evaluator
 from grapevine.training.events.delivery import Events
 from grapevine.transport.client import PeerUnreachable
 
@@ -65,8 +66,11 @@ class TaskEvents:
 
     # for the rounds
 
-    async def before_round(self, should_stop: Callable[[], bool]) -> bool:
-        """Deliver the events that are due. Return False if the peer must stop before it has them. Raises TaskError."""
+    async def before_round(self, should_stop: Callable[[], bool], is_hung: Callable[[], bool]) -> bool:
+        """Deliver the events that are due. Return False if the peer must stop before it has them. Raises TaskError.
+
+        While the trainer hangs, the events wait, and the peer only mixes.
+        """
         self._progress = round, clock = self._runner.master.rounds, self._state.samples_clock
         if self.events.awaits_entry(round, clock):
             self.on_due()
@@ -78,25 +82,43 @@ class TaskEvents:
                 await self._control.state_changed.next(RETRY_SECONDS)
         finally:
             self._waits_since = math.inf
-        if self.events.has_due(clock):
-            await self._with_model(lambda model: self.events.deliver(clock, model))
-        return True
+        if not self.events.has_due(clock) or is_hung():
+            return True
+        return (
+            await self._with_model(partial(self.events.deliver, clock), lambda: should_stop() or is_hung())
+            or not should_stop()
+        )
 
-    async def finish(self) -> None:
+    async def finish(self, evaluator: Evaluator, cancelled: Callable[[], bool]) -> None:
         """Deliver the end of the last epoch of a complete run. Raises TaskError."""
-        await self._with_model(partial(self.events.finish, self._state.samples_clock))
+
+        def finish(model: Tensor) -> None:
+            evaluate = partial(evaluator.evaluate, model, cancelled, may_interrupt=True)
+            self.events.finish(self._runner.master.rounds, self._state.samples_clock, model, evaluate)
+
+        await self._with_model(finish, cancelled)
 
     async def restore(self, saved: object, clock: int) -> None:
         """See `Events.restore`."""
-        await self._with_model(lambda model: self.events.restore(saved, clock, model))
+        await self._with_model(
+            partial(self.events.restore, saved, clock), lambda: self._runner.interpreter.waits.is_stopping
+        )
         self._publish()
 
-    async def _with_model(self, work: Callable[[Tensor], None]) -> None:
-        def locked() -> None:
-            with self._runner.master.lock:
-                work(self._runner.master.params)
+    async def _with_model(self, work: Callable[[Tensor], None], cancelled: Callable[[], bool]) -> bool:
+        """Call a function with the peer's model when no pass runs. Return False if it was cancelled before that."""
 
-        await self._runner.on_math_thread(locked)
+        def locked() -> bool:
+            if not (lock := self.events.lock).acquire(cancelled=cancelled):
+                return False
+            try:
+                with self._runner.master.lock:
+                    work(self._runner.master.params)
+            finally:
+                lock.release()
+            return True
+
+        return await self._runner.on_math_thread(locked)
 
     # for the validator
 

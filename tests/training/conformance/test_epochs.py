@@ -28,7 +28,7 @@ SIZE, BATCH, EPOCHS, LR = 24, 8, 6, 0.2
 
 
 class InOrder(grapevine.Task):
-    loader: Any = {"shuffle": False}  # noqa: RUF012
+    loader: Any = {"shuffle": False}  # type: ignore[misc]  # noqa: RUF012
     weight = 1.0
 
     def model(self) -> nn.Module:
@@ -125,7 +125,7 @@ def plain_loop(kind: type[InOrder]) -> State:
     torch.manual_seed(0)
     model, data = task.model(), task.train_data()
     made = task.optimizer(dict(model.named_parameters()), "sgd", LR)
-    loader = DataLoader(data, **task.loader, **({} if kind is Batched else {"batch_size": BATCH}))
+    loader = DataLoader(data, **task.loader | ({} if kind is Batched else {"batch_size": BATCH}))
     for epoch in range(EPOCHS):
         if kind is Hooked:
             task.on_train_epoch_start(grapevine.Progress(epoch, EPOCHS, 0, 0, {}, False))

@@ -91,9 +91,9 @@ async def test_a_teacher_that_a_parameter_server_would_not_share(task: type[Task
 OPTIMIZERS: dict[str, Callable[[list[Tensor]], object]] = {
     "LBFGS": optim.LBFGS,
     "SparseAdam": optim.SparseAdam,
-    r"not \(SGD, Adam\)": lambda params: [optim.SGD(params[:1]), optim.Adam(params[1:])],
+    "several optimizers": lambda params: [optim.SGD(params[:1]), optim.Adam(params[1:])],
     "not NoneType": lambda params: None,
-    "ReduceLROnPlateau": lambda params: (sgd := optim.SGD(params), optim.lr_scheduler.ReduceLROnPlateau(sgd)),
+    "unknown key 'scheduler'": lambda params: {"optimizer": optim.SGD(params), "scheduler": None},
     "scheduler that is never stepped": lambda params: optim.lr_scheduler.LinearLR(optim.SGD(params)).optimizer,
 }
 

@@ -20,10 +20,10 @@ from tests.training.test_events import Small
 DATA = TensorDataset(torch.arange(60.0), torch.arange(60) % 3)
 
 
-def order_of(seed: int = 0, **loader: Any) -> SamplerOrder:
+def order_of(**loader: Any) -> SamplerOrder:
     task: Any = Small()
     task.name, task.loader = "Small", loader
-    order = sampler_of(task, DATA, seed)
+    order = sampler_of(task, DATA, 0)
     assert order is not None
     return order
 

@@ -40,7 +40,7 @@ def has_stopped_improving(report: Mapping[str, Any]) -> bool:
     losses = (each["loss"] for each in report["validations"] if each["counts"] and math.isfinite(each["loss"]))
     lowest, final = min(losses, default=math.inf), report["test_loss"]
     has_risen = final is not None and final > lowest + OVERFITTING * abs(lowest)
-    return has_risen or report["stop_reason"].startswith("stopped early")
+    return has_risen or str(report["stop_reason"]).startswith("stopped early")
 
 
 def has_collapsed(

@@ -150,7 +150,9 @@ class SingleMachine:
         with code_of_task("the single-machine baseline was trained"):
             if (events := self._events) is not None:
                 events.validate_if_due(
-                    self._batches, clock := self._batches * self._batch_size, self._validator, self.params.cpu
+                    self._batches,
+                    clock := self._batches * self._batch_size,
+                    lambda: self._validator().evaluate(self.params),
                 )
                 if events.has_due(clock):
                     events.deliver(clock, self.params)

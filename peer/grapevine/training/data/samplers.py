@@ -224,8 +224,9 @@ def _settings(sampler: Any) -> list[object]:
     def summary(value: Any) -> object:
         if isinstance(value, Tensor | np.ndarray):
             return hash((value.detach().cpu().double().numpy() if isinstance(value, Tensor) else value).tobytes())
-        if isinstance(value, list) and value and isinstance(value[0], int | float):
-            return hash(tuple(each for each in value if isinstance(each, int | float)))
-        return repr(value) if isinstance(value, int | float | str) else None
+        if isinstance(value, list | tuple | set | dict):
+            items = value.values() if isinstance(value, dict) else value
+            return len(value), hash(tuple(each for each in items if isinstance(each, int | float | str)))
+        return repr(value) if isinstance(value, int | float | str | range) else None
 
     return [summary(sampler), *(summary(each) for part in _parts(sampler) for each in _attributes(part).values())]

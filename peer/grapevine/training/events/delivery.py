@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
+import logging
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from torch import Tensor
 
 from grapevine.gossip.core.run_length import RunLength
 from grapevine.members.validation_log import Entry, ValidationLog, decode, encode
+from grapevine.system import logs
 from grapevine.training.devices import selected
-from grapevine.training.evaluate import Evaluator
-from grapevine.training.events.changes import Originals, check_unfrozen, only_effective_changes
+from grapevine.training.evaluate import EvaluationResult
+from grapevine.training.events.changes import Originals, attributes_of, only_effective_changes
 from grapevine.training.events.order import Event, Order
-from grapevine.training.hooks import EPOCH_END, EPOCH_START, VALIDATION_END, Progress, hooks_of
+from grapevine.training.hooks import EPOCH_END, EPOCH_START, VALIDATION_END, Progress
+from grapevine.training.model.fair_lock import FairLock
 from grapevine.training.model.replica import Replica
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.step.update_rules import OwnRule
 from grapevine.training.task import explained, uses
 from grapevine_topology.randomness import stable_seed
 
-#: `rehearse` tries at most this many epochs.
-REHEARSED_EPOCHS: Final = 200
+log = logging.getLogger("grapevine.peer")
 
 
 class Events:
@@ -44,7 +46,7 @@ class Events:
     def __init__(
         self, replica: Replica, rule: OwnRule | None, length: RunLength, step_samples: int, eval_steps: int
     ) -> None:
-        self._hooks = hooks_of(replica.task)
+        self._hooks = replica.hooks
         self.log, self.gets_validations = (
             ValidationLog(),
             VALIDATION_END in self._hooks or bool(rule and rule.schedulers.plateaus),
@@ -54,6 +56,7 @@ class Events:
         self._step_samples, self._eval_steps = step_samples, eval_steps
         self._order, self._head, self._originals = Order(), self.log.head, Originals()
         self._due: list[Event] = []
+        self._limit = length.sample_limit  # of the events so far
         if rule is not None:
             rule.has_events = True
 
@@ -61,18 +64,22 @@ class Events:
     def has_epoch_hooks(self) -> bool:
         return not self._hooks.keys().isdisjoint((EPOCH_START, EPOCH_END))
 
-    def rehearse(self) -> None:
-        """Find out now if a later epoch would unfreeze a parameter that is not in the vector. This leaves no trace."""
-        replica, names = self._replica, ("requires_grad", "requires_grad_", "unfreeze")
-        may_unfreeze = any(uses(replica.task, hook, name) for hook in self._hooks for name in names)
-        if not may_unfreeze or all(each.requires_grad for each in replica.module.parameters()):
-            return
-        epoch = self._length.epoch_samples or self._step_samples
-        clock = int(min(self._length.sample_limit, REHEARSED_EPOCHS * epoch))
-        with replica.lend(replica.model.vector):
-            for event in Order().advance(clock, epoch, None, is_last=True):
-                self._call(event, is_replay=True)
-                check_unfrozen(replica)
+    @property
+    def lock(self) -> FairLock:
+        """The lock for which `deliver` may have to wait long. A caller that must be able to give up takes it first."""
+        return self._replica.model.lock if self._hooks or self._must_start_again() else self._replica.model.step_lock
+
+    def warn_about_frozen(self) -> None:
+        """Warn if a hook may unfreeze a parameter that is not in the vector. Trying the later epochs could leave traces."""
+        task, names = self._replica.task, ("requires_grad", "requires_grad_", "unfreeze")
+        frozen = [name for name, each in self._replica.module.named_parameters() if not each.requires_grad]
+        if frozen and any(uses(task, hook, name) for hook in self._hooks for name in names):
+            log.warning(
+                "model() of task %r returns frozen parameters such as %r, so the run will fail if a hook unfreezes them; to train them "
+                "later, return them as trainable, and freeze them in on_train_epoch_start",
+                *(task.name, frozen[0]),
+                extra=logs.event("frozen-for-good", parameter=frozen[0]),
+            )
 
     # the log
 
@@ -93,13 +100,11 @@ class Events:
     def _has_interval_ended(self, round: int) -> bool:
         return bool(self._eval_steps) and round // self._eval_steps > self.log.last.round // self._eval_steps
 
-    def validate_if_due(
-        self, round: int, clock: int, evaluator: Callable[[], Evaluator], model: Callable[[], Tensor]
-    ) -> None:
+    def validate_if_due(self, round: int, clock: int, evaluate: Callable[[], EvaluationResult]) -> None:
         """Append the awaited entry, if the whole run is in this process."""
         if self.awaits_entry(round, clock):
             with explained("the task failed in a validation"):
-                values = evaluator().evaluate(model()).values() if self.needs_validation(round) else {}
+                values = evaluate().values() if self.needs_validation(round) else {}
             self.log.append(Entry(clock, round, 1, (*values.items(),)))
 
     # the events
@@ -121,12 +126,15 @@ class Events:
         if not is_last:
             self._save(log, clock, epoch)
 
-    def finish(self, clock: int, model: Tensor) -> None:
-        """Deliver the end of the last epoch of a complete run."""
+    def finish(self, round: int, clock: int, model: Tensor, evaluate: Callable[[], EvaluationResult]) -> None:
+        """Deliver the end of the last epoch of a complete run. The peers no longer share a log, so each makes that validation itself."""
         if (
             limit := self._length.sample_limit
         ) - clock < self._length.epoch_samples / 2:  # the clock may be an estimate
             clock = int(limit)
+        self.log = ValidationLog(self.log.entries[: max(self._order.num_entries, self.log.count_until(clock))])
+        if VALIDATION_END in self._hooks:
+            self.validate_if_due(round, clock, evaluate)
         self.deliver(clock, model, is_last=True)
 
     def restore(self, saved: object, clock: int, model: Tensor) -> None:
@@ -155,6 +163,8 @@ class Events:
         self.saved.update(clock=clock, epoch=epoch, log=encode(log.entries[: self._order.num_entries]))
 
     def _must_start_again(self) -> bool:
+        if self._hooks and self._limit != self._length.sample_limit:  # a hook may have used `max_epochs`
+            return True
         return self.log.head_at(self._order.num_entries) != self._head or bool(self._rule and self._rule.is_outdated)
 
     def _replay(self, log: ValidationLog, clock: int, epoch: int, model: Tensor) -> None:
@@ -168,7 +178,7 @@ class Events:
         with replica.model.lock, replica.model.step_lock:
             state = replica.state_dict()
             self._originals.restore()
-            self._order, self._head, self._due = Order(), (), []
+            self._order, self._head, self._due, self._limit = Order(), (), [], self._length.sample_limit
             if self._rule is None:
                 replay()
             else:
@@ -178,8 +188,10 @@ class Events:
     def _apply(self, events: Sequence[Event], epoch: int, model: Tensor, *, is_replay: bool) -> None:
         if not events:
             return
+        has_hook = any(each.hook in self._hooks for each in events)
         with (
-            self._showing(model) if any(each.hook in self._hooks for each in events) else self._replica.model.step_lock
+            self._showing(model) if has_hook else self._replica.model.step_lock,
+            nullcontext() if self._rule is None else self._rule.changed_by_events(),
         ):
             for event in events:
                 self._step_schedulers(event, epoch)
@@ -188,12 +200,17 @@ class Events:
     @contextmanager
     def _showing(self, vector: Tensor) -> Iterator[None]:
         replica, model = self._replica, self._replica.model
-        roots: Iterable[object] = replica.task, replica.module, model.step_parameters
+        roots = [
+            replica.task,
+            replica.module,
+            model.step_parameters,
+            *map(attributes_of, (replica.train_data, replica.test_data)),
+        ]
         with model.lock, model.step_lock, model.registry.active(), selected(replica.device), ExitStack() as stack:
             model.run_deferred()
             stack.enter_context(model.keeping_vector(vector))
-            stack.enter_context(only_effective_changes(replica))
             stack.enter_context(self._originals.recording(roots, without=model.optimizers))
+            stack.enter_context(only_effective_changes(replica))
             yield
 
     def _step_schedulers(self, event: Event, epoch: int) -> None:

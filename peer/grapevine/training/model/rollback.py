@@ -92,7 +92,7 @@ class Rollback:
     def _record(self, value: Any) -> None:
         if isinstance(value, CONTAINERS):
             if len(value) <= MAX_ITEMS:
-                self._undo.append(partial(_refill, value, {**value} if isinstance(value, dict) else [*value]))
+                self._undo.append(partial(refill, value, {**value} if isinstance(value, dict) else [*value]))
             elif isinstance(value, list):
                 self._undo.append(partial(value.__delitem__, slice(len(value), None)))
         elif isinstance(value, np.ndarray) and value.size <= SMALL and value.flags.writeable:
@@ -164,7 +164,7 @@ def _set_state(generator: Any, state: object) -> None:
     generator.set_state(state)
 
 
-def _refill(container: Any, before: Any) -> bool:
+def refill(container: Any, before: Any) -> bool:
     """Give a container its former items. Return whether one of them was replaced or removed."""
     if isinstance(container, dict):
         is_changed = any(key not in container or container[key] is not value for key, value in before.items())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -251,6 +251,7 @@ class OwnRule(_TorchRule):
     ) -> None:
         self._task, self._model, self._schedule, self._is_reset = task, model, schedule, False
         self._build_for = partial(build_optimizer, task, view.parameters, name)
+        self._keys_of_events: set[str] = set()
         self._replacements: dict[Tensor, Tensor] = {}
         with view.entered():
             made = self._build(lr, is_lr_given=is_lr_given)
@@ -300,15 +301,25 @@ class OwnRule(_TorchRule):
         self._use(optimizer)
         if replay is not None:
             replay()
-            if state is not None and not overrides(self._task, "before_optimizer_step") and is_plain_torch(optimizer):
-                state = {
-                    "state": state["state"],
-                    "param_groups": optimizer.state_dict()["param_groups"],
-                }  # only events change these
+            if state is not None:
+                groups = zip(optimizer.state_dict()["param_groups"], state["param_groups"], strict=False)
+                state["param_groups"] = [
+                    old | {key: new[key] for key in self._keys_of_events & new.keys()} for new, old in groups
+                ]
+                if not overrides(self._task, "before_optimizer_step"):  # only hooks step the task's own schedulers
+                    state.pop(SCHEDULE, None)
         with self._view.entered() if replay else nullcontext():
             if state is not None and not self._try_to_load(state):
                 self.make_room()
                 self._try_to_load(state)
+
+    @contextmanager
+    def changed_by_events(self) -> Iterator[None]:
+        """Note which settings of the parameter groups a `with` block changes. `rebuild` takes these from its replay."""
+        before = [{**group} for group in self._optimizer.param_groups]
+        yield
+        for old, new in zip(before, self._optimizer.param_groups, strict=False):
+            self._keys_of_events.update(key for key in new if key != "params" and new[key] is not old.get(key))
 
     def follow_steps(self, steps: int) -> None:
         """Bring the schedulers that count steps to the place of an event, which may change the rate too."""

@@ -220,7 +220,7 @@ def test_a_straggler_uses_no_gradient_that_it_could_not_compare() -> None:
     assert own.item() == 1
 
 
-@pytest.mark.parametrize(("loss", "factor"), [(1e4, 30), (30**2 * 6**2 * 0.1 / 8, 7.5), (0.1, 1)])
+@pytest.mark.parametrize(("loss", "factor"), [(1e4, 30), (30**2 * 6**2 * 0.1 / 16, 7.5), (0.1, 1)])
 def test_a_large_gradient_is_shortened_to_what_its_loss_justifies(loss: float, factor: float) -> None:
     step(sites := [*map(Site, range(3))])
     mean = step(sites, scaled(30), [{"evidence": Evidence((loss,), Descent(0.1))}, {}, {}]).mean.values
@@ -233,7 +233,7 @@ def test_a_peer_shortens_its_gradient_before_its_neighbours_get_it() -> None:
     for round, gradient in enumerate((1.0, 30.0)):
         values = torch.tensor([[gradient], [1.0], [1.0]])
         for each, own in zip(peers, values, strict=True):
-            each.shorten_([own], [PRESENT], 1.0, (6.0,), Descent(0.1))
+            each.shorten_([own], [PRESENT], 1.0, (3.0,), Descent(0.1))
             each.add([own], [PRESENT], 1.0)
         payloads = [each.exchange(round, [0]).send[0] for each in peers]
         for i, each in enumerate(peers):
