@@ -94,6 +94,10 @@ def test_the_order_does_not_depend_on_when_a_peer_learns_of_an_entry(seed: int) 
     assert [*events, *order.advance(100, 10, log, is_last=True)] == [*Order().advance(100, 10, log, is_last=True)]
 
 
+def test_no_epoch_starts_at_the_limit() -> None:
+    assert [each.epoch for each in Order().advance(23, 10, None, limit=20)] == [0, 0, 1, 1]
+
+
 def test_the_log_of_more_peers_wins_and_each_entry_raises_the_head() -> None:
     alone, together = (
         ValidationLog([Entry(10, 1, 3), Entry(25, 5, 1)]),
@@ -183,6 +187,19 @@ def test_a_hook_whose_change_would_be_lost_ends_the_run(
     changed(monkeypatch, on_train_epoch_end=grapevine.hook(change), loader={"num_workers": 1})
     with pytest.raises(TaskError, match=message):
         simulation().run()
+
+
+@pytest.mark.slow
+def test_a_peer_that_copies_a_finished_one_only_replays_the_last_epoch(monkeypatch: pytest.MonkeyPatch) -> None:
+    def note(self: Any, progress: grapevine.Progress) -> None:
+        self.ended = (*self.ended, (progress.epoch, progress.is_replay))
+
+    changed(monkeypatch, ended=(), on_train_epoch_end=grapevine.hook(note))
+    (finished := simulation()).run()
+    late: Any = simulation()
+    late._task_events[0].restore(finished._task_events[0].saved, 64, late.models()[0])
+    late._task_events[0].finish(8, 64, late.models()[0], lambda: pytest.fail("it has no validation hook"))
+    assert late.replica.task.ended == tuple((epoch, True) for epoch in range(4))
 
 
 @pytest.mark.slow

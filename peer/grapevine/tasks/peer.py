@@ -282,7 +282,10 @@ class TaskPeer(Peer):
         evaluator, config = Evaluator(self.replica, self.config.eval_samples, self.config.batch_size), self.config
         until = time.monotonic() + config.round_timeout
         try:
-            await self._events.finish(evaluator, lambda: time.monotonic() > until or self._stopped_at < math.inf)
+            is_behind = self._steps is not None and self._steps.is_behind
+            await self._events.finish(
+                None if is_behind else evaluator, lambda: time.monotonic() > until or self._stopped_at < math.inf
+            )
         except TaskError as error:
             if not isinstance(error.__cause__, Cancelled):
                 raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None

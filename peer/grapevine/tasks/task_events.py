@@ -46,6 +46,7 @@ class TaskEvents:
     Attributes:
         is_synchronous: Whether this peer waits for each validation.
         on_due: Called when the log awaits an entry.
+        is_evaluating: Returns whether an evaluation of this peer may hold the module.
     """
 
     def __init__(
@@ -60,6 +61,8 @@ class TaskEvents:
     ) -> None:
         self.events, self.is_synchronous = events, is_synchronous and events.gets_validations
         self.on_due: Callable[[], object] = lambda: None
+        self.is_evaluating: Callable[[], bool] = bool
+        self._may_postpone, self._has_caught_up = not is_synchronous, True
         self._control, self._runner, self._state, self._timeout = control, runner, state, timeout
         self._now, self._records_changed = asyncio.get_running_loop().time, Change()
         self._progress, self._waits_since = (0, 0), math.inf
@@ -69,7 +72,7 @@ class TaskEvents:
     async def before_round(self, should_stop: Callable[[], bool], is_hung: Callable[[], bool]) -> bool:
         """Deliver the events that are due. Return False if the peer must stop before it has them. Raises TaskError.
 
-        While the trainer hangs, the events wait, and the peer only mixes.
+        While the trainer hangs, the events wait, and the peer only mixes. With gossip, they also wait for an evaluation.
         """
         self._progress = round, clock = self._runner.master.rounds, self._state.samples_clock
         if self.events.awaits_entry(round, clock):
@@ -82,18 +85,21 @@ class TaskEvents:
                 await self._control.state_changed.next(RETRY_SECONDS)
         finally:
             self._waits_since = math.inf
-        if not self.events.has_due(clock) or is_hung():
-            return True
-        return (
-            await self._with_model(partial(self.events.deliver, clock), lambda: should_stop() or is_hung())
-            or not should_stop()
-        )
+        if self.events.has_due(clock):
+            if is_hung() or (self._may_postpone and self.is_evaluating()):
+                return True
+            if not await self._with_model(partial(self.events.deliver, clock), lambda: should_stop() or is_hung()):
+                return not should_stop()
+        if not (self._has_caught_up or self._runner.interpreter.catching_up.is_behind):
+            self._has_caught_up = True
+            self.on_due()
+        return True
 
-    async def finish(self, evaluator: Evaluator, cancelled: Callable[[], bool]) -> None:
-        """Deliver the end of the last epoch of a complete run. Raises TaskError."""
+    async def finish(self, evaluator: Evaluator | None, cancelled: Callable[[], bool]) -> None:
+        """Deliver the end of the last epoch of a complete run. A peer that has missed steps has no evaluator. Raises TaskError."""
 
         def finish(model: Tensor) -> None:
-            evaluate = partial(evaluator.evaluate, model, cancelled, may_interrupt=True)
+            evaluate = evaluator and partial(evaluator.evaluate, model, cancelled, may_interrupt=True)
             self.events.finish(self._runner.master.rounds, self._state.samples_clock, model, evaluate)
 
         await self._with_model(finish, cancelled)
@@ -124,8 +130,8 @@ class TaskEvents:
 
     @property
     def awaits_entry(self) -> bool:
-        """Whether the next event needs an entry that no reachable peer has."""
-        return self.events.awaits_entry(*self._progress) and not self._sources()
+        """Whether the next event needs an entry that no reachable peer has. With gossip, a peer first gets the events of its last one."""
+        return self._has_caught_up and self.events.awaits_entry(*self._progress) and not self._sources()
 
     @property
     def is_overdue(self) -> bool:
@@ -143,6 +149,7 @@ class TaskEvents:
     def append(self, entry: Entry) -> None:
         if not self._sources():  # otherwise another peer has taken over meanwhile
             self.events.log.append(entry)
+            self._has_caught_up = not self._may_postpone
             self._publish()
 
     # the logs of the other peers

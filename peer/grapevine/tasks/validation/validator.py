@@ -115,8 +115,8 @@ class Validator:
         self._has_gathered = self._has_slow_links = self._has_objected = False
         self._final_competes = True
         self._events = events if events is not None and events.events.gets_validations else None
-        if self._events is not None:
-            self._events.on_due = self.changed.set
+        if events is not None:
+            events.on_due, events.is_evaluating = self.changed.set, lambda: self.thread.current_work() is not None
         self._is_automatic = config.eval_steps is None and has_memory
         self._due_at = self._next_position = math.inf
         self._tasks: list[asyncio.Task[None]] = []

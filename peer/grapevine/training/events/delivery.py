@@ -51,7 +51,7 @@ class Events:
             ValidationLog(),
             VALIDATION_END in self._hooks or bool(rule and rule.schedulers.plateaus),
         )
-        self.saved: dict[str, Any] = {"clock": -1, "epoch": 0, "log": encode([])}
+        self.saved: dict[str, Any] = {"clock": -1, "epoch": 0, "log": encode([]), "is_last": False}
         self._replica, self._rule, self._length = replica, rule, length
         self._step_samples, self._eval_steps = step_samples, eval_steps
         self._order, self._head, self._originals = Order(), self.log.head, Originals()
@@ -116,36 +116,43 @@ class Events:
         self._due += self._advance(clock, self._length.epoch_samples)
         return bool(self._due)
 
-    def deliver(self, clock: int, model: Tensor, *, is_last: bool = False) -> None:
+    def deliver(self, clock: int, model: Tensor, *, is_last: bool = False, is_replay: bool = False) -> None:
         """Deliver all events up to a sample clock. The hooks see a model [d]."""
         epoch, log = self._length.epoch_samples, self.log
         if self._must_start_again():
             self._start_again(partial(self._replay, log, self.saved["clock"], epoch, model))
         due, self._due = [*self._due, *self._advance(clock, epoch, log, is_last=is_last)], []
-        self._apply(due, epoch, model, is_replay=False)
-        if not is_last:
-            self._save(log, clock, epoch)
+        self._apply(due, epoch, model, is_replay=is_replay)
+        self._save(log, clock, epoch, is_last=is_last)
 
-    def finish(self, round: int, clock: int, model: Tensor, evaluate: Callable[[], EvaluationResult]) -> None:
-        """Deliver the end of the last epoch of a complete run. The peers no longer share a log, so each makes that validation itself."""
+    def finish(self, round: int, clock: int, model: Tensor, evaluate: Callable[[], EvaluationResult] | None) -> None:
+        """Deliver the end of the last epoch of a complete run. The peers no longer share a log, so each makes that validation itself.
+
+        Args:
+            evaluate: None if this peer has missed the last steps. It then only replays their events.
+        """
         if (
             limit := self._length.sample_limit
         ) - clock < self._length.epoch_samples / 2:  # the clock may be an estimate
             clock = int(limit)
+        if self.saved["is_last"]:  # it has copied the state of a peer that has finished
+            return
         self.log = ValidationLog(self.log.entries[: max(self._order.num_entries, self.log.count_until(clock))])
-        if VALIDATION_END in self._hooks:
+        if VALIDATION_END in self._hooks and evaluate is not None:
             self.validate_if_due(round, clock, evaluate)
-        self.deliver(clock, model, is_last=True)
+        self.deliver(clock, model, is_last=True, is_replay=evaluate is None)
 
     def restore(self, saved: object, clock: int, model: Tensor) -> None:
         """Replay the events that a snapshot at this clock has had. Load its optimizer and its local state afterwards. Raises ValueError."""
         match saved:
-            case {"clock": int(until), "epoch": int(epoch), "log": str(text)} if epoch >= 0:
+            case {"clock": int(until), "epoch": int(epoch), "log": str(text), "is_last": bool(is_last)} if epoch >= 0:
                 log = ValidationLog(decode(text))
             case _:  # the task had no events then
-                until, epoch, log = clock - 1, 0, ValidationLog()
-        replay = partial(self._replay, log, until := min(until, clock), self._length.epoch_samples or epoch, model)
-        if self._due or until < self.saved["clock"] or log.head_at(self._order.num_entries) != self._head:
+                until, epoch, log, is_last = clock - 1, 0, ValidationLog(), False
+        until = until if is_last else min(until, clock)
+        replay = partial(self._replay, log, until, self._length.epoch_samples or epoch, model, is_last=is_last)
+        is_ahead = self._due or self.saved["is_last"] or until < self.saved["clock"]
+        if is_ahead or log.head_at(self._order.num_entries) != self._head:
             self._start_again(replay)
         else:
             replay()
@@ -155,22 +162,30 @@ class Events:
         self, clock: int, epoch: int, log: ValidationLog | None = None, *, is_last: bool = False
     ) -> list[Event]:
         log = log or self.log
-        events = [*self._order.advance(clock, epoch, log.entries if self.gets_validations else None, is_last=is_last)]
+        events = [
+            *self._order.advance(
+                clock,
+                epoch,
+                log.entries if self.gets_validations else None,
+                limit=self._length.sample_limit,
+                is_last=is_last,
+            )
+        ]
         self._head = log.head_at(self._order.num_entries) or ()
         return events
 
-    def _save(self, log: ValidationLog, clock: int, epoch: int) -> None:
-        self.saved.update(clock=clock, epoch=epoch, log=encode(log.entries[: self._order.num_entries]))
+    def _save(self, log: ValidationLog, clock: int, epoch: int, *, is_last: bool) -> None:
+        self.saved.update(clock=clock, epoch=epoch, log=encode(log.entries[: self._order.num_entries]), is_last=is_last)
 
     def _must_start_again(self) -> bool:
         if self._hooks and self._limit != self._length.sample_limit:  # a hook may have used `max_epochs`
             return True
         return self.log.head_at(self._order.num_entries) != self._head or bool(self._rule and self._rule.is_outdated)
 
-    def _replay(self, log: ValidationLog, clock: int, epoch: int, model: Tensor) -> None:
+    def _replay(self, log: ValidationLog, clock: int, epoch: int, model: Tensor, *, is_last: bool = False) -> None:
         if clock >= 0:
-            self._apply(self._advance(clock, epoch, log), epoch, model, is_replay=True)
-        self._save(log, clock, epoch)
+            self._apply(self._advance(clock, epoch, log, is_last=is_last), epoch, model, is_replay=True)
+        self._save(log, clock, epoch, is_last=is_last)
 
     def _start_again(self, replay: Callable[[], None]) -> None:
         """Undo all events, and replay others. The state of the optimizer and the local state stay as they are."""

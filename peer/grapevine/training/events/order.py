@@ -5,6 +5,7 @@ As in Lightning, a validation comes before the end of its epoch. So if a task ge
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -32,15 +33,19 @@ class Order:
         self.num_entries = 0
         self._num_epoch_events = 0  # starts and ends alternate
 
-    def advance(self, clock: int, epoch: int, log: Sequence[Entry] | None, *, is_last: bool = False) -> Iterator[Event]:
+    def advance(
+        self, clock: int, epoch: int, log: Sequence[Entry] | None, *, limit: float = math.inf, is_last: bool = False
+    ) -> Iterator[Event]:
         """Yield the new events up to a sample clock.
 
         Args:
             epoch: The samples of an epoch, or 0 if the run has no epochs.
             log: None if the task gets no validations.
+            limit: The sample clock at which the run ends. No epoch starts there.
             is_last: Whether the training has ended. Epochs then end without a validation, and no further one starts.
         """
-        most = 2 * ((clock + epoch - 1) // epoch) if is_last and epoch else 2 * clock + 1
+        end = int(min(limit, clock + (not is_last)))
+        most = epoch and 2 * ((end + epoch - 1) // epoch)
         yield from self._epochs(1, epoch)
         while log is not None and self.num_entries < len(log) and (entry := log[self.num_entries]).samples <= clock:
             ended = epoch and entry.samples // epoch
