@@ -241,7 +241,7 @@ def test_the_rehearsal_finds_a_mistake_in_evaluate(
 @pytest.mark.slow
 def test_the_rehearsal_leaves_no_trace_and_forgives_an_untrained_model(monkeypatch: pytest.MonkeyPatch) -> None:
     metrics, task = rehearse(
-        changed(monkeypatch, evaluate=lambda self, model: {"calls": vars(self).setdefault("calls", 1)})
+        changed(monkeypatch, evaluate=lambda self, model: {"calls": self.__dict__.setdefault("calls", 1)})
     )
     assert (metrics, hasattr(task, "calls")) == ({"calls": 1}, False)
     assert rehearse(changed(monkeypatch, evaluate=lambda self, model: {"precision": 0 / 0}))[0] is None

@@ -99,7 +99,7 @@ class TaskEvents:
         """Deliver the end of the last epoch of a complete run. A peer that has missed steps has no evaluator. Raises TaskError."""
 
         def finish(model: Tensor) -> None:
-            evaluate = evaluator and partial(evaluator.evaluate, model, cancelled, may_interrupt=True)
+            evaluate = None if evaluator is None else partial(evaluator.evaluate, model, cancelled, may_interrupt=True)
             self.events.finish(self._runner.master.rounds, self._state.samples_clock, model, evaluate)
 
         await self._with_model(finish, cancelled)

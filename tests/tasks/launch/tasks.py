@@ -4,6 +4,7 @@ parameter and buffer, to test how models are saved."""
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -95,7 +96,9 @@ class SlowToEvaluate(Linear):
     """A task whose model takes an hour to evaluate. With it, tests stop a run during its first evaluation. The training itself is fast."""
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        if not torch.is_grad_enabled():
+        if (
+            not torch.is_grad_enabled() and threading.current_thread() is not threading.main_thread()
+        ):  # not the rehearsal
             time.sleep(3600)
         return super().loss(outputs, targets)
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-import torch
-
 #: These divide each element of a gradient by its usual magnitude, so that a usual step changes each weight by about the learning rate.
 _ADAPTIVE: Final = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop")
 
@@ -29,6 +27,8 @@ UNKNOWN: Final = Descent()
 
 def descent_of(optimizer: Any) -> Descent:
     """Return the description of one of torch's own optimizers, and UNKNOWN for any other one."""
+    import torch  # the launcher of scripts imports this module, and must start before torch is loaded
+
     is_adaptive = any(type(optimizer) is getattr(torch.optim, name) for name in _ADAPTIVE)
     if not (is_adaptive or type(optimizer) is torch.optim.SGD):
         return UNKNOWN
