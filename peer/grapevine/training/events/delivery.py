@@ -13,7 +13,7 @@ from torch import Tensor
 
 from grapevine.gossip.core.run_length import RunLength
 from grapevine.members.validation_log import Entry, ValidationLog, decode, encode
-from grapevine.system import logs
+from grapevine.system.logs import event
 from grapevine.training.devices import selected
 from grapevine.training.evaluate import EvaluationResult
 from grapevine.training.events.changes import Originals, attributes_of, only_effective_changes
@@ -78,7 +78,7 @@ class Events:
                 "model() of task %r returns frozen parameters such as %r, so the run will fail if a hook unfreezes them; to train them "
                 "later, return them as trainable, and freeze them in on_train_epoch_start",
                 *(task.name, frozen[0]),
-                extra=logs.event("frozen-for-good", parameter=frozen[0]),
+                extra=event("frozen-for-good", parameter=frozen[0]),
             )
 
     # the log
@@ -208,9 +208,9 @@ class Events:
             self._showing(model) if has_hook else self._replica.model.step_lock,
             nullcontext() if self._rule is None else self._rule.changed_by_events(),
         ):
-            for event in events:
-                self._step_schedulers(event, epoch)
-                self._call(event, is_replay=is_replay)
+            for each in events:
+                self._step_schedulers(each, epoch)
+                self._call(each, is_replay=is_replay)
 
     @contextmanager
     def _showing(self, vector: Tensor) -> Iterator[None]:
