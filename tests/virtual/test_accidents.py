@@ -74,7 +74,7 @@ def kill(cluster: Hosts, *ids: int) -> None:
         cluster.kill(cluster.current.pop(i))
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, 2, 786])
 def test_a_random_accident(seed: int) -> None:
     accidents.check(accidents.draw(seed))
 

@@ -128,7 +128,7 @@ class TaskPeer(Peer):
             TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
         )
         self._quorum = quorum = Quorum(config, control, self.partitions, self.limits, runner.totals)
-        self.snapshots.absences = quorum.absences
+        self.snapshots.absences, self.snapshots.inherit_absences = quorum.absences, quorum.inherit
         self.end = TaskEnd(
             *(config, parts, control, runner, self.partitions, self.limits, quorum),
             stop=self._end_with_run,

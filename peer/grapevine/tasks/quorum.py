@@ -31,6 +31,8 @@ OVERDUE_SECONDS: Final = 600.0
 #: A site counts again when it has been back for as long as it was missing. For the final model, this fraction is enough, because the
 #: results name such a site.
 FINAL_RETURN: Final = 0.25
+#: The results name an absence until the site has been back for this multiple of it, because the model has had less of its data.
+NAMED_RETURN: Final = 3.0
 #: A lost site was already silent for at most this long.
 SILENT_SECONDS: Final = 10.0
 #: A site is unfit after this many validations in a row with an unusual batch loss, because another judge begins a new series.
@@ -114,7 +116,9 @@ class Quorum:
         """Return the site, the steps, the seconds and the later steps of each current or recent absence, for a snapshot."""
         round, now, steps = self._control.round, self._now(), self._config.local_steps
         current = [[site, (round - since) * steps, now - at, 0] for site, (since, at) in self._missing.items()]
-        return current + [[each.site, each.steps, each.seconds, each.steps_since] for each in self.recent_gaps()]
+        return current + [
+            [each.site, each.steps, each.seconds, each.steps_since] for each in self.recent_gaps(NAMED_RETURN)
+        ]
 
     def inherit(self, absences: object) -> None:
         """Continue with a result of `absences`. A restarted site learns from it for how long it was missing."""

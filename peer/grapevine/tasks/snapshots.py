@@ -30,12 +30,14 @@ class TaskSnapshots(Snapshots):
     Attributes:
         lowest: The lowest test loss of the run. A resume forgets it if the name of the run or the task has changed.
         absences: Returns what is known about missing sites (`Quorum.absences`).
+        inherit_absences: Gets that value of a snapshot that this peer loads during the training, as after a pause.
         restored_absences: That value of the snapshot with which this peer has begun.
         events: Replays the events that a loaded snapshot has had.
     """
 
     lowest: Lowest | None = None
     absences: Callable[[], list[list[float]]] = list
+    inherit_absences: Callable[[object], object] = bool
     restored_absences: object = None
     events: TaskEvents | None = None
     private_part, _copies = "task_state", ("task_state.",)
@@ -89,6 +91,7 @@ class TaskSnapshots(Snapshots):
     async def take_over(self, snapshot: Snapshot, round: int) -> None:
         await self._replay(snapshot)
         await super().take_over(snapshot, round)
+        self.inherit_absences(snapshot.settings.get("absences"))
 
     async def _replay(self, snapshot: Snapshot) -> None:
         if self.events is not None:

@@ -41,7 +41,7 @@ from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.final_state import FinalState
 from grapevine.tasks.parts import TaskParts
-from grapevine.tasks.quorum import Quorum
+from grapevine.tasks.quorum import NAMED_RETURN, Quorum
 from grapevine.transport.base import ExchangeKey
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
 
@@ -338,7 +338,7 @@ class TaskEnd(FinalModel):
         sites = (j for j in range(config.peers) if j not in excused)
         causes = {j: absence_of(self._members.get(j), is_reached=j in peers, is_early=is_early) for j in sites}
         missing = [self._absence(j, cause) for j, cause in causes.items() if cause]
-        missing += [each for each in self._quorum.recent_gaps() if not causes.get(each.site)]
+        missing += [each for each in self._quorum.recent_gaps(NAMED_RETURN) if not causes.get(each.site)]
         return (*sorted(missing, key=self.is_allowed)[:MAX_MISSING],)
 
     def _absence(self, site: int, cause: str) -> Absence:
