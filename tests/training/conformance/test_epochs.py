@@ -154,6 +154,7 @@ def settings(kind: type[InOrder], algorithm: str, **options: Any) -> Config:
         "chunk_seconds": 0.1,
     }
     usual |= {"batch_size": BATCH, "closing": None} if algorithm == "shared-batch" else {"batch_size": BATCH // peers}
+    usual |= {"batch_size": BATCH} if kind is Batched else {}
     return settings_of(kind, peers, **usual | options)
 
 
@@ -183,11 +184,11 @@ def test_real_and_simulated_peers_equal_a_plain_loop(kind: type[InOrder], algori
 @pytest.mark.parametrize("algorithm", nightly_except(["dpsgd", "shared-batch", "ring-all-reduce"], "shared-batch"))
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_resume_changes_nothing(kind: type[InOrder], algorithm: str, tmp_path: Path) -> None:
-    if (kind, algorithm) in CASES:
-        for epochs in (2.3, 3, 4.6):
-            files(settings(kind, algorithm, max_epochs=epochs, checkpoint=tmp_path))
-        for file in files(settings(kind, algorithm, checkpoint=tmp_path)):
-            assert_same(file, plain_loop(kind))
+    expected = plain_loop(kind) if (kind, algorithm) in CASES else files(settings(kind, algorithm))[0]
+    for epochs in (2.3, 3, 4.6):
+        files(settings(kind, algorithm, max_epochs=epochs, checkpoint=tmp_path))
+    for file in files(settings(kind, algorithm, checkpoint=tmp_path)):
+        assert_same(file, expected)
 
 
 @pytest.mark.parametrize("kind", [Plateau, Weighted, Hooked])

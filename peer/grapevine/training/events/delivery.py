@@ -149,7 +149,7 @@ class Events:
                 log = ValidationLog(decode(text))
             case _:  # the task had no events then
                 until, epoch, log, is_last = clock - 1, 0, ValidationLog(), False
-        until = until if is_last else min(until, clock)
+        until = min(until, clock + self._length.epoch_samples * is_last)  # `finish` rounds the clock up
         replay = partial(self._replay, log, until, self._length.epoch_samples or epoch, model, is_last=is_last)
         is_ahead = self._due or self.saved["is_last"] or until < self.saved["clock"]
         if is_ahead or log.head_at(self._order.num_entries) != self._head:
