@@ -32,6 +32,7 @@ NAVIGATION = {
         "own-script",
         "speed",
         "gossip",
+        "sites",
         "federated",
         "start-a-cluster",
         "own-task",

@@ -19,11 +19,14 @@ HEADER: Final = """\
 
 <!-- Written by `make api`. Change the docstrings, or the lists in bench/pages/api_page.py. -->
 
-`grapevine run` needs none of this API. Use it to distribute [one loop of a program](#training-loops), to define a [task](#tasks), or to try
-your own [algorithm](#algorithms) or [topology](#topologies). The examples for training loops continue the example of `join`."""
+`grapevine run` needs none of this API. Use it to distribute [one loop of a program](#training-loops), to connect
+[torchrun groups](#sites), to define a [task](#tasks), or to try your own [algorithm](#algorithms) or [topology](#topologies).
+The examples for training loops and sites continue the example of `join`."""
 #: The title, the module and the names of each section. No names means the module's `__all__`, with the base classes first.
 SECTIONS: Final = (
     ("Training loops", "grapevine", ("join", "part", "clock", "register_state", "Cluster", "ClusterError")),
+    ("Sites", "grapevine", ("Gossip",)),
+    ("Callbacks", "grapevine.callbacks", ()),
     ("Tasks", "grapevine", ("Task", "option", "hook", "Progress", "fit", "FitResult", "FitError")),
     ("Algorithms", "grapevine.algorithms", ()),
     ("Topologies", "grapevine.topology", ("Topology", "TopologyError")),

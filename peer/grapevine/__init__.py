@@ -2,6 +2,7 @@
 
 `join` connects a training loop to a cluster. It returns a `Cluster` or raises `ClusterError`. `part` shards a batch that does not come
 from a DataLoader, and `clock` returns the same time on all peers. `register_state` adds an object to the training state.
+`Gossip` connects one process or one torchrun group to other sites, and patches nothing.
 `Task` describes a model for Grapevine's own training loop, `option` declares its hyperparameters, `hook` marks its methods that
 get events, and `fit` trains it. See docs/reference/api.md.
 """
@@ -21,6 +22,7 @@ __all__ = [
     "ClusterError",
     "FitError",
     "FitResult",
+    "Gossip",
     "Progress",
     "Task",
     "__version__",
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from grapevine.scripts.cluster import Cluster as Cluster
     from grapevine.scripts.cluster import clock as clock
     from grapevine.scripts.cluster import part as part
+    from grapevine.scripts.gossip.api.gossip import Gossip as Gossip
     from grapevine.scripts.own_loop import join as join
     from grapevine.scripts.runtime.daemon_connection import ClusterError as ClusterError
     from grapevine.tasks.launch.fit import FitError as FitError
@@ -60,6 +63,10 @@ def __getattr__(name: str) -> Any:
             from grapevine.scripts.own_loop import join
 
             return join
+        if name == "Gossip":
+            from grapevine.scripts.gossip.api.gossip import Gossip
+
+            return Gossip
         if name in ("part", "clock", "Cluster", "ClusterError"):
             from grapevine.scripts import cluster
 

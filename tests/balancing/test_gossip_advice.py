@@ -17,7 +17,7 @@ from grapevine.options.config import validated
 from grapevine.options.methods import METHODS
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import MixedModel
-from grapevine.scripts.gossip.hooks.step_times import StepTimes
+from grapevine.scripts.gossip.site.step_times import StepTimes
 from grapevine.system.exit_codes import ConfigError
 
 DPSGD = {"algorithm": "dpsgd"}

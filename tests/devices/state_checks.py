@@ -11,8 +11,8 @@ from grapevine.channel.shared_memory import remove_file, take_vector
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.scripts.channel.gossip import MOMENT_PARTS
 from grapevine.scripts.forward.hooks.recovery.state import TrainingObjects, read_state, restore_state
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector
-from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
+from grapevine.scripts.gossip.site.second_moments import SecondMoments
 from grapevine.scripts.runtime.devices import transfers
 from grapevine.scripts.runtime.loader.random_order import StepRandom
 from grapevine.scripts.runtime.recovery.inventory import Inventory
@@ -87,7 +87,7 @@ def check_only_one_part_of_the_second_moments_leaves_the_device() -> None:
     for each in weights:
         each.grad = torch.full_like(each, 3.0)
     optimizer.step()
-    moments = SecondMoments(model := ModelVector([optimizer], has_own_data=False))
+    moments = SecondMoments(model := ScriptVector([optimizer], has_own_data=False))
     remove_file(Path(model.message.path))
     memory, before = take_vector(moments.path, 1000), fake.counts.copy()
     moments.write([optimizer], 1)

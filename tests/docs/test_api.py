@@ -44,6 +44,8 @@ def test_every_argument_is_documented() -> None:
         grapevine.join,
         grapevine.part,
         grapevine.Cluster.step,
+        grapevine.Gossip.mean,
+        grapevine.Gossip.close,
         grapevine.Cluster.close,
         *methods,
     ]
@@ -67,7 +69,7 @@ def test_the_example_task_is_valid() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_examples_for_training_loops_run(tmp_path: Path) -> None:
-    program = "\n".join(map(example, ("join", "part", "clock", "register_state", "Cluster", "ClusterError")))
+    program = "\n".join(map(example, ("join", "part", "clock", "register_state", "Cluster", "ClusterError", "Gossip")))
     (tmp_path / "train.py").write_text(re.sub(r"127\.0\.0\.1:7000", lambda _: free_address(), program))
     output = subprocess.check_output([sys.executable, "train.py"], cwd=tmp_path, text=True, timeout=150)
     assert "peer 0: 20 steps" in output

@@ -18,6 +18,7 @@ from tqdm import tqdm  # type: ignore[import-untyped]
 from grapevine.scripts.channel.messages import ProgressReport
 from grapevine.scripts.daemon.time_left import TimeLeft
 from grapevine.scripts.runtime import progress
+from grapevine.scripts.runtime.devices.names import device_name
 from grapevine.scripts.runtime.patching import outside_compiler
 from tests.scripts.machines import Start
 
@@ -79,7 +80,7 @@ def test_the_running_engine_counts_and_not_its_bar(
 def test_a_gpu_has_its_number_on_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,5")
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: "NVIDIA A100")
-    assert progress.device_name.__wrapped__(torch.device("cuda:1")) == "cuda:5 NVIDIA A100"
+    assert device_name.__wrapped__(torch.device("cuda:1")) == "cuda:5 NVIDIA A100"
 
 
 def test_the_time_left_falls_between_changes_but_not_while_the_training_stands_still() -> None:

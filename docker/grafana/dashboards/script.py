@@ -167,6 +167,7 @@ def _machines() -> Section:
                 "Peers",
                 "Current values of each peer. Samples redone: samples of its shards that other peers had to compute.",
                 ["peer", "host", "device"],
+                column(f"max by (peer) (grapevine_script_ranks{{{RUN}}})", "ranks", "none"),
                 column(f"max by (peer) (grapevine_round{{{RUN}}})", "step", "none"),
                 column(f"max by (peer) (grapevine_script_part_ratio{{{RUN}}})", "shard size", "percentunit"),
                 column(applied_samples(RUN, "peer"), "samples per second", "short"),

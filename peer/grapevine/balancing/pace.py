@@ -179,7 +179,7 @@ class SpeedupMeter:
         growth = max(size / self._first_size, 1.0) if size else 1.0
         self._contention += contention
         uncontended = max(1 - contention / computing, 0.0) if computing > 0 else 1.0
-        if part == 1 or is_replicated:
+        if (part == 1 and not self._counts_samples) or is_replicated:  # otherwise more peers mean a larger batch
             self._uncontended_whole.append(uncontended * computing / growth)
             self.whole_seconds.append(computing / growth)
         if is_replicated:

@@ -105,6 +105,27 @@ def files_of(folder: Path, peer: int) -> Sequence[Path]:
     return _files_in(folder / f"peer-{peer}")
 
 
+def adopt_checkpoints(folder: Path, peer: int) -> None:
+    """If a folder has the checkpoints of only one peer, which is not running, give them to `peer`. Raises ConfigError.
+
+    Such a folder belongs to one host. That host gets another id if the hosts of a resumed run start in another order.
+    """
+    owners = {file.parent for file in folder.glob(f"peer-*/*{SUFFIX}")}
+    if len(owners) != 1 or (former := owners.pop()) == (own := folder / f"peer-{peer}") or os.name == "nt":
+        return
+    try:
+        descriptor = os.open(former, os.O_RDONLY)
+        try:
+            if lock(descriptor):
+                own.mkdir(exist_ok=True)
+                for file in _files_in(former):
+                    file.rename(own / file.name)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise ConfigError(f"--checkpoint: can't move the files of {former} to {own}: {error.strerror}") from None
+
+
 def _files_in(folder: Path) -> Sequence[Path]:
     return sorted(folder.glob(f"*{SUFFIX}"))
 

@@ -22,7 +22,7 @@ PROGRESS_BYTES: Final = 32 << 20
 
 
 class StateWriter:
-    """Writes one tree. The tree can contain the placeholders from `packed` and `joined`, whose values are read only while it is written."""
+    """Writes one tree. The tree can contain placeholders, whose values are read only while it is written."""
 
     def __init__(self) -> None:
         self._contents: dict[int, tuple[Tensor, Iterator[memoryview]]] = {}
@@ -37,6 +37,11 @@ class StateWriter:
         """Return a placeholder for the float32 vector with all elements of these tensors."""
         pieces = (piece.float() for each in tensors for piece in pieces_of(each))
         return self._placeholder(sum(each.numel() for each in tensors), torch.float32, self._bytes(pieces))
+
+    def deferred(self, like: Tensor, read: Callable[[], Tensor]) -> Tensor:
+        """Return a placeholder for the result of `read`, which has the shape and dtype of `like`."""
+        pieces = (piece for each in (read,) for piece in pieces_of(each()))
+        return self._placeholder(like.shape, like.dtype, self._bytes(pieces))
 
     def write(self, tree: Tree, on_progress: Callable[[], object]) -> Path:
         """Write a tree to a new temporary file, and return its path. Raises BadSnapshot and OSError."""
@@ -55,7 +60,7 @@ class StateWriter:
             self._contents.clear()  # they refer to this object and to the script's tensors
         return path
 
-    def _placeholder(self, size: int, dtype: torch.dtype, content: Iterator[memoryview]) -> Tensor:
+    def _placeholder(self, size: int | torch.Size, dtype: torch.dtype, content: Iterator[memoryview]) -> Tensor:
         placeholder = torch.empty(size, dtype=dtype, device="meta")
         self._contents[id(placeholder)] = placeholder, content
         return placeholder

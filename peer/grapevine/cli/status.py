@@ -97,7 +97,7 @@ def _facts(reply: StatusReply) -> Table:
 def _about_script(script: ScriptStatus) -> dict[str, str]:
     """Return the lines that only a script has, by their names."""
     lines = {
-        "script": ", ".join(filter(None, (f"on {script.host}", script.device))),
+        "script": ", ".join(filter(None, (f"on {script.host}", script.processes))),
         "warning": script.problem and f"this peer {script.problem}",
         "progress": format_progress(script),
         "shard": f"{script.part:.0%} of each batch" if script.part else "",

@@ -442,7 +442,7 @@ class JoiningWithState(Joining):
         start = choose_start(offers, common=is_exact, parameter_server=parameter_server_of(self._config))
         if self._damage and not start.samples_clock:
             raise Fatal(ExitCode.CONFIG, f"peer {self._peer}: {self._damage}")
-        first = records[present[0]] or own
+        first = max((records[j] or own for j in present), key=lambda each: each.loop.resumed_at)
         start_clock = start.samples_clock or (first.start_clock if self.first_model else 0)
         if not await self._get_frozen(first):
             return

@@ -44,6 +44,10 @@ class LoopProgress(NamedTuple):
     keeps_training: bool = False
     wants_mean: int = 0
     learning_rate: float = 0.0
+    ranks: int = 0
+    batch_size: int = 0
+    first_sample: int = 0
+    resumed_at: int = 0
 
     @property
     def lengths(self) -> Lengths:

@@ -78,6 +78,12 @@ class ScriptStatus(NamedTuple):
     seconds_left: float = math.nan
     time_parts: Mapping[str, float] = MappingProxyType({})
     missing: tuple[Absence, ...] = ()
+    ranks: int = 0
+
+    @property
+    def processes(self) -> str:
+        """The device, and the number of ranks if there are several."""
+        return f"{self.ranks} ranks, {self.device}".removesuffix(", ") if self.ranks > 1 else self.device
 
     def is_valid(self, num_slots: int) -> bool:
         """Return whether a status received from another peer has valid text lengths, durations and peer numbers."""

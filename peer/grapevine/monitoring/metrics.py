@@ -314,6 +314,11 @@ SECTIONS["Scripts"] = [
         read=_of_script(lambda script: {(script.host, script.device): 1}),
     ),
     Metric(
+        "grapevine_script_ranks",
+        "Processes that train for this peer: the world size of a site with grapevine.Gossip, and 1 for any other script",
+        read=_of_script(lambda script: script.ranks or 1),
+    ),
+    Metric(
         "grapevine_script_state",
         "1 for the current state of the script, 0 for the other states",
         {"state": f"{', '.join(STATES)}. The monitoring guide explains them"},

@@ -2,31 +2,24 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from grapevine.options.request import ClusterRequest
 from grapevine.scripts.cluster import Cluster
 from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.scripts.runtime.daemon_process import start_daemon, wait_for
 from grapevine.scripts.runtime.group_of_one import refuse_other_parallelism
 from grapevine.scripts.runtime.state.model_buffers import models_of
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizer_state import parameters_of, without_wrapper
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.own_process import command, print_notice
-
-#: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
-LEAVE_SECONDS: Final = 10.0
-#: These packages wrap the optimizers of the user.
-WRAPPING_PACKAGES: Final = {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"}
+from grapevine.system.own_process import print_notice
 
 
 class JoinedCluster(Cluster):
@@ -40,26 +33,10 @@ class JoinedCluster(Cluster):
             super().close(is_complete=is_complete)
         finally:
             if os.getpid() == self._pid:
-                _wait_for(self.daemon)
+                wait_for(self.daemon)
         if is_summarized:
             for message in self.summary():
                 print_notice(message)
-
-
-def _wait_for(daemon: subprocess.Popen[str]) -> None:
-    """Wait until the process has ended. If this takes too long, kill it."""
-    try:
-        daemon.wait(LEAVE_SECONDS)
-    except subprocess.TimeoutExpired:
-        daemon.kill()
-        daemon.wait()
-
-
-def _without_wrapper(optimizer: Any) -> Optimizer:
-    """Unwrap an optimizer that a framework has wrapped. Other optimizers are returned unchanged."""
-    is_wrapper = type(optimizer).__module__.partition(".")[0] in WRAPPING_PACKAGES
-    inner: Optimizer = getattr(optimizer, "optimizer", optimizer) if is_wrapper else optimizer
-    return inner
 
 
 def _as_models(model: object) -> list[nn.Module]:
@@ -71,16 +48,6 @@ def _as_models(model: object) -> list[nn.Module]:
     if isinstance(model, str) or not isinstance(model, Iterable):
         raise ClusterError(f"model must be an nn.Module or a list of them, not {type(model).__name__}", ExitCode.CONFIG)
     return [each for item in (model.values() if isinstance(model, Mapping) else model) for each in _as_models(item)]
-
-
-def _read_answer(line: str) -> tuple[str, ClusterRequest]:
-    """Return the address of the daemon and the checked options from the line that it prints. Raises ClusterError."""
-    if not line:
-        raise ClusterError("the Grapevine daemon exited during startup")
-    answer = json.loads(line)
-    if "error" in answer:
-        raise ClusterError(answer["error"], ExitCode.CONFIG)
-    return answer["listener"], ClusterRequest(**answer["request"])
 
 
 def join(
@@ -152,7 +119,7 @@ def join(
     models = _as_models(model)
     options.update(min_peers=min_peers, secret_file=secret_file, certificates=certificates, metrics_port=metrics_port)
     options.update(preset=preset, listen=listen, whole_batches=whole_batches, local_steps=local_steps)
-    optimizers = [*map(_without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
+    optimizers = [*map(without_wrapper, [optimizer] if hasattr(optimizer, "step") else optimizer)]
     arguments = [[address] if isinstance(address, str) else list(address), config, options]
     if not any(p.requires_grad for one in optimizers for group in one.param_groups for p in group["params"]):
         raise ClusterError("the optimizer has no parameter that requires a gradient, so there is nothing to train")
@@ -165,20 +132,9 @@ def _start(
     arguments: Sequence[object], models: list[nn.Module], optimizers: list[Optimizer], began_at: float
 ) -> Cluster:
     """Start the daemon with these arguments, and return the active cluster. Raises ClusterError."""
-    daemon = subprocess.Popen(
-        command("grapevine.scripts.launch.sessions.loop_daemon", json.dumps(arguments, default=str), *sys.argv[:1]),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL if sys.stderr is None else None,  # None: it was closed at the start
-        start_new_session=True,  # so that ctrl-C in the terminal interrupts only the loop
-        text=True,
-        env={**os.environ, "OMP_NUM_THREADS": "1"},
-    )
-    assert daemon.stdout is not None
+    daemon, listener, request = start_daemon(arguments)
     cluster = None
     try:
-        with daemon.stdout:
-            listener, request = _read_answer(daemon.stdout.readline())
         cluster = JoinedCluster(listener, 0, request, optimizers, models=models)
         cluster.daemon = daemon
         cluster.context.began_at = began_at
@@ -187,6 +143,6 @@ def _start(
     except BaseException:
         if cluster is not None:
             cluster.close(is_complete=False)
-        _wait_for(daemon)
+        wait_for(daemon)
         raise
     return cluster

@@ -865,6 +865,7 @@ class ScriptStatus(_message.Message):
     SECONDS_LEFT_FIELD_NUMBER: _builtins.int
     TIME_PARTS_FIELD_NUMBER: _builtins.int
     MISSING_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     """The host name, without its domain."""
     device: _builtins.str
@@ -887,6 +888,8 @@ class ScriptStatus(_message.Message):
     """The completed fraction of the training, in [0, 1]."""
     seconds_left: _builtins.float
     """An estimate of the seconds until the end. NaN if there is none."""
+    ranks: _builtins.int
+    """With `grapevine.Gossip`: the processes of the site. 0 for any other script."""
     @_builtins.property
     def recomputed(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """For each other peer, how many of its samples this peer had to compute."""
@@ -916,10 +919,11 @@ class ScriptStatus(_message.Message):
         seconds_left: _builtins.float = ...,
         time_parts: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
         missing: _abc.Iterable[Global___Absence] | None = ...,
+        ranks: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "device", b"device", "gain", b"gain", "host", b"host", "limit", b"limit", "missing", b"missing", "part", b"part", "problem", b"problem", "progress", b"progress", "reason", b"reason", "recomputed", b"recomputed", "seconds_left", b"seconds_left", "state", b"state", "time_parts", b"time_parts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "device", b"device", "gain", b"gain", "host", b"host", "limit", b"limit", "missing", b"missing", "part", b"part", "problem", b"problem", "progress", b"progress", "ranks", b"ranks", "reason", b"reason", "recomputed", b"recomputed", "seconds_left", b"seconds_left", "state", b"state", "time_parts", b"time_parts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1734,6 +1738,10 @@ class LoopProgress(_message.Message):
     KEEPS_TRAINING_FIELD_NUMBER: _builtins.int
     WANTS_MEAN_FIELD_NUMBER: _builtins.int
     LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    BATCH_SIZE_FIELD_NUMBER: _builtins.int
+    FIRST_SAMPLE_FIELD_NUMBER: _builtins.int
+    RESUMED_AT_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -1785,6 +1793,14 @@ class LoopProgress(_message.Message):
     """The step after which the script waits for a mean of all models inside its loop; 0: it does not wait."""
     learning_rate: _builtins.float
     """With a shared dataset: the script's largest learning rate."""
+    ranks: _builtins.int
+    """The next four fields are for `grapevine.Gossip`. The processes of the site; 0 for any other script."""
+    batch_size: _builtins.int
+    """The samples in one step of all its ranks; 0: unknown."""
+    first_sample: _builtins.int
+    """With a shared dataset: a checksum of its first sample; 0: unknown."""
+    resumed_at: _builtins.int
+    """The step of the script's own checkpoint. The site with the highest one supplies the first model of a run."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
@@ -1824,10 +1840,14 @@ class LoopProgress(_message.Message):
         keeps_training: _builtins.bool = ...,
         wants_mean: _builtins.int = ...,
         learning_rate: _builtins.float = ...,
+        ranks: _builtins.int = ...,
+        batch_size: _builtins.int = ...,
+        first_sample: _builtins.int = ...,
+        resumed_at: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "rates", b"rates", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "batch_size", b"batch_size", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "first_sample", b"first_sample", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "ranks", b"ranks", "rates", b"rates", "resumed_at", b"resumed_at", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -15,17 +15,17 @@ from grapevine.scripts.gossip.hooks.skipped_state import Moment
 
 def test_a_request_during_an_optimizer_step_gets_the_state_before_the_next_step() -> None:
     """With a state from after a step, a late peer would run that step's forward pass with the updated weights."""
-    slots, daemon, request, gradients, times, model, reads, inventory = (MagicMock() for _ in range(8))
+    daemon, request, gradients, times, shared, reads, inventory = (MagicMock() for _ in range(7))
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
     inventory.is_replaying, inventory.read.return_value = False, {}
     inbox, points = [SaveState()], list[Any]()
     daemon.receive = lambda waits=True: inbox.pop() if inbox else MixedModel() if waits else None
-    script: Any = CommonSteps(slots, daemon, request, gradients, times, model, reads, inventory)
+    script: Any = CommonSteps(daemon, request, gradients, times, shared, reads, inventory)
     script.save = lambda: points.append(script.skipped.state(has_left_loop=False)["point"])
 
     script.before_step(optimizer, 1)
     script.after_step(optimizer)
     script.before_step(optimizer, 1)
-    script.ask(StepsReport())
+    script.site.ask(StepsReport())
 
     assert points == [[2, 0, Moment.BEFORE_STEP]]

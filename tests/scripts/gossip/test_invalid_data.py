@@ -16,8 +16,9 @@ from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.scripts.channel.gossip import FrozenWeight, FrozenWeightsFile, MixedModel
 from grapevine.scripts.gossip.daemon.frozen_copy import PIECE_BYTES, FrozenCopy
 from grapevine.scripts.gossip.daemon.script_requests import SendFrozen, SendPhase
-from grapevine.scripts.gossip.hooks.frozen_weights import FrozenWeights
 from grapevine.scripts.gossip.hooks.saved_state import Received
+from grapevine.scripts.gossip.site.frozen_weights import FrozenWeights, Untrained
+from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.launch.sessions import earlier_phases
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.state.step_settings import StepSettings
@@ -67,16 +68,15 @@ def test_invalid_settings_are_not_used(text: str, capfd: pytest.CaptureFixture[s
 )
 def test_invalid_moments_are_not_used(moments: Any, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     (gradients := Gradients(Mock(), lambda: 1.0)).register(optimizer := adam())
-    Received(MixedModel(moments=as_file(tmp_path, moments))).restore(gradients, is_in_step=True)
+    Received(MixedModel(moments=as_file(tmp_path, moments))).restore(gradients, [], is_in_step=True)
     check_first_step(optimizer)
     assert "optimizer state could not be restored" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("values", [3, [], [torch.ones(2)] * 2, [NAN], [torch.ones(2).long()]])
 def test_an_invalid_copy_of_frozen_weights_is_refused(values: Any, tmp_path: Path) -> None:
-    model, frozen = nn.LayerNorm(2), FrozenWeights(daemon := Mock(), has_own_data=True)
-    frozen.is_whole_process = False
-    frozen.describe([model.weight])
+    model, frozen = nn.LayerNorm(2), FrozenWeights(daemon := Mock(), Transfers())
+    frozen.describe(Mock(), Untrained([("bias", model.bias)], []))
     with pytest.raises(ClusterError, match="frozen weight"):
         daemon.on_frozen(FrozenWeightsFile((0,), as_file(tmp_path, values)))
     assert not model.bias.any()

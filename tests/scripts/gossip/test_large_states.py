@@ -19,8 +19,9 @@ from grapevine.checkpoints.state_files import StateWriter, move_to_file, take_st
 from grapevine.scripts.channel.gossip import MixedModel
 from grapevine.scripts.daemon import script_saving
 from grapevine.scripts.gossip.daemon.script_link import WAITING_STATE_SECONDS, ScriptLink
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector
-from grapevine.scripts.gossip.hooks.saved_state import Received, own_state, write_state
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
+from grapevine.scripts.gossip.hooks.saved_state import Received, own_state
+from grapevine.scripts.gossip.site.saved_state import write_state
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from tests.virtual.trainer import in_virtual_time
 
@@ -46,11 +47,11 @@ def test_a_state_has_the_moments_and_leaves_the_weights_to_the_model() -> None:
         return weight, optimizer, gradients
 
     weight, optimizer, gradients = trained(2)
-    remove_file(Path((model := ModelVector([optimizer], has_own_data=False)).message.path))
+    remove_file(Path((model := ScriptVector([optimizer], has_own_data=False)).message.path))
     packed = take_bytes(write_state(lambda _: own_state(gradients, model, is_right_after_step=True), Mock()))
     assert packed.nbytes < 2.1 * weight.nbytes
     new_weight, new_optimizer, new_gradients = trained(0)
-    Received(MixedModel(state=move_to_file(packed)[0])).restore(new_gradients, is_in_step=False)
+    Received(MixedModel(state=move_to_file(packed)[0])).restore(new_gradients, [], is_in_step=False)
     torch.testing.assert_close(new_optimizer.state[new_weight], optimizer.state[weight])
     assert not new_weight.any()
 

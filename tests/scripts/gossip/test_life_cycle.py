@@ -43,10 +43,10 @@ REPLIES = {
     ],
 )
 def test_events_lead_to_the_documented_state(events: str, state: LifeCycle, skips: bool, steps: int) -> None:
-    slots, daemon, request, gradients, times, model, reads, inventory = (MagicMock() for _ in range(8))
+    daemon, request, gradients, times, shared, reads, inventory = (MagicMock() for _ in range(7))
     gradients.is_between_steps = False
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
-    script = CommonSteps(slots, daemon, request, gradients, times, model, reads, inventory)
+    script = CommonSteps(daemon, request, gradients, times, shared, reads, inventory)
     script.skipped, script.provenance = MagicMock(), MagicMock()
 
     for event in events.split():
@@ -57,7 +57,7 @@ def test_events_lead_to_the_documented_state(events: str, state: LifeCycle, skip
         elif event.endswith("mean"):
             script.end_loop()
         elif event in REPLIES:
-            script.ask(StepsReport())
+            script.site.ask(StepsReport())
         else:
             getattr(script, event)()
 

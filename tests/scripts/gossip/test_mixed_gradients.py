@@ -17,7 +17,7 @@ from grapevine.assembly.parts import make_schedule
 from grapevine.gossip.mixing.neighbor_gradients import KEPT_ROUNDS, NeighborGradients
 from grapevine.options.config import validated
 from grapevine.options.scripts import read_options
-from grapevine.scripts.gossip.hooks.gradient_mixing import exchanges_gradients
+from grapevine.scripts.gossip.site.gradient_mixing import exchanges_gradients
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.compression import FP32, wire_format

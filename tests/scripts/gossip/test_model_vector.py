@@ -8,7 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from grapevine.scripts.gossip.hooks.model_vector import mixed_buffers
+from grapevine.scripts.gossip.site.model_vector import mixed_buffers
+from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
 from tests.scripts.gossip.runs import printed, run_local
 from tests.scripts.machines import Start
 
@@ -31,7 +32,8 @@ for name, weight in zip(("rounded", "exact"), weights):
 def test_large_buffers_and_those_of_sites_stay(size: int, has_own_data: bool, travels: bool) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
     model.register_buffer("table", torch.ones(size))
-    found = mixed_buffers([*model.parameters()], has_own_data=has_own_data)
+    parameters = [*model.parameters()]
+    found = mixed_buffers(ModelBuffers().of(parameters, parameters), parameters, has_own_data=has_own_data)
     assert sorted(each.name for each in found) == ["running_mean", "running_var", *["table"] * travels]
 
 

@@ -16,9 +16,10 @@ from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 from grapevine.channel.shared_memory import remove_file, take_vector
 from grapevine.options.scripts import read_options
 from grapevine.scripts.channel.gossip import MOMENT_PARTS
-from grapevine.scripts.gossip.hooks.gradient_mixing import complete_plan, exchanges_gradients
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector, as_real
-from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
+from grapevine.scripts.gossip.site.gradient_mixing import complete_plan, exchanges_gradients
+from grapevine.scripts.gossip.site.second_moments import SecondMoments
+from grapevine.scripts.gossip.site.transfers import as_real
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.slice_header import Span
 from tests.scripts.gossip.runs import printed, run_local
@@ -86,9 +87,9 @@ def test_the_option_selects_no_algorithm_and_is_never_ignored(options: dict[str,
         read_options(options)
 
 
-def shared(optimizers: Sequence[Optimizer]) -> tuple[ModelVector, SecondMoments, Tensor]:
+def shared(optimizers: Sequence[Optimizer]) -> tuple[ScriptVector, SecondMoments, Tensor]:
     """Return the vectors of a script, and the daemon's view of the moments."""
-    model = ModelVector(optimizers, has_own_data=False)
+    model = ScriptVector(optimizers, has_own_data=False)
     remove_file(Path(model.message.path))
     moments = SecondMoments(model)
     return model, moments, take_vector(moments.path, Span.whole(len(model.vector)).part(0, MOMENT_PARTS).size)

@@ -11,7 +11,7 @@ import torch
 import grapevine
 from grapevine.channel.events import ClusterStarted
 from grapevine.launch.slots.start import InvitationAnswer, Place, take_slot
-from grapevine.scripts.own_loop import _without_wrapper
+from grapevine.scripts.runtime.state.optimizer_state import without_wrapper
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
@@ -118,7 +118,7 @@ def test_a_script_does_not_join_another_version_of_grapevine() -> None:
 def test_the_optimizers_of_frameworks_are_unwrapped() -> None:
     optimizer = torch.optim.SGD([torch.ones(1, requires_grad=True)])
     wrapper = type("LightningSGD", (), {"__module__": "lightning.pytorch.core.optimizer", "optimizer": optimizer})()
-    assert _without_wrapper(wrapper) is _without_wrapper(optimizer) is optimizer
+    assert without_wrapper(wrapper) is without_wrapper(optimizer) is optimizer
 
 
 def test_a_part_of_a_batch_is_the_whole_batch_outside_a_cluster() -> None:

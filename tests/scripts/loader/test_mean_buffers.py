@@ -7,7 +7,7 @@ import weakref
 import torch
 from torch import nn
 
-from grapevine.scripts.runtime.state.model_buffers import Buffer
+from grapevine.scripts.runtime.state.buffer import Buffer
 from grapevine.scripts.runtime.step_gradients.mean_buffers import MIN_ELEMENTS, MeanBuffers
 
 

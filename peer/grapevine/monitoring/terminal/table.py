@@ -258,7 +258,7 @@ def _cells(row: Row, mark: str, width: int, *, plain: bool) -> dict[str, str | T
 def _script_cells(script: ScriptStatus, num_again: int, width: int) -> dict[str, str | Text]:
     """Return the additional cells of a script. `num_again` counts its samples that other peers recomputed."""
     spare = width - (WIDE - 4 if width >= WIDE else MEDIUM - 4 if width >= MEDIUM else NARROW)
-    host, device = Text(printable(script.host)), Text(printable(script.device) or "-")
+    host, device = Text(printable(script.host)), Text(printable(script.processes) or "-")
     host.truncate(7 + spare // 2, overflow="ellipsis")
     device.truncate(7 + spare // 2, overflow="ellipsis")
     return {

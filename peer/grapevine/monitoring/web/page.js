@@ -376,6 +376,7 @@ function columns() {
   return [
     isScript() && ["host", (row) => row.script?.host || "–"],
     isScript() && ["device", (row) => row.script?.device || "–"],
+    current.peers.some((row) => row.script?.ranks) && ["ranks", (row) => row.script?.ranks || "–"],
     [sharesBatches() ? "step" : "round", (row) => whole(row.round)],
     !sharesBatches() && ["loss", (row) => loss(row.train_loss)],
     ["samples/s", (row) => whole(row.samples_per_second)],

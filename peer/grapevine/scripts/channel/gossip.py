@@ -60,6 +60,38 @@ class LoopEnded(NamedTuple):
     untrained: int = 0
 
 
+class SiteFacts(NamedTuple):
+    """Describes a site of `grapevine.Gossip`. Any other script has the defaults.
+
+    Attributes:
+        ranks: The number of its processes.
+        batch_size: The samples in one step of all ranks; 0 if unknown.
+        first_sample: A checksum of its first sample; 0 if unknown.
+        weight: The factor for its updates, if the user has set it; otherwise 0.
+    """
+
+    ranks: int = 0
+    batch_size: int = 0
+    first_sample: int = 0
+    weight: float = 0.0
+
+
+class SiteStanding(NamedTuple):
+    """How a site of `grapevine.Gossip` compares with the others.
+
+    Attributes:
+        step: The highest step that any of them has reached; 0 if the sites wait for each other.
+        weight: The factor for its updates.
+        has_same_batches: Whether at least half of the others began with the same sample.
+        has_other_rates: Whether another site has used a different learning rate at the same step.
+    """
+
+    step: int = 0
+    weight: float = 1.0
+    has_same_batches: bool = False
+    has_other_rates: bool = False
+
+
 class PhaseModel(NamedTuple):
     """From the loop: it begins a training phase with this model, and waits for `Joined`.
 
@@ -82,6 +114,7 @@ class PhaseModel(NamedTuple):
         is_adam: See `Workload`.
         sizes: The number of elements of each tensor in the vector.
         footprint: The sizes of the trained parameters and of the optimizers, for the estimate of the memory.
+        steps: The step at which the script has loaded its own checkpoint.
     """
 
     path: str
@@ -102,6 +135,8 @@ class PhaseModel(NamedTuple):
     is_adam: bool = False
     sizes: tuple[int, ...] = ()
     footprint: Footprint = Footprint()
+    site: SiteFacts = SiteFacts()
+    steps: int = 0
 
     def with_plan(self, plan: TrainingPlan) -> PhaseModel:
         """Return this message with the parts of the script's plan that depend on its optimizers."""
@@ -259,6 +294,7 @@ class StepsReport(NamedTuple):
     num_ahead: int = 0
     gradient_norm: float = 0.0
     evidence: Evidence = Evidence()
+    site: SiteFacts = SiteFacts()
 
 
 class MeanReport(NamedTuple):
@@ -332,6 +368,7 @@ class MixedModel(NamedTuple):
     num_resets: int = 0
     slow_edge: SlowEdge | None = None
     has_second_moments: bool = False
+    standing: SiteStanding = SiteStanding()
 
 
 class MeanRequest(NamedTuple):

@@ -1,11 +1,12 @@
 """Gossip for scripts (`--algorithm`). The algorithms are those of tasks.
 
-hooks/ runs in the script's process, daemon/ makes the script the trainer of a peer, and protocol/ keeps the scripts of all peers in step.
+site/ runs in the script's process. hooks/ drives it for an unchanged script, and api/ for `grapevine.Gossip`. daemon/ makes the script
+the trainer of a peer, and protocol/ keeps the scripts of all peers in step.
 The two processes exchange the messages of scripts/channel/gossip.py. The round itself is in grapevine/gossip/.
 
 A script's peer starts at its first step, when the model is known. **For most algorithms,** the script is a trainer with local steps:
 
-1. hooks/own_steps.py writes the change of the model into a shared vector.
+1. site/site.py writes the change of the model into a shared vector.
 2. daemon/script_trainer.py adds the change to the open round. So a round closes without asking a slow or paused script.
 3. daemon/script_link.py gives the script the mixed model, plus its steps that are in no round yet.
 4. Each peer computes its own shard from the throughputs in all membership records (protocol/pacing.py).
@@ -21,7 +22,7 @@ A script's peer starts at its first step, when the model is known. **For most al
 3. The mean becomes an entry of daemon/gradient_log.py. Each script applies these in order, one in each step; a straggler does so later.
 4. A script that missed entries, or has different weights, gets a snapshot: a state of the script, and the entries after it.
 
-**A site** is a peer with private data. It exchanges its gradient after all clipping and noise
+**A site with private data** exchanges its gradient after all clipping and noise
 (scripts/runtime/step_gradients/site_hooks.py). All sites use the step count of the largest one (hooks/step_count.py), and stay in step
 (protocol/lockstep.py, protocol/rates.py).
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Final
@@ -14,7 +14,7 @@ from torch import Tensor
 from grapevine.balancing.pace import FIX_UNCOMPRESSED, slow_link_message
 from grapevine.channel.events import ClusterJoined, ClusterStarted, PageServed, emit
 from grapevine.channel.shared_memory import make_file, map_vector, remove_file
-from grapevine.checkpoints.snapshot import pack_tree
+from grapevine.checkpoints.snapshot import Tree, pack_tree
 from grapevine.scripts.channel.connection import Message, open_connection, receive, send
 from grapevine.scripts.channel.gossip import FrozenWeightsFile
 from grapevine.scripts.channel.messages import (
@@ -31,11 +31,12 @@ from grapevine.scripts.channel.messages import (
     StateWritten,
 )
 from grapevine.scripts.channel.shared_batches import CheckpointState, GradientReduced, PeerIdle, SharedVectorFile, Start
-from grapevine.scripts.runtime.state.weights import exported
 from grapevine.system.own_process import print_notice
 
 #: Grapevine prints a notice if no peer answers within this many seconds.
 SILENT_SECONDS: Final = 30.0
+#: The interval of `DaemonConnection.on_wait`, in seconds.
+WAIT_SECONDS: Final = 10.0
 LENT: Final = "lent "
 DEPARTURES: Final = {"": "", "ended": "a peer left; ", "lost": "a peer is lost; "}
 ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-precision disables this"
@@ -81,6 +82,7 @@ class DaemonConnection:
     Attributes:
         address: The daemon's address and key, also in a child process.
         on_lost: Called with the reason if the daemon exits.
+        on_wait: Called regularly while the loop waits for a message, if it is set.
         can_go_on: Whether the loop continues alone if the daemon fails.
         must_export: Whether the daemon is waiting for a call of `export`.
     """
@@ -92,6 +94,7 @@ class DaemonConnection:
         self.address: str = json.loads(variable.removeprefix(LENT))[2] if variable.startswith(LENT) else variable
         self.on_lost: Callable[[str], object] = lambda reason: None
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda message: None
+        self.on_wait: Callable[[], object] | None = None
         self._vectors: dict[int, int] = {}  # address of a vector -> its number
         self.fix = FIX_UNCOMPRESSED  # the fix to suggest for a slow link
         self._has_rested = self._has_rounded = False
@@ -164,7 +167,7 @@ class DaemonConnection:
             return LeftCluster()
         self.send(Finish())
         with suppress(EOFError, OSError, ValueError):
-            while not isinstance(message := receive(self._connection), LeftCluster):
+            while not isinstance(message := self._next(), LeftCluster):
                 if isinstance(message, SaveState):
                     save()
                 elif isinstance(message, FrozenWeightsFile):
@@ -199,10 +202,10 @@ class DaemonConnection:
     def send_frozen(self, request: FrozenWeightsFile, packed: Tensor) -> None:
         self.send(request._replace(path=_write(packed, "another peer can't join yet")))
 
-    def export(self, trained: Iterable[Tensor], steps: int) -> None:
-        """Send the weights of the models with these parameters."""
+    def export(self, weights: Tree) -> None:
+        """Send the result of `weights.exported`."""
         self.must_export = False
-        self.send(Exported(_write(pack_tree(exported(trained, steps)), "the export failed")))
+        self.send(Exported(_write(pack_tree(weights), "the export failed")))
 
     def has_message(self, seconds: float) -> bool:
         return self._connection.poll(seconds)
@@ -223,7 +226,7 @@ class DaemonConnection:
         """Handle notices, and return the next other message. Return None if the connection is lost. Raises ClusterError."""
         while self.is_open and (waits or self.has_message(0)):
             try:
-                message = receive(self._connection)
+                message = self._next()
             except (EOFError, OSError, ValueError):
                 self.lose("the Grapevine daemon of this loop exited")
                 return None
@@ -254,6 +257,11 @@ class DaemonConnection:
                     self._is_far_behind = False
                     return message
         return None
+
+    def _next(self) -> Message:
+        while self.on_wait is not None and not self.has_message(WAIT_SECONDS):
+            self.on_wait()
+        return receive(self._connection)
 
     def lose(self, reason: str) -> None:
         self.close()

@@ -72,7 +72,8 @@ def refuse_other_parallelism(model: nn.Module) -> None:
 def _refuse(code: object) -> None:
     if found := OTHER_PARALLELISM.match(_full_name(code)):
         raise ClusterError(
-            f"the model uses {found[0]}, which Grapevine does not support; use DistributedDataParallel or the plain model",
+            f"the model uses {found[0]}, which `grapevine run` and `grapevine.join` do not support; use DistributedDataParallel "
+            "or the plain model, or start the script with torchrun and use FSDP2 with grapevine.Gossip",
             ExitCode.CONFIG,
         )
 

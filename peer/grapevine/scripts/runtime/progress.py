@@ -13,24 +13,20 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from typing import Any, Final
 
-import torch
 from torch.optim.optimizer import Optimizer
 
 from grapevine.scripts.channel.messages import ProgressReport
+from grapevine.scripts.runtime.devices.names import devices_text
 from grapevine.scripts.runtime.global_hooks import (
     AFTER_STEP,
     hooked,
 )
 from grapevine.scripts.runtime.state.heap import referrers_of
 from grapevine.scripts.runtime.state.optimizer_state import parameters_of
-from grapevine.training.devices import accelerators_of
 
 REPORT_SECONDS: Final = 1.0
-#: The variables with which `--local` or the user selects GPUs.
-VISIBLE: Final = {"cuda": ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"), "xpu": ("ZE_AFFINITY_MASK",)}
 
 
 def _of_trainer(trainer: Any) -> float:
@@ -80,8 +76,11 @@ class ProgressReporter:
         if self._num_misses.bit_count() == 1:  # a heap scan can be slow, so back off exponentially
             self._runners = [(name, read, weakref.ref(each)) for name, read, each in _search()]
             progress = self._of_framework()
-        devices = ", ".join(map(device_name, accelerators_of(parameters_of(optimizer))))
-        self._send(ProgressReport(devices or "cpu", *(progress or _checked("tqdm bar", _of_bars) or ("", 0.0))))
+        self._send(
+            ProgressReport(
+                devices_text(parameters_of(optimizer)), *(progress or _checked("tqdm bar", _of_bars) or ("", 0.0))
+            )
+        )
 
     def _of_framework(self) -> tuple[str, float] | None:
         return next(filter(None, (_checked(name, read, runner()) for name, read, runner in self._runners)), None)
@@ -144,14 +143,3 @@ def _of_bars() -> float:
     for bar in sorted(bars, key=lambda bar: -bar.start_t):
         fraction = (bar.n + fraction) / bar.total
     return min(fraction, 1.0)
-
-
-@cache
-def device_name(device: torch.device) -> str:
-    """Return a name such as "cuda:2 NVIDIA A100". The index is host-wide, even if only some GPUs are visible to the process."""
-    index = device.index or 0
-    visible = next((os.environ[name].split(",") for name in VISIBLE.get(device.type, ()) if name in os.environ), [])
-    number = visible[index].strip()[:12] if index < len(visible) else index  # it can be a long UUID
-    with suppress(Exception):  # not all backends have names
-        return f"{device.type}:{number} {torch.get_device_module(device.type).get_device_name(device)}"
-    return f"{device.type}:{number}"

@@ -93,3 +93,12 @@ async def test_quarantined_peers_receive_both_kinds_of_mean_but_do_not_contribut
         means = await asyncio.gather(network.peers[0].compute(range(1, 5), 0), *(each.get(5, 10) for each in peers))
         means += [each.received for each in network.peers]
         torch.testing.assert_close(means, [network.models[[1, 3, 4]].mean(0)] * 11)
+
+
+@in_virtual_time
+async def test_the_end_of_the_run_ends_the_wait_for_a_mean() -> None:
+    async with running(Network("ring", 2), 5, 5) as (peers, _):
+        now = asyncio.get_running_loop().time
+        began = now()
+        assert await peers[1].get(100, 600, unless=lambda: now() > began + 5) is None
+        assert now() < began + 10

@@ -15,7 +15,7 @@ from torch import nn
 from grapevine.channel.shared_memory import remove_file
 from grapevine.scripts.channel.gossip import StepsReport
 from grapevine.scripts.gossip.daemon.script_trainer import ScriptTrainer
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
 
 STEP = StepsReport(has_update=True, num_steps=1, samples=1)
 
@@ -93,7 +93,7 @@ def test_single_steps_need_only_one_vector(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_change_below_the_precision_of_the_script_is_kept(dtype: torch.dtype, num_reports: int) -> None:
     """In each round, a neighbour adds an eighth of the smallest change that the script's first weight can have."""
     small, exact, halved = (nn.Parameter(torch.ones(1, dtype=each)) for each in (dtype, torch.float32, dtype))
-    model = ModelVector([torch.optim.SGD([small, exact, halved])], has_own_data=False)
+    model = ScriptVector([torch.optim.SGD([small, exact, halved])], has_own_data=False)
     remove_file(Path(model.message.path))
     params, unit = model.vector.clone(), torch.finfo(dtype).eps
     trainer = ScriptTrainer(model.vector, "", 1, lambda _: None)

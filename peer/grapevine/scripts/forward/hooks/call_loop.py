@@ -31,6 +31,7 @@ from grapevine.scripts.runtime.file_access.stage import ScriptPosition
 from grapevine.scripts.runtime.seeds import common_entropy, seeded_numpy
 from grapevine.scripts.runtime.state.generators import random_state, restore_random
 from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.weights import exported
 from grapevine.system.own_process import print_notice
 from grapevine.training.devices import accelerators_of
 
@@ -275,7 +276,7 @@ class CallLoop(Engine):
         self._daemon.see_news()
         if self._daemon.must_export and self.has_trained and communicator.is_up_to_date:
             self._daemon.export(
-                trained_parameters(self._hooks.parts.fast_forward.training), communicator.profiler.steps
+                exported(trained_parameters(self._hooks.parts.fast_forward.training), communicator.profiler.steps)
             )
         if (loss := self._hooks.loss) is not None:
             communicator.profiler.loss = loss

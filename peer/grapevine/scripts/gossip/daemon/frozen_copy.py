@@ -42,8 +42,11 @@ _LIST: Final = Encoding[_Listed](_Listed)
 def differing(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> list[tuple[int, int]]:
     """Return (index in `own`, index in `other`) for each weight that must be copied.
 
-    Weights are matched by name. Several models can use the same names, so identical weights are paired first.
+    Weights are matched by name. Several models can use the same names, so identical weights are paired first. If only the names
+    of the two lists differ, as with a wrapper around the model, they are matched by position.
     """
+    if {each.name for each in own} != {each.name for each in other} and _layout(own) == _layout(other):
+        return [(i, i) for i, each in enumerate(own) if each.checksum != other[i].checksum]
     unpaired = defaultdict[str, list[int]](list)
     for j, weight in enumerate(other):
         unpaired[weight.name].append(j)
@@ -54,6 +57,11 @@ def differing(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> lis
         else:
             changed.append(i)
     return [(i, unpaired[own[i].name].pop(0)) for i in changed if unpaired[own[i].name]]
+
+
+def _layout(weights: Sequence[FrozenWeight]) -> list[str]:
+    """Return the shapes and dtypes."""
+    return [each.name.partition(" [")[2] for each in weights]
 
 
 class FrozenCopy:

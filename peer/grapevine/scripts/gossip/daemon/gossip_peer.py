@@ -111,7 +111,7 @@ class GossipPeer(ScriptPeer, Peer):
             session.is_patient,
             searches=True,
             expected=session.expected,
-            first_model=checksum(vector),
+            first_model=checksum(vector) + model.steps,
             check=partial(session.check, self),
             copy_frozen=lambda source: self.frozen.copy(source),
         )
@@ -137,6 +137,8 @@ class GossipPeer(ScriptPeer, Peer):
         self._link_to_script.end.final_absences = self._sites.end_loop
         self.on_start += [self._sites.start, self._has_started.set]
         self.frozen: FrozenCopy = FrozenCopy(script, self.control, self._model, self.config.round_timeout)
+        site = self._model.site
+        self.control.publish_loop(ranks=site.ranks, batch_size=site.batch_size, resumed_at=self._model.steps)
         self.phase_end = PhaseEnd(self.control)
         script.on_advanced, script.on_ended = self._advance, self.phase_end.see
 
@@ -164,6 +166,7 @@ class GossipPeer(ScriptPeer, Peer):
         else:
             self._trainer = GradientTrainer(vector, model, notify)
         trainer, closing = self._trainer, make_policy(config, peer)
+        trainer.seek(model.steps)
         trainer.reuses_at_open = config.algorithm in ("dpsgd", "matcha")
         schedule = schedule_of_peer(config, make_schedule(config), peer)
         moments = trainer.moments = SharedMoments(model) if model.moments_path else None
@@ -320,6 +323,7 @@ class GossipPeer(ScriptPeer, Peer):
             progress=1.0 if is_complete else advanced.fraction,
             seconds_left=0.0 if is_complete else self._script_time_left.seconds(time.monotonic()),
             missing=self._sites.absences(),
+            ranks=self._model.site.ranks,
         )
 
     def _reason(self) -> str:

@@ -92,15 +92,15 @@ class InterimMeans:
         self._unused: _Mean | None = None
         self._asked_at, self._is_waiting = 0, False
 
-    async def get(self, steps: int, seconds: float) -> Tensor | None:
-        """Return a mean [d] for a script that has taken `steps` steps, or None if that takes longer than `seconds`."""
+    async def get(self, steps: int, seconds: float, unless: Callable[[], bool] = lambda: False) -> Tensor | None:
+        """Return a mean [d] for a script that has taken `steps` steps. Return None after `seconds`, or as soon as `unless` holds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while self._usable(steps) is None:
+                while self._usable(steps) is None and not unless():
                     self._is_waiting = True
                     self._publish(wants_mean=steps)
                     self.changed.set()
-                    await self._arrived.next()
+                    await self._arrived.next(RECORD_SECONDS)
         mean = self._usable(steps)
         self._unused, self._asked_at, self._is_waiting = None, steps, False
         self._publish(wants_mean=0)

@@ -1,4 +1,4 @@
-"""Connects a script (grapevine/scripts/gossip/hooks) with the rounds of its peer.
+"""Connects a script (grapevine/scripts/gossip/site) with the rounds of its peer.
 
 The script sends `StepsReport`, and waits for `MixedModel`. The reply is immediate, unless the script finished all steps of the round or
 left its training loop. `ReportRequest` asks it to report after its current step.
@@ -27,7 +27,15 @@ from grapevine.members.digest import publish_every
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.scripts.channel.connection import Message
-from grapevine.scripts.channel.gossip import OLD_RUN, MeanReply, MeanRequest, MixedModel, ReportRequest, StepsReport
+from grapevine.scripts.channel.gossip import (
+    OLD_RUN,
+    MeanReply,
+    MeanRequest,
+    MixedModel,
+    ReportRequest,
+    SiteStanding,
+    StepsReport,
+)
 from grapevine.scripts.channel.messages import Finish, SaveState
 from grapevine.scripts.gossip.daemon.interim_means import InterimMeans, Replica
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
@@ -36,6 +44,7 @@ from grapevine.scripts.gossip.daemon.script_trainer import ScriptTrainer
 from grapevine.scripts.gossip.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.scripts.gossip.protocol.pacing import Pacing
 from grapevine.scripts.gossip.protocol.rates import Rates
+from grapevine.scripts.gossip.protocol.site_standing import batch_sizes, batch_weight, has_same_batches, highest_step
 from grapevine.system.event_loop import first_of
 
 log = logging.getLogger("grapevine.peer")
@@ -144,7 +153,9 @@ class ScriptLink:
             await self._add(report)
             self.last = report
             self._reach(report)
-        mean = None if self._is_over else await self.interim.get(report.steps, seconds)
+        elif report.site.ranks and not self._is_over:  # its step may have jumped
+            self._trainer.steps = max(self._trainer.steps, report.steps)
+        mean = await self.interim.get(report.steps, seconds, unless=lambda: self._is_over)
         if (mean := self.end.means.mean if self._is_over else mean) is not None:
             await self._peer.runner.off_loop(partial(self._trainer.show, mean))
         self._script.send(MeanReply(mean is not None))
@@ -203,16 +214,37 @@ class ScriptLink:
             reply = reply._replace(has_second_moments=moments.end_request())
         if report.leaves:
             return reply
+        held = self._peer.control.coordination.members.held
+        quarantined = [j for j in others if held[j].member.is_quarantined]
         if self._is_site:
-            held = self._peer.control.coordination.members.held
-            quarantined = [j for j in others if held[j].member.is_quarantined]
             rates = self._common_rates = self._rates.highest(self.progress, others, quarantined)
             last = last_step(self._num_left + 1, others)
             reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
             self._publish_dissent()
+        if report.site.ranks:
+            reply = reply._replace(standing=self._standing({j: others[j] for j in others.keys() - quarantined}))
         work, num_resets = self._divide(others), self._trainer.local_optimizer.num_resets
         reply = reply._replace(slow_edge=self._peer.totals.slow_edge(self._peer.peer))
         return reply._replace(share=self.share, work=work, averaged=self.end.averaged, num_resets=num_resets)
+
+    def _standing(self, others: Mapping[int, LoopProgress]) -> SiteStanding:
+        own, loops = self.progress, others.values()
+        if self._is_site:  # such sites stay in step by waiting, and share one learning rate
+            return SiteStanding(weight=self._batch_weight())
+        self._rates.highest(own, others)
+        same = has_same_batches(own, loops)
+        step = 0 if self._peer.config.closing == "barrier" else highest_step(own, loops)
+        return SiteStanding(step, self._batch_weight(), same, self._rates.have_diverged)
+
+    def _batch_sizes(self) -> dict[int, int]:
+        return batch_sizes({**other_loops(self._peer.control), self._peer.peer: self.progress})
+
+    def _batch_weight(self) -> float:
+        """Return the factor for the updates of a site of `grapevine.Gossip`."""
+        if self.last.site.weight or self._peer.config.weighting != "samples":
+            return self.last.site.weight or 1.0
+        sizes, is_global = self._batch_sizes(), self._peer.parts.algorithm.sums_gradients
+        return batch_weight(sizes[self._peer.peer], sizes.values(), is_global=is_global)
 
     def _publish_dissent(self) -> None:
         self._peer.parts.algorithm.dissent = self._rates.dissent.anomaly
@@ -242,7 +274,9 @@ class ScriptLink:
         config, trainer = self._peer.config, self._trainer
         self._pacing.measure(report.fraction, report.step_seconds)
         weight = 1.0
-        if config.weighting == "samples" and self._is_site:
+        if report.site.ranks:
+            weight = self._batch_weight()
+        elif config.weighting == "samples" and self._is_site:
             weight = self._site_weight()
         elif config.weighting == "samples":  # the weights of all peers must sum to the number of peers
             num_peers = 1 + len(other_loops(self._peer.control))
@@ -316,12 +350,17 @@ class ScriptLink:
         part = self._pacing.part(speeds, 0 if self._is_site else report.batch_size, report.min_samples)
         if not (report.batch_size or self._is_site):  # batches are not sharded, so only choose a starting offset
             part = ShardRange([*speeds].index(peer) / len(speeds), 1.0)
+        sizes = self._batch_sizes() if report.site.ranks else {peer: 1}
+        batches = {j: sizes.get(j, sizes[peer]) / sizes[peer] for j in speeds}
+        speeds = {j: speed * batches[j] for j, speed in speeds.items()}
         fastest = max(speeds.values())
         lacking = len(speeds) - sum(speeds.values()) / fastest
         self.share = ShardAssignment(
             part, 0, speeds[peer] / fastest, len(speeds), (), lacking, longest_round_trip(self._peer.transport)
         )
-        work = {j: 1 / max(others.get(j, self.progress).stride, 1.0) for j in speeds} if self._is_site else speeds
+        work = (
+            {j: batches[j] / max(others.get(j, self.progress).stride, 1.0) for j in speeds} if self._is_site else speeds
+        )
         return work[peer] / sum(work.values())
 
     def see_records(self) -> None:
@@ -378,6 +417,9 @@ class ScriptLink:
     def _publish(self, **changes: Any) -> None:
         control, trainer, before = self._peer.control, self._trainer, self.progress
         self._pacing.update_speed(trainer.steps, other_loops(control))
+        if (site := self.last.site).ranks:
+            changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample}
+            changes |= {"rates": self.last.rates, "base_rates": self.last.base_rates}
         now = before._replace(
             round=control.round if self._peer.parts.algorithm.has_rounds else 0,
             steps=trainer.steps,

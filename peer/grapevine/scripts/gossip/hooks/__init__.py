@@ -1,4 +1,4 @@
-"""The gossip engine in the script's process: the script takes local steps, reports its model, and continues with the mixed model.
+"""Drives the core (scripts/gossip/site) for an unchanged script, whose model, steps, pauses and end it finds through patches.
 
 Start reading at gossip_loop.py. life_cycle.py has the states of a script.
 """

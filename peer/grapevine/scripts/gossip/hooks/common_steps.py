@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+from collections.abc import Callable
 from typing import Any, Final
 
 from torch.optim import Optimizer
@@ -36,19 +36,14 @@ MIN_SCALE: Final = 2.0**-16
 class CommonSteps(Participant):
     """A participant that applies the all-reduced gradient, so that all peers take the same steps.
 
-    Args:
-        slots: The gradient memory that is shared with the daemon.
-        parts: Passed on to `Participant`.
-
     Attributes:
         may_freeze: Whether this site requests frozen BatchNorm statistics if its data are non-IID.
     """
 
     slots: GradientSlots
 
-    def __init__(self, slots: GradientSlots, *parts: Any) -> None:
+    def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
-        self.slots = slots
         self._applied = 0, 0  # the last all-reduce that was applied to the weights
         self._offered = 0  # the step of the last gradient that was sent
         self._is_outdated = False  # whether the current gradient belongs to other weights
@@ -72,8 +67,8 @@ class CommonSteps(Participant):
         is_dropped = self._request.has_own_data and not (own.present or count.is_following)  # by GradScaler
         if (overflows or is_dropped) and self._gradients.loss_scale < MIN_SCALE:
             own, overflows = own._replace(is_finite=False), False
-        history = self._history(optimizer)
-        self._finish_request()
+        history = self.site.history(optimizer)
+        self.site.finish_request()
         slots.write(gradient, own.present)
         if count.key[1]:  # a GAN relies on separate statistics for real and generated batches
             self._shift = FeatureShift(())
@@ -87,7 +82,7 @@ class CommonSteps(Participant):
             offer = GradientReady(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
             offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride, base=history.base)
             self._offered, offer = offer.key[0], offer._replace(evidence=self._evidence(optimizer))
-            self._report(offer=offer._replace(should_freeze=self._shift.should_freeze))
+            self.site.report(offer=offer._replace(should_freeze=self._shift.should_freeze))
             if not self._daemon.is_open:
                 return AllReduceResult(own.weight, own.present, own.is_finite, "")
             if (total := self.reply.sum) is not None:
@@ -95,7 +90,7 @@ class CommonSteps(Participant):
                     total = total._replace(present=slots.read(gradient))
                     self._shift.after_average()
                 for name in history.overridden(settings, total.settings, count.plan.stride):
-                    self.say_once(OVERRIDDEN.format(name))
+                    self.site.say_once(OVERRIDDEN.format(name))
                 return total
         return SKIPPED
 
@@ -106,9 +101,9 @@ class CommonSteps(Participant):
         # A script that trains saves its state only before a step. The peer that loads it then runs that step's forward pass with the
         # right weights, which matters if the script keeps the outputs.
         if self.skips:
-            self._poll()
-            if time.monotonic() >= self._report_at:
-                self._report()
+            self.site.poll()
+            if self.site.is_report_due:
+                self.site.report()
 
     def end_loop(self) -> None:
         if not self.skips:
@@ -120,14 +115,14 @@ class CommonSteps(Participant):
         if self._restore(is_in_step=True):
             self.model.write()  # the site's own part of the state can have older weights
 
-    def _load(self, reply: MixedModel) -> None:
+    def load(self, reply: MixedModel, load_model: Callable[[], object]) -> None:
         if reply.applied is not None:  # after a partition, the script can be ahead of the run
             self._applied, self.count.steps = reply.applied, min(self.count.steps, reply.applied[0])
             self._is_outdated = self.model.has_changed and self._gradients.summing is not None
             self._shift.reset()
         if reply.has_drifted:
-            self.say_once(SMALL_SITE_DRIFTED if self.count.plan.stride > 1 else DRIFTED)
-        super()._load(reply)
+            self.site.say_once(SMALL_SITE_DRIFTED if self.count.plan.stride > 1 else DRIFTED)
+        super().load(reply, load_model)
 
     def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any] | None:
         if self._state is not None and not ends_phase:  # the daemon has a newer state

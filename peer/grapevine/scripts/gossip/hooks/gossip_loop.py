@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial, wraps
-from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -16,25 +15,23 @@ from torch.optim import Optimizer
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.balancing.shards import WHOLE
 from grapevine.channel.events import EndedInsideLoop, Event, emit
-from grapevine.channel.shared_memory import remove_file
 from grapevine.scripts.channel.gossip import LATER_PHASE
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.first_statistics import FirstStatistics
-from grapevine.scripts.gossip.hooks.gradient_mixing import complete_plan, exchanges_gradients
-from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle
 from grapevine.scripts.gossip.hooks.loop_end import LoopEnd
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
 from grapevine.scripts.gossip.hooks.outcome import Outcome
 from grapevine.scripts.gossip.hooks.own_steps import OwnSteps
 from grapevine.scripts.gossip.hooks.participant import Participant, trained_ids
 from grapevine.scripts.gossip.hooks.pauses import Pauses
 from grapevine.scripts.gossip.hooks.phases import Phases
-from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.gossip.hooks.site_rules import SiteRules
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import Moment
-from grapevine.scripts.gossip.hooks.step_times import StepTimes
+from grapevine.scripts.gossip.site.ending import warn_about_missing
+from grapevine.scripts.gossip.site.shared_model import shared_model
+from grapevine.scripts.gossip.site.step_times import StepTimes
 from grapevine.scripts.runtime import stop_signals
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine import Engine, ScriptContext
@@ -44,7 +41,6 @@ from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.scripts.runtime.step_gradients.site_hooks import SiteGradients
 from grapevine.system.own_process import print_notice, print_warning
-from grapevine.training.footprint import script_footprint
 
 #: After the other peers finish, a loop skips steps up to twice their count plus this margin. It may be waiting for a target loss.
 SPARE_STEPS: Final = 100
@@ -219,11 +215,7 @@ class GossipLoop(Engine):
         self._context.files.update()
         self._phases.after_step(script.count.steps, script.reply.frozen_at)
         self._phases.end_loop(script.model)
-        if not self.gradients.is_whole_process:  # `grapevine.join` prints no summary
-            for each in script.reply.averaged.missing:
-                print_warning(each.message(has_ended=True))
-        if num_lost := script.reply.averaged.num_lost:
-            print_warning(f"the averaged model lacks the last steps of {num_lost} lost peer(s)")
+        warn_about_missing(script.reply.averaged, names_sites=not self.gradients.is_whole_process)
 
     def _see_line(self, line: int) -> None:
         if self._script is not None:
@@ -396,36 +388,21 @@ class GossipLoop(Engine):
 
     def _join(self) -> Participant:
         request, optimizers = self._request, self.gradients.optimizers
-        opaque = self.gradients.find_opaque()
-        plan = complete_plan(request, optimizers, opaque)
-        exchanges = exchanges_gradients(request, optimizers, opaque)
-        self.gradients.losses.is_local = not exchanges
-        if exchanges and not (request.sums_gradients or request.has_own_data):
-            self._times.mixes_gradients()
         earlier = self._script.model.parameters if self._script else ()
         means = self._script.provenance.means if self._script else ()
-        with ExitStack() as files:
-            try:
-                model = ModelVector(optimizers, earlier, has_own_data=request.has_own_data)
-                files.callback(remove_file, Path((message := model.message).path))
-                message = message.with_plan(plan)._replace(footprint=script_footprint(model.parameters, optimizers))
-                if slots := GradientSlots(model) if exchanges else None:
-                    files.callback(remove_file, slots.path)
-                    message = message._replace(gradient_path=str(slots.path), shapes=slots.shapes)
-                if moments := SecondMoments(model) if plan.mix_moments else None:
-                    files.callback(remove_file, moments.path)
-                    message = message._replace(moments_path=str(moments.path))
-            except OSError as error:
-                raise ClusterError(f"can't share the model with the daemon: {error.strerror}") from None
-            parts = self._daemon, request, self.gradients, self._times, model, self._reads, self._context.inventory
-            self._script = (
-                CommonSteps(slots, *parts) if slots and request.sums_gradients else OwnSteps(slots, moments, *parts)
-            )
+        make_vector = partial(ScriptVector, optimizers, earlier, has_own_data=request.has_own_data)
+        with shared_model(make_vector, request, optimizers, self.gradients.find_opaque()) as shared:
+            exchanges, message = shared.gradients is not None, shared.message
+            self.gradients.losses.is_local = not exchanges
+            if exchanges and not (request.sums_gradients or request.has_own_data):
+                self._times.mixes_gradients()
+            parts = self._daemon, request, self.gradients, self._times, shared, self._reads, self._context.inventory
+            self._script = CommonSteps(*parts) if exchanges and request.sums_gradients else OwnSteps(*parts)
             self._script.provenance.means.extend(means)
             may_freeze = isinstance(self._script, CommonSteps) and self._script.may_freeze
             if self._context.sources is not None:
                 message = message._replace(sources=tuple(self._context.sources.current().items()))
-            self._phases.begin(model, message, may_freeze=may_freeze)
+            self._phases.begin(shared.model, message, may_freeze=may_freeze)
         return self._script
 
     # shards

@@ -9,30 +9,18 @@ from torch import Tensor
 
 from grapevine.allreduce.pending import ABSENT, PRESENT
 from grapevine.scripts.channel.gossip import NUM_MARKS
-from grapevine.scripts.channel.slots import make_slots, map_slots
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
+from grapevine.scripts.gossip.site.shared_model import GradientMemory
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 
 
 class GradientSlots:
-    """Gradient memory that the script shares with its daemon.
+    """Fills and reads the gradient memory of a script."""
 
-    It has a slot for each parameter, one for the change of all buffers, and then a flag for each slot.
-
-    Attributes:
-        path: The file that backs the memory.
-        shapes: The shapes of the slots.
-
-    Raises:
-        OSError: There is no room for the file.
-    """
-
-    def __init__(self, model: ModelVector) -> None:
+    def __init__(self, model: ScriptVector, memory: GradientMemory) -> None:
         self._model, self._common = model, model.vector[model.message.num_params :]
         self._numbers = {id(each): number for number, each in enumerate(model.parameters)}
-        self.shapes = (*((*each.shape, *[2] * each.is_complex()) for each in model.parameters), (len(self._common),))
-        self.path = make_slots(self.shapes)
-        self._slots, self._flags = map_slots(self.path, self.shapes)
+        self._slots, self._flags = memory.slots, memory.flags
 
     def write(self, gradient: GradientVector, present: int) -> None:
         """Copy a gradient into the slots. `present` is a bit mask of the parameters that have a gradient."""

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
-from grapevine.channel.events import RunIncomplete, emit
-from grapevine.members.absence import CAUSES
-from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.gossip import LATER_PHASE, MeanReport
-from grapevine.scripts.channel.reached import ENDED_WITHOUT
+from grapevine.scripts.channel.gossip import LATER_PHASE
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.life_cycle import WITH_MEAN
 from grapevine.scripts.gossip.hooks.participant import Participant
+from grapevine.scripts.gossip.site.ending import Completeness
 from grapevine.scripts.runtime.daemon_connection import ClusterError
-from grapevine.scripts.system.deferred_exit import set_exit_code
 from grapevine.system.exit_codes import ExitCode
 
 PREMATURE: Final = (
@@ -38,7 +34,7 @@ ALONE: Final = (
 
 
 @dataclass(slots=True)
-class Outcome:
+class Outcome(Completeness):
     """Tracks how the script's training ended.
 
     Attributes:
@@ -47,42 +43,9 @@ class Outcome:
         was_alone: Whether it ran steps without its daemon.
     """
 
-    request: ClusterRequest
     has_replaced: bool = False
     is_mean: bool = False
     was_alone: bool = False
-    _lost_earlier: set[int] = field(default_factory=set)
-    _split_earlier: str = ""
-
-    def end_phase(self, averaged: MeanReport) -> None:
-        """Remember the sites that this phase has lost. To the next phase, they look like sites that have never joined."""
-        self._lost_earlier.update(each.site for each in averaged.missing if each.cause == "lost")
-        self._split_earlier = averaged.split or self._split_earlier
-
-    def missing_sites(self, averaged: MeanReport) -> str:
-        """Return the notice for a run that ends without one of its sites or without a common model, or an empty string.
-
-        A site whose script has ended its training normally is not missing. With `--min-peers`, neither is one that has never joined."""
-        if not self.request.has_own_data:
-            return averaged.split or self._split_earlier
-        allowed = {"", "ended"}
-        if self.request.min_peers < self.request.options["peers"]:
-            allowed.add("absent")
-        sites = []
-        for each in averaged.missing:
-            cause = "lost" if each.cause == "absent" and each.site in self._lost_earlier else each.cause
-            if cause not in allowed:
-                sites.append(f"peer {each.site} ({CAUSES[cause]})")
-        if not sites and not averaged.num_lost:
-            return averaged.split or self._split_earlier
-        names = " and ".join(sites) or f"{averaged.num_lost} of its sites"
-        return f"{ENDED_WITHOUT} {names}; the script has the model of the remaining sites, and the exit code is {ExitCode.INCOMPLETE:d}"
-
-    def end_block(self, averaged: MeanReport) -> None:
-        """Report missing sites at the end of `grapevine.join`. An exception would skip the code that saves the model."""
-        if notice := self.missing_sites(averaged):
-            emit(RunIncomplete(notice))
-            set_exit_code(ExitCode.INCOMPLETE)
 
     def messages(self, script: Participant, *, is_common: bool) -> list[str]:
         """Return the summary messages about the final model. `is_common` is whether other peers ended with the same model."""

@@ -1,57 +1,38 @@
-"""A script that takes local steps while its daemon mixes the models (grapevine/scripts/gossip/daemon/script_link.py).
-
-It reports its model after a round's steps, when a new round opens, and in between as often as the overhead allows. A round that closes
-early therefore includes most of its steps.
-"""
+"""A script that takes local steps while its daemon mixes the models (grapevine/scripts/gossip/daemon/script_link.py)."""
 
 from __future__ import annotations
 
-import math
-import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.checkpoints.state_files import StateWriter
 from grapevine.gossip.core.descent import descent_of
-from grapevine.scripts.channel.gossip import Evidence, MeanReply, MeanRequest, MixedModel, MixGradient, StepsReport
-from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
+from grapevine.scripts.channel.gossip import Evidence, MixGradient, StepsReport
 from grapevine.scripts.gossip.hooks.model_vector import are_equal
 from grapevine.scripts.gossip.hooks.participant import Participant
 from grapevine.scripts.gossip.hooks.saved_state import own_state
-from grapevine.scripts.gossip.hooks.second_moments import SecondMoments
 from grapevine.scripts.runtime import stop_signals
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.training.step.optimizer_reset import reset_state
 
-#: Reports within a round take at most this fraction of the time.
-REPORTING: Final = 0.04
 #: This many initial steps use full batches. Each is reported separately, so that the daemon can time an unsharded step.
 WHOLE_STEPS: Final = 2
 
 
 class OwnSteps(Participant):
-    """A participant that takes local steps between rounds of model averaging.
+    """A participant that takes local steps between rounds of model averaging."""
 
-    Args:
-        slots: Shared gradient memory if gradients are also averaged with the neighbours, otherwise None.
-        moments: Shared memory for Adam's second moments if the neighbours average them, otherwise None.
-        parts: Passed on to `Participant`.
-    """
-
-    def __init__(self, slots: GradientSlots | None, moments: SecondMoments | None, *parts: Any) -> None:
+    def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
-        self.slots, self.moments, self._report_seconds = slots, moments, 0.0
         self._num_resets = WeakKeyDictionary[Optimizer, int]()
         self._is_right_after_step = False
-        self._has_update = False  # since the last report
-        self._losses: list[Sequence[float | Tensor]] = []  # of each step since then, by micro-batch
+        self._losses: list[Sequence[float | Tensor]] = []  # of each step since the last report, by micro-batch
         self._is_stale = False  # whether the model is stale because the loop skipped steps
         self._sample: list[Tensor] = []  # of the weights after the last step, if the vector lacks them
 
@@ -61,7 +42,7 @@ class OwnSteps(Participant):
 
     @property
     def can_get_mean(self) -> bool:
-        return self._daemon.is_open and not (self._awaits_reply or stop_signals.received)
+        return self._daemon.is_open and not (self.site.awaits_reply or stop_signals.received)
 
     @property
     def has_other_weights(self) -> bool:
@@ -69,24 +50,10 @@ class OwnSteps(Participant):
         if not self.model.fits:
             return True
         return (
-            not all(map(are_equal, self._sample, self.model.sample())) if self._has_update else self.model.has_changed
+            not all(map(are_equal, self._sample, self.model.sample()))
+            if self.site.has_update
+            else self.model.has_changed
         )
-
-    def get_mean(self, seconds: float) -> Tensor | None:
-        """Return the mean [d] of all replicas, or None if it takes longer than `seconds`."""
-        has_update, self._has_update = self._has_update, False
-        vector, buffers = self.model.vector, self.model.vector[self.model.message.num_params :]
-        with torch.inference_mode(False):
-            unreported = None if has_update or self.model.holds_change else buffers.clone()
-            if has_update:
-                self.model.read_change()
-            self.model.holds_change = True  # also if the daemon writes the mean
-            reply = self.ask(MeanRequest(self._take_report(has_update=has_update), seconds))
-            mean = vector.clone() if isinstance(reply, MeanReply) and reply.has_mean else None
-            self.model.read()
-            if unreported is not None:  # a forward pass may have changed the buffers since the last report
-                buffers.copy_(unreported)
-        return mean
 
     @property
     def _keeps_gradient(self) -> bool:
@@ -104,15 +71,15 @@ class OwnSteps(Participant):
     def _replace(self, optimizer: Optimizer, gradient: GradientVector, own: Contribution) -> AllReduceResult:
         if not own.is_finite:
             if self.slots is not None and not self._gradients.has_scaler:
-                self.ask(MixGradient(self.reply.round_id, 0.0, is_first=False))
+                self.site.ask(MixGradient(self.reply.round_id, 0.0, is_first=False))
             return SKIPPED._replace(is_finite=False)
         weight = own.weight * self.count.plan.size
         present = own.present if weight else 0
         if self.slots is not None and weight:
-            self._finish_request()
+            self.site.finish_request()
             self.slots.write(gradient, present)
             request = MixGradient(self.reply.round_id, weight, not self.count.key[1], self._evidence(optimizer))
-            if self.ask(request) is not None:
+            if self.site.ask(request) is not None:
                 present = self.slots.read_gradient(gradient)
         return AllReduceResult(weight, present, True, self._settings(optimizer, own)[0])
 
@@ -125,54 +92,32 @@ class OwnSteps(Participant):
     def after_step(self, optimizer: Optimizer) -> None:
         self._is_stale |= self.skips
         if self.samples > 0 and not self._request.has_own_data:
-            self._losses[len(self._losses) * self._has_update :] = [self._gradients.whole_loss]
-        self._has_update |= self.samples > 0
+            self._losses[len(self._losses) * self.site.has_update :] = [self._gradients.whole_loss]
+        self.site.has_update |= self.samples > 0
         self._is_right_after_step = self._gradients.is_between_steps
         try:
             super().after_step(optimizer)
         finally:
             self._is_right_after_step = False
-        if self._has_update:
+        if self.site.has_update:
             self._sample = self.model.sample()
 
     def _between_steps(self) -> None:
         self._restore(is_in_step=False)
-        is_asked = self._poll() or self.count.steps <= WHOLE_STEPS
+        is_asked = self.site.poll() or self.count.steps <= WHOLE_STEPS
         if self._is_stale and not self.skips:
-            self._times.take()
-            self._has_update = self._is_stale = False
-            self._report(is_full=True)
-        elif self._in_round >= self._request.local_steps and not self.skips:
-            self._report(is_full=True)
-        elif (is_asked and not self.skips) or time.monotonic() >= self._report_at:
-            self._report()
+            self._is_stale = False
+            self.site.discard_steps()
+        else:
+            self.site.report_if_due(is_asked=is_asked)
 
-    def _report(self, since: float | None = None, **fields: Any) -> None:
-        self._finish_request()
-        has_update, self._has_update, since = self._has_update, False, since or time.monotonic()
-        if has_update:
-            self.model.read_change()
-        if has_update and self.moments is not None:
-            fields["gradient_norm"] = self.moments.write(self._gradients.shareable_optimizers(), self.count.steps)
-        super()._report(since, has_update=has_update, **fields)
-        if has_update:
-            self._report_seconds = min(self._report_seconds or math.inf, time.monotonic() - since)
-        if not self.skips:
-            self._report_at = time.monotonic() + self._report_seconds / REPORTING
-
-    def _take_report(self, **fields: Any) -> StepsReport:
+    def complete(self, report: StepsReport) -> StepsReport:
         losses, self._losses, optimizers = self._losses, [], self._gradients.optimizers
         # A mixed gradient was checked before the step. With several optimizers, no one loss belongs to the whole change.
-        if fields.get("has_update") and self.slots is None and len(optimizers) == 1 and all(losses):
-            fields["evidence"] = Evidence((*(sum(map(float, each)) for each in losses),), descent_of(optimizers[0]))
-        return super()._take_report(**fields)
-
-    def _load(self, reply: MixedModel) -> None:
-        super()._load(reply)
-        if self.model.holds_change:  # the script continues from its own model
-            self.model.read()
-        if reply.has_second_moments and self.moments is not None:
-            self.moments.read()
+        if report.has_update and self.slots is None and len(optimizers) == 1 and all(losses):
+            evidence = Evidence((*(sum(map(float, each)) for each in losses),), descent_of(optimizers[0]))
+            report = report._replace(evidence=evidence)
+        return super().complete(report)
 
     def _state_to_save(self, writer: StateWriter, *, ends_phase: bool) -> dict[str, Any]:
         own = partial(own_state, self._gradients, self.model, is_right_after_step=self._is_right_after_step)

@@ -131,7 +131,7 @@ class Pauses:
         if script.has_other_weights:
             return False
         if self._mean is None:
-            self._mean = script.get_mean(seconds)
+            self._mean = script.site.get_mean(seconds)
             self._lacks_time = self._mean is None
             self._budget.charge(site, began, time.monotonic(), has_failed=self._mean is None)
         if self._mean is None:

@@ -1,4 +1,4 @@
-"""Begins and ends the phases of a script. A new one begins when an optimizer is about to train parameters outside the `ModelVector`.
+"""Begins and ends the phases of a script. A new one begins when an optimizer is about to train parameters outside the `ScriptVector`.
 
 The daemon runs a new peer for each phase (grapevine/scripts/launch/sessions/gossip_session.py)."""
 
@@ -15,8 +15,11 @@ from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import LoopEnded, MeanReport, PhaseModel
 from grapevine.scripts.gossip.hooks.batch_norm import BatchNormFreezer
 from grapevine.scripts.gossip.hooks.feature_shift import WARM_UP
-from grapevine.scripts.gossip.hooks.frozen_weights import FrozenWeights, checksum_of
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector
+from grapevine.scripts.gossip.hooks.frozen_weights import FrozenSearch
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
+from grapevine.scripts.gossip.site.ending import leave
+from grapevine.scripts.gossip.site.frozen_weights import OWN_BUFFERS, FrozenWeights, checksum_of
+from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.runtime.daemon_connection import DaemonConnection
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.system.torch_internals import BatchNorm
@@ -37,21 +40,7 @@ SITES_DIFFER: Final = (
     "0 turns this off"
 )
 NOT_FROZEN: Final = "--freeze-batch-norm had no effect, because no torch.nn BatchNorm layer was trained for {} steps"
-OWN_BUFFERS: Final = (
-    "the buffers of the model differ between the sites, and are not synchronized because they can hold private data; give a "
-    "random buffer its own fixed seed, or make it an nn.Parameter(..., requires_grad=False), which the sites copy"
-)
 ALONE: Final = "the script now trains other parameters, but the other peers already finished"
-DIFFERENT: Final = "the peers ended with different models: "
-#: The causes in `LeftCluster`.
-CAUSES: Final = {
-    "phase": "only some peers trained an additional phase",
-    "trained": (
-        "a script changed the model after the loop, for instance by loading its own best checkpoint or running BatchNorm "
-        "in train()"
-    ),
-    "untrained": "the trained weights are equal, but each peer has its own buffers or untrained weights, such as a moving average",
-}
 
 
 def _num_batches(layer: nn.Module) -> int | None:
@@ -70,7 +59,8 @@ class Phases:
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest) -> None:
         self.number, self.planned = 0, 0
         self.difference: Event | str = ""
-        self.frozen = FrozenWeights(daemon, has_own_data=request.has_own_data)
+        self.frozen = FrozenSearch(has_own_data=request.has_own_data)
+        self._frozen_weights = FrozenWeights(daemon, Transfers())
         self._daemon, self._request = daemon, request
         self.missing: list[str] = []  # messages about the sites that were missing in earlier phases
         self._untrained = 0  # the checksum at the end of the last loop
@@ -79,7 +69,7 @@ class Phases:
         self._may_freeze = self._has_trained_norm = False
         self._warned: set[str] = set()
 
-    def begin(self, model: ModelVector, message: PhaseModel, *, may_freeze: bool) -> None:
+    def begin(self, model: ScriptVector, message: PhaseModel, *, may_freeze: bool) -> None:
         """Join the next phase of the run. Raises ClusterError.
 
         Args:
@@ -91,10 +81,8 @@ class Phases:
             print_notice(
                 f"the script trains other parameters now; phase {self.number} mixes {len(model.vector):,} values"
             )
-        frozen, private = self.frozen.describe(model.tensors())
-        self._daemon.send(
-            message._replace(frozen=frozen, private=private, freeze_batch_norm=self._request.freeze_batch_norm)
-        )
+        message = self._frozen_weights.describe(message, self.frozen.find(model.tensors()))
+        self._daemon.send(message._replace(freeze_batch_norm=self._request.freeze_batch_norm))
         joined = self._daemon.join() if self.number == 1 else self._daemon.join_again()
         if joined.has_other_buffers:
             self._warn(OWN_BUFFERS)
@@ -128,9 +116,9 @@ class Phases:
                 elif not self._request.freeze_batch_norm:
                     self._warn(BATCH_NORM)
 
-    def end_loop(self, model: ModelVector) -> None:
+    def end_loop(self, model: ScriptVector) -> None:
         """Record the untrained weights. At the end of the script, they may no longer exist."""
-        self._untrained, self.planned = self.frozen.checksum(model.tensors()), 0
+        self._untrained, self.planned = self._frozen_weights.checksum(self.frozen.find(model.tensors())), 0
 
     def end_phase(self, save: Callable[[], object]) -> None:
         """Wait until the other scripts have reached their next phase too. If all have ended instead, the loop continues alone."""
@@ -142,7 +130,7 @@ class Phases:
                 f"in phase {self.number}, the data of peer {each.site} were missing for {each.steps} steps"
             )
 
-    def end_script(self, model: ModelVector, save: Callable[[], object]) -> None:
+    def end_script(self, model: ScriptVector, save: Callable[[], object]) -> None:
         """Leave the run, and compare the final model with the other peers'. `save` sends the final state if it is requested."""
         if self._has_trained_norm and not self.batch_norm.has_frozen:
             self._warn(BATCH_NORM)
@@ -151,10 +139,8 @@ class Phases:
         self._finish(LoopEnded(False, checksum_of(model.tensors()), self._untrained), save)
 
     def _finish(self, ended: LoopEnded, save: Callable[[], object]) -> None:
-        self._daemon.send(ended)
-        left = self._daemon.finish(save)
-        if left.difference:
-            self.difference = DIFFERENT + CAUSES[left.difference]
+        left, difference = leave(self._daemon, ended, save)
+        self.difference = difference or self.difference
         if ended.goes_on and not left.goes_on and self._daemon.is_open:
             self._daemon.lose(ALONE if left.difference else "this peer's daemon stopped")
 

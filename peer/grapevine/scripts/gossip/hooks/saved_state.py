@@ -3,59 +3,43 @@
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any
 
+import torch
 from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from grapevine.checkpoints.packing import pieces_of
 from grapevine.checkpoints.snapshot import BadSnapshot, Tree, unpack_tree
 from grapevine.checkpoints.state_files import StateWriter, take_state
 from grapevine.scripts.channel.gossip import MixedModel
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector
+from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
 from grapevine.scripts.gossip.hooks.provenance import Provenance
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import SkippedState
-from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of, schedulers_of
+from grapevine.scripts.gossip.site.saved_state import (
+    IN_VECTOR_ORDER,
+    NOT_RESTORED,
+    ParameterState,
+    or_none,
+    states_by_parameter,
+    without_nan,
+)
+from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of, restore_optimizer, schedulers_of
 from grapevine.scripts.runtime.state.training_state import TrainingState
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
-from grapevine.system.own_process import print_notice, print_warning
-
-T = TypeVar("T")
-
-_warn_once: Final = cache(print_warning)
+from grapevine.system.own_process import print_warning
 
 
-def write_state(read: Callable[[StateWriter], Tree], on_progress: Callable[[], object]) -> str:
-    """Write a state to a file, and return its path. Return "" if `read` returns None, or after a warning if that fails."""
-    writer = StateWriter()
-    try:
-        return _or_none(lambda: (tree := read(writer)) and str(writer.write(tree, on_progress))) or ""
-    except OSError as error:
-        print_notice(f"the optimizers are not saved: can't write the training state: {error.strerror}")
-        return ""
-
-
-def _or_none(serialize: Callable[[], T]) -> T | None:
-    """Serialize a state. If this returns None, the receiving peer or resumed process starts with fresh optimizers."""
-    try:
-        return serialize()
-    except (StateError, BadSnapshot) as error:
-        _warn_once(f"a resumed run or a late peer gets only the model, without optimizers and variables: {error}")
-        return None
-
-
-def own_state(gradients: Gradients, model: ModelVector, *, is_right_after_step: bool) -> TrainingState:
+def own_state(gradients: Gradients, model: ScriptVector, *, is_right_after_step: bool) -> TrainingState:
     """Return the state of a script that takes local steps. The receiver loads it right after a step, before its scheduler's step."""
     state = _without_weights(gradients, model)
     return state if is_right_after_step else _without_schedules(state, gradients)
 
 
-def _without_weights(gradients: Gradients, model: ModelVector) -> TrainingState:
+def _without_weights(gradients: Gradients, model: ScriptVector) -> TrainingState:
     """Return the script's state without the parameters of the model vector, which a snapshot already has."""
     state = gradients.state()
     for optimizer, saved in zip(gradients.optimizers, state["optimizers"], strict=True):
@@ -77,7 +61,7 @@ def _without_schedules(state: TrainingState, gradients: Gradients) -> TrainingSt
 
 
 def state_apart(
-    writer: StateWriter, gradients: Gradients, model: ModelVector, replayed: Callable[[], Tree], *, has_own: bool
+    writer: StateWriter, gradients: Gradients, model: ScriptVector, replayed: Callable[[], Tree], *, has_own: bool
 ) -> dict[str, Tensor | None]:
     """Return the state of a script that exchanges gradients, with the optimizer moments separate from the site's private state.
 
@@ -91,8 +75,8 @@ def state_apart(
         return state
 
     return {
-        "own": _or_none(lambda: writer.packed(replayed() | (own() if has_own else {}))),
-        "moments": _or_none(lambda: writer.packed(gradients.moments())),
+        "own": or_none(lambda: writer.packed(replayed() | (own() if has_own else {}))),
+        "moments": or_none(lambda: writer.packed(gradients.moments())),
     }
 
 
@@ -110,35 +94,28 @@ class Received:
                 provenance.means.extend(map(int, json.loads(state.get("means", "[]"))))
                 skipped.expect(_copied(state["inventory"]))
 
-    def restore(self, gradients: Gradients, *, is_in_step: bool) -> None:
-        """Load the state. `is_in_step` is whether the script has already computed a gradient."""
+    def restore(self, gradients: Gradients, parameters: Sequence[Tensor], *, is_in_step: bool) -> None:
+        """Load the state of the `parameters` in the model vector. `is_in_step` is whether the script has already computed a gradient."""
         try:
             if self._moments:
-                gradients.restore_moments(_without_nan(unpack_tree(self._moments, copy=False)))
+                gradients.restore_moments(without_nan(unpack_tree(self._moments, copy=False)))
             state = unpack_tree(self._own, copy=False) if self._own else {}
-            if "optimizers" in state:  # the end of a phase has none
-                _without_nan([(each["states"], each["settings"]) for each in state["optimizers"]])
+            if IN_VECTOR_ORDER in state:  # from `grapevine.Gossip`
+                _restore_states(gradients.optimizers, states_by_parameter(state, parameters))
+            elif "optimizers" in state:  # the end of a phase has none
+                without_nan([(each["states"], each["settings"]) for each in state["optimizers"]])
                 if is_in_step:  # the current gradient has the old scale
                     state = _without_schedules(state, gradients) | {"scalers": []}
                 gradients.restore(state, skips=not is_in_step)
         except (StateError, BadSnapshot, LookupError, TypeError, AttributeError, ValueError) as error:
-            print_warning(f"some of the saved optimizer state could not be restored: {error}")
+            print_warning(NOT_RESTORED.format(error))
 
 
-def _without_nan(tree: Any) -> Any:
-    """Return a nested container unchanged, or raise StateError if it contains NaN."""
-    if isinstance(tree, dict | list | tuple):
-        for each in tree.values() if isinstance(tree, dict) else tree:
-            _without_nan(each)
-    elif _has_nan(tree):
-        raise StateError("it contains NaN")
-    return tree
-
-
-def _has_nan(value: object) -> bool:
-    if isinstance(value, Tensor):
-        return any(piece.isnan().any() for piece in pieces_of(value))
-    return isinstance(value, float) and math.isnan(value)
+@torch.no_grad()
+def _restore_states(optimizers: Sequence[Optimizer], states: Mapping[int, ParameterState]) -> None:
+    for optimizer in optimizers:
+        own = [states.get(id(each), {}) for each in parameters_of(optimizer)]
+        restore_optimizer(optimizer, {"settings": [], "states": own})
 
 
 def _copied(tree: Tree) -> Tree:

@@ -106,22 +106,22 @@ class SiteRules:
             self._samples = samples = self._batches.expected_size or samples or self._samples
         return samples
 
-    def before_step(self, site: Participant, samples: float, planned: int) -> None:
+    def before_step(self, script: Participant, samples: float, planned: int) -> None:
         """Apply the rules before each global step. Raises ClusterError.
 
         Args:
             planned: The loop's number of steps, used if it can't be determined now.
         """
-        count, last = site.count, site.reply.last
+        count, last = script.count, script.reply.last
         if count.num_changes > MAX_CHANGES and count.plan.max_stride > 1:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
-        if last is not None and count.steps >= last and not (site.skips or self._request.keeps_training):
+        if last is not None and count.steps >= last and not (script.skips or self._request.keeps_training):
             self._num_made = round(count.in_loop * count.plan.stride)
             self._end_loop()
-            site.stop()
+            script.stop()
             print_notice(STOPPED.format(last))
-        elif count.in_loop == 1 and site.life_cycle not in SKIPPING_TO_END:
-            self._agree_on_plan(site, planned)
+        elif count.in_loop == 1 and script.life_cycle not in SKIPPING_TO_END:
+            self._agree_on_plan(script, planned)
         if count.is_following:
             return
         self._stepped.clear()
@@ -129,29 +129,29 @@ class SiteRules:
             samples = self.first_inputs.num_samples
         self.first_inputs.is_complete = True
         samples *= max(self._request.local_steps // count.plan.stride, 1)
-        if 0 < samples <= FEW_SAMPLES and not site.skips:
+        if 0 < samples <= FEW_SAMPLES and not script.skips:
             self._warn_once(TINY_BATCH.format(samples))
 
-    def after_step(self, site: Participant, optimizer: Optimizer) -> None:
+    def after_step(self, script: Participant, optimizer: Optimizer) -> None:
         """Apply the other sites' updates until this site's next batch is due, so that each gradient is computed at the newest weights."""
-        count = site.count
+        count = script.count
         if count.is_following or count.plan.stride == 1:
             return
         self._stepped[optimizer] = None
         count.is_following = True
         try:
-            while count.must_follow and site.takes_part:
+            while count.must_follow and script.takes_part:
                 for each in self._stepped:
                     self._gradients.step_without_batch(each)
         finally:
             count.is_following = False
 
-    def leave_out(self, site: Participant, optimizer: Optimizer) -> None:
+    def leave_out(self, script: Participant, optimizer: Optimizer) -> None:
         """Skip a step because another site ended the training. Raises ClusterError if the loop appears to be infinite."""
-        if site.count.add_step(trained_ids(optimizer)) and not site.count.is_following:
+        if script.count.add_step(trained_ids(optimizer)) and not script.count.is_following:
             self._num_left_out += 1
         self._batches.skip()
-        num_skipped = site.count.in_loop
+        num_skipped = script.count.in_loop
         if num_skipped > max(SPARE_FACTOR * (self._num_made + 1), 2 * self.planned):
             raise ClusterError(NEVER_ENDS, ExitCode.CONFIG)
         if num_skipped > self._num_made and not self._knows_length:
@@ -162,14 +162,14 @@ class SiteRules:
         if self._num_left_out and self.failure is None:
             print_warning(LEFT_OUT.format(self._num_left_out))
 
-    def _agree_on_plan(self, site: Participant, planned: int) -> None:
+    def _agree_on_plan(self, script: Participant, planned: int) -> None:
         batches, given = self._batches, self._request.site_steps
         self.planned = given or planned_steps(self._gradients.optimizers, has_epochs=batches.is_looped) or planned
-        plan = site.ask(own := Lengths(self.planned, batches.epoch, batches.is_looped))
+        plan = script.site.ask(own := Lengths(self.planned, batches.epoch, batches.is_looped))
         if plan == OLD_RUN:
-            site.say_once(OLD_CHECKPOINT)
+            script.site.say_once(OLD_CHECKPOINT)
         elif isinstance(plan, SitePlan):
-            site.count.plan = plan
+            script.count.plan = plan
             self._knows_length = bool(plan.longest.steps)
             if given and not plan.longest.planned:
                 print_warning(IGNORED)
@@ -177,6 +177,6 @@ class SiteRules:
                 self.failure = None if self._request.keeps_training else ClusterError(JOINED_LATE, ExitCode.INCOMPLETE)
                 print_warning(JOINED_LATE)
             elif not self._knows_length:
-                site.say_once(UNKNOWN)
+                script.site.say_once(UNKNOWN)
             elif plan.stride > 1:
-                site.say_once(FOLLOWS.format(plan.stride))
+                script.site.say_once(FOLLOWS.format(plan.stride))

@@ -41,6 +41,11 @@ class Rates:
         """Whether this site must use the rates of the others even if its own are higher."""
         return self.dissent.anomaly is not None and self.dissent.is_outvoted
 
+    @property
+    def have_diverged(self) -> bool:
+        """Whether any site follows another schedule than this one."""
+        return self._differ or bool(self._outvoted)
+
     def highest(
         self, own: LoopProgress, others: Mapping[int, LoopProgress], quarantined: Collection[int] = ()
     ) -> tuple[float, ...]:

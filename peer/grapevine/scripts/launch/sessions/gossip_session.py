@@ -21,6 +21,7 @@ from torch import Tensor
 from grapevine.assembly.parts import BAD_INPUT, make_schedule
 from grapevine.assembly.planning import memory_of, plan_of
 from grapevine.channel.shared_memory import take_vector
+from grapevine.checkpoints.checkpoints import adopt_checkpoints
 from grapevine.checkpoints.phases import folder_of, last_phase, next_run, phase_of
 from grapevine.checkpoints.resumed import newest_settings, resumed_graph
 from grapevine.launch.addresses import page_port
@@ -205,7 +206,10 @@ class GossipSession(Session):
         config = slot.config.with_origins(Origins(self._request.option_sources, self._request.selection))
         until = time.monotonic() + config.start_timeout
         if config.checkpoint is not None:
-            config = config.model_copy(update={"checkpoint": folder_of(config.checkpoint, loop.phase)})
+            config = config.model_copy(update={"checkpoint": (folder := folder_of(config.checkpoint, loop.phase))})
+            # If one peer can train alone, the only checkpoints in a shared folder may be those of a running host.
+            if self._request.seed is None and self._request.num_loops == 1 and (slot.begins or config.min_peers != 1):
+                await asyncio.to_thread(adopt_checkpoints, folder, slot.number)
         if not number:
             self._show_memory(config, slot.number, model)
         session = PhaseSession(

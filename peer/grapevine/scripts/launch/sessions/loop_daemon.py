@@ -1,28 +1,36 @@
 """The daemon for this host's training loops. It connects each loop to the cluster as a separate peer.
 
-`grapevine run` runs the daemon in the launcher process. `grapevine.join` starts this module as a subprocess and passes its arguments. They
-are validated here, because in the user's process a file such as `decimal.py` could shadow a module that validation imports. The subprocess
-prints one line of JSON: either an error, or the address for the loop and the `ClusterRequest`.
+`grapevine run` runs the daemon in the launcher process. `grapevine.join` and `grapevine.Gossip` start this module as a subprocess. Their
+arguments are validated here, because in the user's process a file such as `decimal.py` could shadow a module that validation imports. The
+subprocess prints one line of JSON: either an error, or the address for the loop and the `ClusterRequest`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import os
 import signal
+import socket
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import read_options
+from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file
 from grapevine.scripts.checkpoints.script_checkpoints import check_writable
 from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.launch.sessions.session import Session
 from grapevine.scripts.system.passed_signals import FOR_SCRIPT
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
+
+#: The interval at which the subprocess checks whether its script is alive, in seconds.
+ORPHAN_SECONDS: Final = 0.5
 
 
 def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) -> Session:
@@ -36,8 +44,18 @@ def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) 
     return GossipSession(request, stopped)
 
 
-def request_of_join(addresses: list[str], file: str | None, typed: Mapping[str, Any]) -> ClusterRequest:
-    """Return the request for these arguments of `grapevine.join`. Raises ConfigError."""
+def request_of_join(
+    addresses: list[str], file: str | None, typed: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
+) -> ClusterRequest:
+    """Return the request for these arguments of `grapevine.join` or `grapevine.Gossip`. Raises ConfigError.
+
+    Args:
+        defaults: Values for the options that are neither typed nor in the file.
+    """
+    if defaults:
+        in_file = from_file(Path(file), ONLY_OF_SCRIPTS) if file else {}
+        unset = {name: value for name, value in defaults.items() if name not in in_file and typed.get(name) is None}
+        typed = {**typed, **unset}
     for each in [*addresses, *filter(None, [typed.get("listen"), typed.get("announce")])]:
         host, _, port = str(each).rpartition(":")
         if not host or not port.isdecimal() or int(port) >= 1 << 16:
@@ -54,6 +72,7 @@ def request_of_join(addresses: list[str], file: str | None, typed: Mapping[str, 
 
 async def main() -> None:
     """Connect one loop, which has started this process, to its cluster."""
+    script = os.getppid()
     for sign in (signal.SIGINT, *FOR_SCRIPT):  # they are meant for the loop, which ends this process
         signal.signal(sign, signal.SIG_IGN)
     try:
@@ -66,8 +85,24 @@ async def main() -> None:
         listener.loop(0).add_done_callback(lambda _: signal.signal(signal.SIGTERM, signal.SIG_IGN))
     print(json.dumps({"listener": listener.variable, "request": request._asdict()}), flush=True)  # noqa: T201
     sys.stdout = sys.stderr  # the script closes the pipe after that line, but a plug-in may print
-    await make_session(request).connect(0, listener)
+    session = make_session(request)
+    serving = asyncio.create_task(session.connect(0, listener))
+    while os.getppid() == script and not serving.done():
+        await asyncio.wait([serving], timeout=ORPHAN_SECONDS)
+    if not serving.done():  # a restarted script needs the port
+        _hang_up(listener.loop(0))
+        if not session.joined:
+            serving.cancel()
+    with suppress(asyncio.CancelledError):
+        await serving
     listener.close()
+
+
+def _hang_up(loop: asyncio.Future[Connection]) -> None:
+    """End the connection to a dead script. Processes that it has forked may still keep it open."""
+    if loop.done():
+        with suppress(OSError), socket.socket(fileno=os.dup(loop.result().fileno())) as own:
+            own.shutdown(socket.SHUT_RD)
 
 
 if __name__ == "__main__":

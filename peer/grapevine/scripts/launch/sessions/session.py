@@ -133,7 +133,7 @@ class Session(ABC):
         """Keep the first loop in the cluster until the others of this host have joined. Otherwise they would begin a new one."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FINAL_SECONDS):
-                for arrived in () if number else self._arrived:
+                for arrived in () if number else self._arrived[1:]:
                     await arrived.wait()
 
     def _on_caller(self, slot: Slot, peer: BasePeer, address: str, run: str) -> None:

@@ -23,6 +23,7 @@ from grapevine.scripts.loader.hooks.shard_control import ShardControl
 from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
 from grapevine.scripts.runtime.loader.batches import Batches, TrainingComplete
 from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of
+from grapevine.scripts.runtime.state.weights import exported
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice
 
@@ -66,7 +67,7 @@ class StateSender:
             self._status.computes_since = time.monotonic()
         if self._daemon.must_export:
             trained = [each for one in self._gradients.optimizers for each in parameters_of(one)]
-            self._daemon.export(trained, self.num_run_steps)
+            self._daemon.export(exported(trained, self.num_run_steps))
 
     def digest(self) -> int | None:
         """Return a hash of the training state, or None if the state can't be serialized."""

@@ -4,32 +4,19 @@ from __future__ import annotations
 
 import gc
 import math
-import weakref
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from grapevine.scripts.runtime.state.buffer import Buffer, saved_buffers
 from grapevine.scripts.runtime.state.scope import select
-from grapevine.system.torch_internals import non_persistent_buffers, own_buffers
 
 #: A network that is larger than the trained model by this factor is not considered a version of it.
 MAX_UNTRAINED: Final = 2.0
-
-
-class Buffer(NamedTuple):
-    """A buffer of a module. `model.half()` and `model.to()` replace the tensor, so it must be read again for each use."""
-
-    module: weakref.ref[nn.Module]
-    name: str
-
-    @property
-    def tensor(self) -> Tensor | None:
-        module = self.module()
-        return None if module is None else own_buffers(module).get(self.name)
 
 
 class ModelBuffers:
@@ -66,7 +53,7 @@ class ModelBuffers:
         for root in _roots(models, order):
             for number, module in _walk(root, order, None, seen):
                 if number is not None:
-                    self._found[trained[number]] += [each for each in _saved_buffers(module) if includes(each.tensor)]
+                    self._found[trained[number]] += [each for each in saved_buffers(module) if includes(each.tensor)]
 
 
 def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
@@ -89,7 +76,7 @@ def untrained_weights(trained: Iterable[Tensor]) -> list[Tensor]:
         if parameters and not parameters.keys() & ids:
             own = _shapes(parameters.values())
             is_copy = shapes <= own and sum(map(math.prod, own.elements())) <= limit
-            buffers = (buffer.tensor for module in root.modules() for buffer in _saved_buffers(module))
+            buffers = (buffer.tensor for module in root.modules() for buffer in saved_buffers(module))
             parameters |= {id(tensor): tensor for tensor in buffers if tensor is not None}
             of_copies.update(parameters if is_copy else ())
         found |= parameters
@@ -135,9 +122,3 @@ def _walk(
     yield own, module
     for child in module.children():
         yield from _walk(child, order, own, seen)
-
-
-def _saved_buffers(module: nn.Module) -> list[Buffer]:
-    """Return a module's persistent buffers, excluding those of its children."""
-    names = [name for name, tensor in own_buffers(module).items() if tensor is not None]
-    return [Buffer(weakref.ref(module), name) for name in names if name not in non_persistent_buffers(module)]

@@ -17,6 +17,10 @@ from grapevine.system.torch_internals import INNER_SCHEDULERS, is_traceable_wrap
 
 #: Marks the attributes of an object in an optimizer's state, such as GaLore's projector or an 8-bit quantized tensor.
 OBJECT: Final = "__object__"
+#: The optimizers in these modules add no noise.
+KNOWN_MODULES: Final = ("torch.optim.", "transformers.optimization")
+#: These packages wrap the optimizers of the user.
+WRAPPING_PACKAGES: Final = {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"}
 
 
 class StateError(Exception):
@@ -25,6 +29,13 @@ class StateError(Exception):
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def without_wrapper(optimizer: Any) -> Optimizer:
+    """Unwrap an optimizer that a framework has wrapped. Other optimizers are returned unchanged."""
+    is_wrapper = type(optimizer).__module__.partition(".")[0] in WRAPPING_PACKAGES
+    inner: Optimizer = getattr(optimizer, "optimizer", optimizer) if is_wrapper else optimizer
+    return inner
 
 
 def schedulers_of(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:

@@ -9,14 +9,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from types import CellType
-from typing import Any, Final
+from typing import Any
 
 from torch.optim import LBFGS, Optimizer
 
 from grapevine.scripts.runtime.patching import Method, patched
-
-#: The optimizers in these modules add no noise.
-KNOWN_MODULES: Final = ("torch.optim.", "transformers.optimization")
+from grapevine.scripts.runtime.state.optimizer_state import KNOWN_MODULES
 
 
 class UpdateRules:

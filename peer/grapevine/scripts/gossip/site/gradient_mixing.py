@@ -9,7 +9,7 @@ from torch.optim import ASGD, LBFGS, SGD, Optimizer
 
 from grapevine.options.plan import TrainingPlan, Workload, resolve_request
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.gossip.hooks.second_moments import has_second_moments
+from grapevine.scripts.gossip.site.second_moments import has_second_moments
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.state.optimizer_state import parameters_of
 from grapevine.system.exit_codes import ExitCode

@@ -15,8 +15,9 @@ from torch.optim import Adam, AdamW, Optimizer
 
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.scripts.channel.gossip import MOMENT_PARTS
-from grapevine.scripts.gossip.hooks.model_vector import ModelVector, as_real
-from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, fetch
+from grapevine.scripts.gossip.site.model_vector import ModelVector
+from grapevine.scripts.gossip.site.transfers import Part, as_real
+from grapevine.scripts.runtime.devices.transfers import fetch
 from grapevine.wire.slice_header import Span
 
 
@@ -31,15 +32,6 @@ class _State(NamedTuple):
     first: Tensor
     second: Tensor
     corrections: tuple[float, float]
-
-
-class _Shared(NamedTuple):
-    """The `elements` of a second `moment`, and their memory `on_host`."""
-
-    moment: Tensor
-    elements: slice
-    on_host: Tensor
-    correction: float
 
 
 class SecondMoments:
@@ -57,7 +49,8 @@ class SecondMoments:
         size = self._whole.part(0, MOMENT_PARTS).size
         self.path = make_file(4 * size)
         self._vector = map_vector(self.path, size)
-        self._shared: list[_Shared] = []
+        self._transfers = model.transfers
+        self._shared: list[tuple[Part, float]] = []  # each with its bias correction
 
     @torch.no_grad()
     def write(self, optimizers: Sequence[Optimizer], steps: int) -> float:
@@ -69,31 +62,26 @@ class SecondMoments:
         span, states = self._whole.part(steps, MOMENT_PARTS), self._states(optimizers)
         self._shared, end = [], 0
         for start, state in sorted(states.items()):
-            if (low := max(start, span.start)) < (high := min(start + state.second.numel(), span.stop)):
+            if (low := max(start, span.start)) < (high := min(start + as_real(state.second).numel(), span.stop)):
                 self._vector[end : low - span.start].zero_()
                 on_host = self._vector[low - span.start : (end := high - span.start)]
                 self._shared.append(
-                    _Shared(state.second, slice(low - start, high - start), on_host, state.corrections[1])
+                    (Part(on_host, state.second, slice(low - start, high - start)), state.corrections[1])
                 )
         self._vector[end:].zero_()
-        copy_to_host([Pair(each.on_host, each.moment.reshape(-1)[each.elements]) for each in self._shared])
-        for each in self._shared:
-            each.on_host.div_(each.correction)
-        norms = fetch([torch.linalg.vector_norm(each.first) for each in states.values()])
-        return math.hypot(
-            *(float(norm) / each.corrections[0] for norm, each in zip(norms, states.values(), strict=True))
-        )
+        self._transfers.parts_to_host([part for part, _ in self._shared])
+        for part, correction in self._shared:
+            part.on_host.div_(correction)
+        norms = self._transfers.norms([each.first for each in states.values()])
+        return math.hypot(*(norm / each.corrections[0] for norm, each in zip(norms, states.values(), strict=True)))
 
     @torch.inference_mode()
     def read(self) -> None:
         """Copy the memory back into the moments of the last `write`."""
         shared, self._shared = self._shared, []
-        flat = [each.moment.reshape(-1) for each in shared]  # a copy, if the memory format is channels_last
-        pairs = zip(shared, flat, strict=True)
-        copy_from_host([Pair(each.on_host.mul_(each.correction), values[each.elements]) for each, values in pairs])
-        for each, values in zip(shared, flat, strict=True):
-            if not each.moment.is_contiguous():
-                each.moment.copy_(values.view(each.moment.shape))
+        for part, correction in shared:
+            part.on_host.mul_(correction)
+        self._transfers.parts_from_host([part for part, _ in shared])
 
     def _states(self, optimizers: Sequence[Optimizer]) -> dict[int, _State]:
         """Return the state of each parameter that has had a step, by its start in the model. The newest of several optimizers counts."""
@@ -108,5 +96,5 @@ class SecondMoments:
         for (start, (state, betas)), count in zip(found.items(), map(float, counts), strict=True):
             if count:
                 first, second = (1 - float(beta) ** count for beta in betas)
-                states[start] = _State(as_real(state["exp_avg"]), as_real(state["exp_avg_sq"]), (first, second))
+                states[start] = _State(state["exp_avg"], state["exp_avg_sq"], (first, second))
         return states

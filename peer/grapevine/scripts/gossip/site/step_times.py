@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 from grapevine.balancing.gossip_advice import edge_advice, rate_advice, traffic_fixes
 from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
@@ -13,7 +13,6 @@ from grapevine.members.site_lengths import SitePlan
 from grapevine.options.plan import Workload, resolve_request
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import MixedModel, SpeedupReport, StepsReport
-from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.system.own_process import print_notice
 
 #: The interval at which the speedup is recomputed, in seconds.
@@ -21,6 +20,21 @@ GAIN_SECONDS: Final = 1.0
 #: Slices choose their own format, and `edge_advice` names a slow link.
 FIX_WITH_SLICES: Final = "larger batches or gradient accumulation"
 FIX_OF_SITES: Final = "gradient accumulation or a faster link"
+
+
+class BatchFacts(Protocol):
+    """What a loop knows about its batches. `Batches` (scripts/runtime/loader/batches.py) describes the attributes."""
+
+    @property
+    def num_whole(self) -> float: ...
+    @property
+    def batch_size(self) -> int: ...
+    @property
+    def min_samples(self) -> int: ...
+    @property
+    def num_ahead(self) -> int: ...
+    @property
+    def problem(self) -> object: ...
 
 
 @dataclass(slots=True)
@@ -46,7 +60,7 @@ class StepTimes:
         loss: The loss of the last step, if the loop reports it.
     """
 
-    def __init__(self, request: ClusterRequest, batches: Batches) -> None:
+    def __init__(self, request: ClusterRequest, batches: BatchFacts) -> None:
         self._has_own_batches = request.whole_batches or request.has_own_data
         self._options = {**request.options, "full_precision": request.full_precision}
         self._fixes = traffic_fixes(self._options | {"mix_gradients": request.mix_gradients})

@@ -1,0 +1,44 @@
+"""`grapevine.Gossip` as a callback of the Hugging Face `Trainer` or of Lightning. A function imports only its own framework."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+__all__ = ["for_lightning", "for_trainer"]
+
+
+def for_trainer(address: str | Sequence[str], **options: Any) -> Any:
+    """Return a callback with which a Hugging Face `Trainer` is a site of a gossip run.
+
+    The `Trainer` evaluates and saves the mean of all sites. It stops when the run has reached its `max_steps`. The loss on the web page is
+    updated every `logging_steps`. Give each site its own `data_seed`, or all sites train on the same batches.
+
+    Args:
+        address: `HOST:PORT` of one or several sites.
+        **options: The keyword arguments of `grapevine.Gossip`, except `scheduler` and `step`.
+
+    Returns:
+        A `TrainerCallback`, for the argument `callbacks` of the `Trainer`.
+    """
+    from grapevine.callbacks.trainer import TrainerSite
+
+    return TrainerSite(address, options)
+
+
+def for_lightning(address: str | Sequence[str], **options: Any) -> Any:
+    """Return a callback with which a Lightning `Trainer` is a site of a gossip run.
+
+    The `Trainer` validates the mean of all sites, and saves it at the end of an epoch. It stops when the run has reached its number of
+    steps. Call `seed_everything` with another seed at each site, or all sites train on the same batches.
+
+    Args:
+        address: `HOST:PORT` of one or several sites.
+        **options: The keyword arguments of `grapevine.Gossip`, except `scheduler` and `step`.
+
+    Returns:
+        A `Callback`, for the argument `callbacks` of the `Trainer`.
+    """
+    from grapevine.callbacks.lightning import LightningSite
+
+    return LightningSite(address, options)

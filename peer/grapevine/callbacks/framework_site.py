@@ -1,0 +1,62 @@
+"""What the callbacks of all frameworks do with `Gossip`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from torch import Tensor, nn
+
+from grapevine.scripts.gossip.api.gossip import Gossip
+from grapevine.scripts.gossip.api.schedule import position_of
+
+
+class FrameworkSite:
+    """Spreads the `with` blocks of `Gossip` over the events of a framework.
+
+    Attributes:
+        gossip: The current or last run, or None before the training.
+    """
+
+    def __init__(self, address: str | Sequence[str], options: Mapping[str, Any]) -> None:
+        if given := sorted(options.keys() & {"scheduler", "step"}):
+            raise TypeError(f"the callback takes {given[0]} from the Trainer; leave it out")
+        self.gossip: Gossip | None = None
+        self._address, self._options = address, options
+        self._mean: ExitStack | None = None
+        self._is_open = False
+
+    def _begin(self, model: nn.Module, optimizers: Any, schedulers: Sequence[Any], steps: int, total: float) -> None:
+        """Join the run. `steps` counts only this site's own steps, so the position of a scheduler takes precedence."""
+        self._end(is_complete=False)  # an earlier training has failed
+        step = min(map(position_of, schedulers), default=steps) if steps else 0
+        self.gossip = Gossip(model, optimizers, self._address, scheduler=schedulers, step=step, **self._options)
+        self.gossip.__enter__().set_total(total)
+        self._is_open, self._total = True, total
+
+    @property
+    def _is_finished(self) -> bool:
+        return self.gossip is not None and (self.gossip.is_over or self.gossip.step >= self._total)
+
+    def _log_loss(self, loss: Tensor | float) -> None:
+        if self.gossip is not None:
+            self.gossip.log_loss(loss)
+
+    def _show_mean(self) -> None:
+        if self.gossip is not None and self._is_open and self._mean is None:
+            self._mean = ExitStack()
+            self._mean.enter_context(self.gossip.mean())
+
+    def _show_replica(self) -> None:
+        mean, self._mean = self._mean, None
+        if mean is not None:
+            mean.close()
+
+    def _end(self, *, is_complete: bool = True) -> None:
+        if self.gossip is not None and self._is_open:
+            self._is_open = False
+            if is_complete:
+                self._show_replica()
+            self.gossip.close(is_complete=is_complete)
+            self._show_replica()  # after a failure, this only forgets the mean

@@ -1,0 +1,60 @@
+"""The callback for Lightning."""
+
+from __future__ import annotations
+
+import math
+import sys
+from importlib import import_module
+from typing import Any
+
+from torch import Tensor
+
+from grapevine.callbacks.framework_site import FrameworkSite
+
+# Lightning has two packages, and each accepts only its own class.
+_PACKAGES = [name for name in ("lightning.pytorch", "pytorch_lightning") if name in sys.modules] or [
+    "lightning.pytorch"
+]
+_BASES: Any = [import_module(name).Callback for name in _PACKAGES]
+
+
+class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        configs = trainer.lr_scheduler_configs
+        schedulers = [
+            each.scheduler
+            for each in configs
+            if (each.interval, each.frequency, each.reduce_on_plateau) == ("step", 1, False)
+        ]
+        # Lightning counts the step of each optimizer, and estimates only the batches.
+        num_optimizers, total = len(trainer.optimizers), trainer.estimated_stepping_batches
+        total = min(
+            total if total > 0 else math.inf, trainer.max_steps / num_optimizers if trainer.max_steps > 0 else math.inf
+        )
+        self._begin(module, trainer.optimizers, schedulers, trainer.global_step // num_optimizers, total)
+
+    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
+        self._show_replica()
+
+    def on_before_backward(self, trainer: Any, module: Any, loss: Tensor) -> None:
+        if module.automatic_optimization:
+            scaler = getattr(trainer.precision_plugin, "scaler", None)
+            self._log_loss(loss.detach() * trainer.accumulate_grad_batches / (scaler.get_scale() if scaler else 1))
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+        trainer.should_stop |= self._is_finished
+        if self._is_finished:  # `on_train_end` would follow the last validation and checkpoint
+            self._end()
+
+    def on_validation_start(self, trainer: Any, module: Any) -> None:
+        self._show_mean()
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        if trainer.checkpoint_callbacks:
+            self._show_mean()
+
+    def on_train_end(self, trainer: Any, module: Any) -> None:
+        self._end()
+
+    def on_exception(self, trainer: Any, *_: Any) -> None:
+        self._end(is_complete=False)

@@ -1,0 +1,40 @@
+"""The callback for the Hugging Face `Trainer`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from transformers import TrainerCallback
+
+from grapevine.callbacks.framework_site import FrameworkSite
+
+
+class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
+    def on_train_begin(
+        self, args: Any, state: Any, control: Any, *, model: Any, optimizer: Any, lr_scheduler: Any, **_: Any
+    ) -> None:
+        scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # without the wrapper of accelerate
+        follows_steps = scheduler is not None and not hasattr(scheduler, "patience")
+        self._begin(model, optimizer, [scheduler] * follows_steps, state.global_step, state.max_steps)
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._show_replica()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._is_finished and not control.should_training_stop:
+            control.should_training_stop = True
+            control.should_save |= args.save_strategy == "steps"
+        self.on_epoch_end(args, state, control)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if control.should_training_stop:  # `on_train_end` would follow the last evaluation and checkpoint
+            self._end()
+        elif control.should_evaluate or control.should_save:
+            self._show_mean()
+
+    def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
+        if "loss" in logs:
+            self._log_loss(float(logs["loss"]))
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._end()
