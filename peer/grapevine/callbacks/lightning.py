@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from grapevine.callbacks.framework_site import FrameworkSite
+from grapevine.scripts.gossip.api.replica import refusal
 
 # Lightning has two packages, and each accepts only its own class.
 _PACKAGES = [name for name in ("lightning.pytorch", "pytorch_lightning") if name in sys.modules] or [
@@ -20,6 +21,8 @@ _BASES: Any = [import_module(name).Callback for name in _PACKAGES]
 
 class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
     def on_train_start(self, trainer: Any, module: Any) -> None:
+        if trainer.min_steps or trainer.min_epochs:  # Lightning would train on after the end of the run
+            raise refusal("all sites stop together, so the Trainer can't have min_steps or min_epochs; remove them")
         configs = trainer.lr_scheduler_configs
         schedulers = [
             each.scheduler

@@ -39,6 +39,7 @@ def _with_trainer(address: str) -> tuple[Tensor, int]:
     arguments = transformers.TrainingArguments("out", max_steps=STEPS, learning_rate=0.02, logging_steps=2, **options)
     model, callback = Classifier(), for_trainer(address, peers=2, metrics_port=-1)
     trainer = transformers.Trainer(model, arguments, train_dataset=DATA, eval_dataset=DATA[:16], callbacks=[callback])
+    model.register_forward_hook(lambda *_: time.sleep(0.15))  # Lightning is faster, also on a busy host
     trainer.train()
     return flat(model), trainer.state.global_step
 
@@ -64,7 +65,7 @@ def _with_lightning(address: str) -> tuple[Tensor, int]:
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     module, callback = Module(), for_lightning(address, peers=2, metrics_port=-1)
-    options = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "val_check_interval": 50}
+    options = {"logger": False, "enable_progress_bar": False, "val_check_interval": 50}
     trainer = lightning.Trainer(max_steps=STEPS, callbacks=[callback], accumulate_grad_batches=2, **options)
     data: Any = DATA
     trainer.fit(module, torch.utils.data.DataLoader(data, 8, shuffle=True), torch.utils.data.DataLoader(data[:8], 8))

@@ -121,8 +121,33 @@ def _refusals() -> list[str]:
     return errors
 
 
+def _check_compiled_root() -> None:
+    """An evaluation leaves the root of FSDP2 gathered, which must not hide new weights."""
+    from torch.distributed.fsdp import fully_shard
+
+    model: Any = torch.compile(nn.Linear(4, 4), backend="eager")
+    fully_shard(model)
+    replica = Replica(model, [torch.optim.SGD(model.parameters())])
+    with torch.no_grad():
+        model(torch.ones(4))
+        replica.before_write()
+        for each in replica.parameters:
+            each.zero_()
+        assert not model(torch.ones(4)).any()
+
+
+def _check_clipped_gradients() -> None:
+    optimizer = torch.optim.SGD((model := nn.Linear(4, 1, bias=False)).parameters())
+    model(torch.arange(4.0) + 10 * rank()).sum().backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    with pytest.raises(ClusterError, match="different gradients"):
+        Replica(model, [optimizer]).check_gradients(Ranks(), optimizer)
+
+
 def _check_all() -> list[str]:
     _check_all_layouts()
+    _check_compiled_root()
+    _check_clipped_gradients()
     return _refusals()
 
 

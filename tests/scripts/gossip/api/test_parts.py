@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.optim import lr_scheduler
 
 from grapevine import ClusterError, Gossip
@@ -17,7 +19,7 @@ from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.checkpoints.state_files import move_to_file
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.scripts.channel.gossip import FrozenWeight, MixedModel
-from grapevine.scripts.gossip.api.observations import FirstBatch, Losses
+from grapevine.scripts.gossip.api.observations import FirstBatches, Losses
 from grapevine.scripts.gossip.api.optimizer_states import OptimizerStates
 from grapevine.scripts.gossip.api.ranks import Ranks
 from grapevine.scripts.gossip.api.replica import Replica
@@ -90,7 +92,8 @@ def test_a_step_ends_once_when_all_optimizers_have_run() -> None:
         torch.optim.SGD([torch.zeros(1, requires_grad=True)], fused=True),
         Calling([torch.zeros(1, requires_grad=True)]),
     )
-    hooks = StepHooks([first, second], lambda _, n: events.append(n), lambda: None, lambda: events.append("end"))
+    calls = lambda _, n: events.append(n), lambda: None, lambda: events.append("end"), lambda _: False
+    hooks = StepHooks([first, second], *calls)
     second.step()
     second.step(lambda: events.append("closure"))
     vars(first)["found_inf"] = torch.ones(1)
@@ -103,8 +106,8 @@ def test_a_step_ends_once_when_all_optimizers_have_run() -> None:
 
 
 def test_the_first_batch_is_measured_at_the_outermost_module_that_is_called() -> None:
-    def measure(call: Any, *batches: torch.Tensor) -> FirstBatch:
-        first = FirstBatch(model)
+    def measure(call: Any, *batches: torch.Tensor) -> FirstBatches:
+        first = FirstBatches(model)
         with torch.no_grad():
             model(X[:50])
         for each in batches:
@@ -115,7 +118,7 @@ def test_the_first_batch_is_measured_at_the_outermost_module_that_is_called() ->
 
     model: Any = network()
     of_model, of_child = measure(model, X[:4], X[4:6]), measure(lambda x: model[2](model[0](x)), X[:3])
-    assert (of_model.size, of_child.size) == (6, 3)
+    assert (of_model.end_step(), of_child.end_step()) == (6, 3)
     assert of_model.checksum == of_child.checksum != measure(model, X[1:4]).checksum
     assert measure(model, torch.ones(2, 16)).checksum == 0
 
@@ -196,7 +199,7 @@ def test_one_equal_sample_among_many_sites_is_no_warning(own: int, others: list[
 def test_frozen_weights_under_another_wrapper_are_paired_by_position() -> None:
     own = [FrozenWeight(f"Plain.{name} [2] torch.float32", value, 8) for name, value in (("a", 1), ("b", 2))]
     other = [FrozenWeight(f"Module.net.{name} [2] torch.float32", value, 8) for name, value in (("a", 1), ("b", 3))]
-    assert (differing(own, other), differing(own, other[1:])) == ([(1, 1)], [])
+    assert (differing(own, other), differing(own, other[1:]), differing(own, other[::-1])) == ([(1, 1)], [], [])
 
 
 @pytest.mark.parametrize(
@@ -216,3 +219,33 @@ def test_a_host_keeps_its_checkpoints_under_a_new_id(
     assert [len(files_of(tmp_path, each)) for each in (0, 1)] == [is_adopted, not is_adopted]
     if is_running:
         folders[0].close()
+
+
+def test_batches_that_a_scaler_skips_do_not_inflate_the_batch_size() -> None:
+    batches, sizes = FirstBatches(model := network()), []
+    for num_passes in (4, 2, 1, 1, 1):
+        for _ in range(num_passes):
+            model(X[:8])
+        sizes.append(batches.end_step())
+    assert (sizes[-1], batches.is_open) == (8, False)
+
+
+def test_the_step_of_a_distributed_checkpoint_does_not_count_but_a_warm_up_does() -> None:
+    steps: list[None] = []
+    optimizer = torch.optim.SGD((model := network()).parameters(), 0.0)
+    is_ignored = partial(Replica(model, [optimizer]).is_initializing, Ranks())
+    StepHooks([optimizer], lambda *_: None, lambda: None, lambda: steps.append(None), is_ignored)
+    get_optimizer_state_dict(model, optimizer)
+    assert not steps
+    train_on(model, optimizer, torch.arange(8))
+    assert len(steps) == 1
+
+
+def test_the_moments_of_a_scalar_follow_their_parameter() -> None:
+    model = nn.ParameterList([torch.ones((), dtype=torch.float64)])
+    state = {"step": torch.tensor(3.0), "exp_avg": torch.tensor(0.5), "exp_avg_sq": torch.tensor(0.25)}
+    optimizer = torch.optim.Adam(model.parameters())
+    states = OptimizerStates(Replica(model, [optimizer]), Ranks(), Transfers())
+    states.load(move_to_file(pack_tree({IN_VECTOR_ORDER: [state]}))[0])
+    loaded = [(float(each), each.dtype) for each in optimizer.state[model[0]].values()]
+    assert loaded == [(3.0, torch.float32), (0.5, torch.float64), (0.25, torch.float64)]

@@ -7,6 +7,7 @@ import os
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ from grapevine.scripts.channel.gossip import MixedModel, SiteFacts
 from grapevine.scripts.channel.messages import Interrupt
 from grapevine.scripts.gossip.api.group_transfers import GroupTransfers
 from grapevine.scripts.gossip.api.leader import Leader, SiteParts
-from grapevine.scripts.gossip.api.observations import FirstBatch, Losses
+from grapevine.scripts.gossip.api.observations import FirstBatches, Losses
 from grapevine.scripts.gossip.api.optimizer_states import OptimizerStates
 from grapevine.scripts.gossip.api.options import (
     DEFAULTS,
@@ -59,7 +60,7 @@ class Gossip:
         address: `HOST:PORT` of one or several sites. The site that owns the first address starts the run.
         scheduler: The learning-rate scheduler, or a list of them. Step it after each optimizer step, as usual. It follows if `step` jumps.
         batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
-            measured in the first step, from the first dimension of the model's input.
+            measured in the first steps, from the first dimension of the model's input.
         weight: A factor for this site's updates, which replaces the one from the batch sizes.
         step: The step of your own checkpoint, if you have loaded one. A run starts from the site with the highest one. A run that is
             already training takes precedence, also with its weights.
@@ -145,9 +146,12 @@ class Gossip:
         self._seed = zlib.crc32(f"{self._request.options.get('seed', 0)} {self._site} {self._step}".encode()) >> 1
         if (lead := self._schedule.begin(self._step)) and not ranks.rank:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
-        self._first_batch = FirstBatch(self._model)
-        self._cleanup.callback(self._first_batch.close)
-        self._hooks = StepHooks(self._optimizers, self._before_update, self._settings.restore, self._after_step)
+        self._batches = FirstBatches(self._model)
+        self._cleanup.callback(self._batches.close)
+        is_ignored = partial(replica.is_initializing, ranks)
+        self._hooks = StepHooks(
+            self._optimizers, self._before_update, self._settings.restore, self._after_step, is_ignored
+        )
         self._cleanup.callback(self._hooks.close)
 
     def _start_daemon(self) -> ClusterRequest:
@@ -304,11 +308,11 @@ class Gossip:
     def _after_step(self) -> None:
         self._schedule.check(self._step)
         self._losses.end_step()
-        if not self._num_own:
-            self._describe_first_batch()
+        if self._batches.is_open:
+            self._describe_batches()
         self._step, self._num_own, was_over = self._step + 1, self._num_own + 1, self.is_over
         self._reply = self._ranks.lead(lambda: self._leader.after_step(self._step, self._total))
-        self._step = max(self._step, int(min(self._reply.standing.step, self._total)))
+        self._step = max(self._step, int(min(max(self._reply.standing.step, self._reply.position), self._total)))
         self._schedule.advance(self._step - 1)  # the script makes the last step
         if self._reply.num_resets > self._num_resets:  # it has returned from the quarantine
             self._num_resets = self._reply.num_resets
@@ -317,10 +321,9 @@ class Gossip:
         if self.is_over and not was_over and self._step < self._total and not self._ranks.rank:
             print_notice(f"the other sites have ended the run, so the steps after step {self._step} do not count")
 
-    def _describe_first_batch(self) -> None:
-        self._first_batch.close()
-        sizes = self._ranks.all_gather(self._first_batch.size)
+    def _describe_batches(self) -> None:
+        sizes = self._ranks.all_gather(self._batches.end_step())
         if not self._ranks.rank:
             facts = self._leader.facts
-            checksum = 0 if self._request.has_own_data else self._first_batch.checksum
-            self._leader.facts = facts._replace(batch_size=facts.batch_size or sum(sizes), first_sample=checksum)
+            checksum = 0 if self._request.has_own_data else self._batches.checksum
+            self._leader.facts = facts._replace(batch_size=self._facts.batch_size or sum(sizes), first_sample=checksum)

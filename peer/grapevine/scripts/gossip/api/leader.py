@@ -15,6 +15,7 @@ from grapevine.gossip.core.descent import descent_of
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import (
+    LATER_PHASE,
     Evidence,
     LoopEnded,
     MixedModel,
@@ -52,6 +53,10 @@ SAME_BATCHES: Final = (
 OTHER_RATES: Final = (
     "the sites have different learning rates at the same step, which pulls the model towards one of them; give all sites "
     "the same schedule and number of steps, and pass the scheduler to grapevine.Gossip"
+)
+OLDER_RUN: Final = (
+    "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
+    "resume from them, stop all sites before this one saves, and start this one first"
 )
 NO_STEP: Final = (
     "the weights have changed, but the optimizer that grapevine.Gossip got has made no step; if another object wraps that "
@@ -111,8 +116,12 @@ class Leader:
         if self._gradients is not None and not request.has_own_data:
             self._times.mixes_gradients()
         self._site.report()
+        if self._site.reply.position == LATER_PHASE:
+            raise refusal("the run is in a later phase of an unchanged script, which grapevine.Gossip can't follow")
         self.steps = max(self._site.reply.position, self._site.reply.standing.step)  # a copy can take many steps
-        if self.steps != step:
+        if self.steps < step:
+            print_warning(OLDER_RUN.format(self.steps, step))
+        elif self.steps > step:
             print_notice(f"the run is at step {self.steps}; this site continues from there, with the run's weights")
         return joined, self._site.reply, self._gradients is not None
 

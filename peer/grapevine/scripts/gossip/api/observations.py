@@ -5,6 +5,7 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Sequence
+from statistics import median_low
 from typing import Any, Final
 
 import torch
@@ -16,18 +17,20 @@ from grapevine.system.torch_internals import tree_leaves
 
 #: A sample with fewer distinct values is no fingerprint. It may be a row of start tokens, or a mask.
 MIN_VALUES: Final = 4
+#: The batch size is the median of this many steps. The first ones also contain the batches that a GradScaler has skipped.
+NUM_MEASURED: Final = 5
 
 
-class FirstBatch:
-    """Watches the forward passes of the first step. A script may call the children of its model directly, so they are watched too.
+class FirstBatches:
+    """Watches the forward passes of the first steps. A script may call the children of its model directly, so they are watched too.
 
     Attributes:
-        size: The sum of the first dimension of the inputs, for the module that was called first; 0 if none was.
         checksum: Identifies the first sample; 0 if it is unknown. Samplers with equal seeds give it to rank 0 at any world size.
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self.size = self.checksum = 0
+        self.checksum = self._size = 0
+        self._sizes: list[int] = []
         self._first: nn.Module | None = None
         inner = unwrapped(model)
         modules = (each for each in {model, inner, *inner.children()} if not isinstance(each, torch.jit.ScriptModule))
@@ -43,7 +46,19 @@ class FirstBatch:
             # Without repeated values, the length of the padding does not matter.
             values = inputs[0].detach().real.flatten().to("cpu", torch.float32).unique_consecutive()
             self.checksum = zlib.crc32(values.numpy().data) * (len(values.unique()) >= MIN_VALUES)
-        self._first, self.size = module, self.size + len(inputs)
+        self._first, self._size = module, self._size + len(inputs)
+
+    @property
+    def is_open(self) -> bool:
+        return len(self._sizes) < NUM_MEASURED
+
+    def end_step(self) -> int:
+        """Return the usual batch size so far: the sum of the first dimension of the inputs, for the module that was called first."""
+        self._sizes.append(self._size)
+        self._size = 0
+        if not self.is_open:
+            self.close()
+        return median_low(self._sizes)
 
     def close(self) -> None:
         while self._hooks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -28,6 +28,9 @@ from grapevine.scripts.runtime.devices.transfers import Pair
 from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of, restore_numbers
 from grapevine.scripts.runtime.state.step_settings import numbers
 from grapevine.system.own_process import print_warning
+
+#: The entries of torch's optimizers that are single numbers for a parameter of any shape. They may be on the host.
+COUNTERS: Final = ("step", "mu_product", "eta", "mu")
 
 
 class _Shaped(NamedTuple):
@@ -120,7 +123,7 @@ def _outline(state: Mapping[str, Any], parameter: Tensor) -> ParameterState:
             raise StateError(f"its entry {key} is nested")
         if not isinstance(value, Tensor):
             continue
-        if value.dim() and value.shape == parameter.shape:
+        if value.shape == parameter.shape and (value.dim() or key not in COUNTERS):
             outline[key] = _Shaped(value.dtype)
         elif value.dim() and is_sharded(parameter):
             raise StateError(f"its entry {key} can't be sharded like the parameter")

@@ -71,6 +71,7 @@ class Replica:
         refuse_known_classes(*model.modules())
         reshard(model)
         self.model, self.optimizers = unwrapped(model), optimizers
+        self._outer = model  # the root of FSDP2 can be the wrapper of `torch.compile`
         self._named = dict(self.model.named_parameters())
         self._buffers = [each for module in self.model.modules() for each in saved_buffers(module)]
         mixed = {id(each) for optimizer in optimizers for each in mixed_parameters(optimizer)}
@@ -93,7 +94,7 @@ class Replica:
         return {key: value for key, value in found.items() if isinstance(value, Tensor)}
 
     def before_write(self) -> None:
-        reshard(self.model)
+        reshard(self._outer)
         torch.clear_autocast_cache()
 
     def make_vector(self, transfers: Transfers, *, has_own_data: bool) -> ModelVector:
@@ -156,9 +157,21 @@ class Replica:
             return
         gradients = [each.grad for each in parameters_of(optimizer) if each.grad is not None and not is_sharded(each)]
         dense = (each.coalesce().values() if each.is_sparse else each for each in gradients)
-        norms = ranks.all_gather(math.hypot(*(float(as_real(each).float().norm()) for each in dense)))
-        if all(map(math.isfinite, norms)) and max(norms) > (1 + TOLERANCE) * min(norms):
+        # After clipping, all ranks have the same total norm, so the sums are compared too.
+        values = (as_real(each).float() for each in dense)
+        found = ranks.all_gather([float(number) for each in values for number in (each.norm(), each.sum())])
+        distances = [math.dist(found[0], each) if len(each) == len(found[0]) else math.inf for each in found]
+        is_finite = all(math.isfinite(number) for each in found for number in each)
+        if is_finite and max(distances) > TOLERANCE * math.hypot(*found[0]):
             raise refusal(f"the ranks of this site have different gradients, so they do not train one model; {FIX}")
+
+    def is_initializing(self, ranks: Ranks, optimizer: Optimizer) -> bool:
+        """Return whether this is the step with zeros by which `torch.distributed.checkpoint` creates an optimizer's state."""
+        if optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups):
+            return False
+        gradients = [each.grad for each in parameters_of(optimizer) if each.grad is not None]
+        is_zero = bool(gradients) and not any(each.is_sparse or local_of(each).any() for each in gradients)
+        return all(ranks.all_gather(is_zero)) if any(map(is_sharded, gradients)) else is_zero
 
     def check_trained(self, vector: ModelVector) -> None:
         """Raise ClusterError if the script trains something outside the vector."""

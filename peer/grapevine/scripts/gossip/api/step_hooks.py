@@ -23,6 +23,7 @@ class StepHooks:
         before_update: Called with an optimizer and its number, when its gradients are final. With a closure, that is after each call.
         after_update: Called after that optimizer.
         after_step: Called after the last optimizer of a step.
+        is_ignored: Returns whether the step that an optimizer is about to make without a closure is no training.
     """
 
     def __init__(
@@ -31,8 +32,10 @@ class StepHooks:
         before_update: Callable[[Optimizer, int], object],
         after_update: Callable[[], object],
         after_step: Callable[[], object],
+        is_ignored: Callable[[Optimizer], bool],
     ) -> None:
         self._num_optimizers, self._counts = len(optimizers), Counter[int]()
+        self._is_ignored, self._counts_step = is_ignored, True
         self._depth = 0  # the `step` of a subclass may call that of its base class, which runs the hooks again
         self._before_update, self._after_update, self._after_step = before_update, after_update, after_step
         before, after = map(torch.compiler.disable, (self._before, self._after))  # `optimizer.step` may be compiled
@@ -49,7 +52,11 @@ class StepHooks:
 
     def _before(self, number: int, optimizer: Optimizer, args: Any, options: Any) -> Any:
         self._depth += 1
-        if self._depth > 1 or _is_skipped(optimizer):
+        if self._depth > 1:
+            return None
+        has_closure = any(map(callable, (options.get("closure"), *args[1:2])))
+        self._counts_step = not _is_skipped(optimizer) and (has_closure or not self._is_ignored(optimizer))
+        if not self._counts_step:
             return None
         if callable(closure := options.get("closure")):
             return args, {**options, "closure": partial(self._run_closure, closure, optimizer, number)}
@@ -69,7 +76,7 @@ class StepHooks:
 
     def _after(self, number: int, optimizer: Optimizer, *_: object) -> None:
         self._depth -= 1
-        if self._depth or _is_skipped(optimizer):
+        if self._depth or not self._counts_step:
             return
         self._after_update()
         self._counts[number] += 1

@@ -42,10 +42,10 @@ _LIST: Final = Encoding[_Listed](_Listed)
 def differing(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> list[tuple[int, int]]:
     """Return (index in `own`, index in `other`) for each weight that must be copied.
 
-    Weights are matched by name. Several models can use the same names, so identical weights are paired first. If only the names
-    of the two lists differ, as with a wrapper around the model, they are matched by position.
+    Weights are matched by name. Several models can use the same names, so identical weights are paired first. If the names of
+    the two lists differ only in a prefix, as with a wrapper around the model, they are matched by position.
     """
-    if {each.name for each in own} != {each.name for each in other} and _layout(own) == _layout(other):
+    if {each.name for each in own} != {each.name for each in other} and _differ_in_prefix(own, other):
         return [(i, i) for i, each in enumerate(own) if each.checksum != other[i].checksum]
     unpaired = defaultdict[str, list[int]](list)
     for j, weight in enumerate(other):
@@ -59,9 +59,10 @@ def differing(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> lis
     return [(i, unpaired[own[i].name].pop(0)) for i in changed if unpaired[own[i].name]]
 
 
-def _layout(weights: Sequence[FrozenWeight]) -> list[str]:
-    """Return the shapes and dtypes."""
-    return [each.name.partition(" [")[2] for each in weights]
+def _differ_in_prefix(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> bool:
+    """Compare the names without the class of the model, with which they begin. They end with the shape and the dtype."""
+    ours, theirs = (["." + each.name.partition(".")[2] for each in weights] for weights in (own, other))
+    return len(own) == len(other) and all(a.endswith(b) or b.endswith(a) for a, b in zip(ours, theirs, strict=True))
 
 
 class FrozenCopy:

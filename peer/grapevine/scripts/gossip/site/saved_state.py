@@ -1,6 +1,6 @@
 """Writes and checks the optimizer state that a site gives to its daemon, for checkpoints and for joining peers.
 
-The state of a parameter is found by the parameter's position in the model vector, which is the same on all peers. Its name is not: that
+The state of a parameter is found by the parameter's position in the model vector, which also decides with what it is mixed. Its name
 depends on wrappers such as DDP or a LightningModule.
 """
 
