@@ -23,6 +23,7 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._is_finished and not control.should_training_stop:
             control.should_training_stop = True
+            control.should_evaluate |= args.eval_strategy == "steps"  # or an older model could count as the best
             control.should_save |= args.save_strategy == "steps"
         self.on_epoch_end(args, state, control)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from pathlib import Path
 from typing import Any, Final
@@ -41,6 +42,7 @@ def _with_trainer(address: str) -> tuple[Tensor, int]:
     trainer = transformers.Trainer(model, arguments, train_dataset=DATA, eval_dataset=DATA[:16], callbacks=[callback])
     model.register_forward_hook(lambda *_: time.sleep(0.15))  # Lightning is faster, also on a busy host
     trainer.train()
+    assert [each["step"] for each in trainer.state.log_history if "eval_loss" in each][-1] == trainer.state.global_step
     return flat(model), trainer.state.global_step
 
 
@@ -82,4 +84,4 @@ def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(group: Sta
     (model := Classifier()).load_state_dict(load_file(tmp_path / f"out/checkpoint-{trainer_steps}/model.safetensors"))
     assert torch.equal(flat(model), weights)
     assert (model.net(X).argmax(1) == Y).float().mean() > 0.9
-    assert not any("grapevine: warning" in site.output for site in sites)
+    assert [re.findall("grapevine: warning: (.{13})", site.output) for site in sites] == [["a faster site"], []]

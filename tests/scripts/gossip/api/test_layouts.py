@@ -109,6 +109,7 @@ def _refusals() -> list[str]:
         lambda: FullyShardedDataParallel(stage(2, 0), device_id=torch.device("cpu")),
         lambda: stage(1 + rank(), 0),
         lambda: stage(2, rank()),
+        lambda: nn.ParameterDict({"bias": nn.Parameter(torch.full((2,), torch.nan))}),
         lambda: fully_shard(stage(2, 0), mesh=init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "dp"))["dp"]),
     ]
     ranks, errors = Ranks(), []
@@ -152,6 +153,12 @@ def _check_all() -> list[str]:
 
 
 def test_each_layout_is_gathered_scattered_and_resharded_or_refused(group: StartGroup) -> None:
-    expected = ["FSDP1", "different parameters", "different values", "only 2 of the 4 ranks, as in a pipeline"]
+    expected = [
+        "FSDP1",
+        "different parameters",
+        "different values",
+        "bias has NaN",
+        "only 2 of the 4 ranks, as in a pipeline",
+    ]
     for errors in group(4, _check_all).results():
         assert [text for text, error in zip(expected, errors, strict=True) if text in error] == expected

@@ -173,3 +173,20 @@ def test_a_loop_that_would_lose_its_steps_fails_on_all_ranks(group: StartGroup) 
     assert first == second
     expected = ["different gradients", "must call scheduler.step()", "trains other parameters", "has made no step"]
     assert [text for text, error in zip(expected, first, strict=True) if text in error] == expected
+
+
+def _loop_of_its_own(address: str) -> None:
+    optimizer = torch.optim.SGD((model := network()).parameters(), 0.1)
+    scheduler, compiled = torch.optim.lr_scheduler.LinearLR(optimizer), torch.compile(loss_of, backend="eager")
+    with Gossip(model, optimizer, address, scheduler=scheduler, peers=2, min_peers=1, metrics_port=-1) as gossip:
+        gossip.set_total(6)
+        for _ in range(7):
+            torch.autograd.backward(compiled(model, torch.arange(8)))
+            optimizer.step()
+            scheduler.step()
+
+
+def test_a_loop_can_not_pass_its_schedule_and_an_unknown_batch_is_reported(group: StartGroup) -> None:
+    site = group(0, _loop_of_its_own, free_address())
+    site.wait_for("warning: this site can't measure its batch size")
+    site.wait_for("could pass the end of its schedule")

@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,6 +46,12 @@ from grapevine.training.step.optimizer_reset import reset_state
 
 #: `steps` raises an error after this many iterations without an optimizer step.
 MAX_IDLE: Final = 1000
+UNKNOWN_BATCH: Final = (
+    "this site can't measure its batch size, for instance inside a compiled function, so all sites count by their ranks; "
+    "pass batch_size to grapevine.Gossip"
+)
+#: Numbers the `with` blocks of this process, so that a later one gets another seed.
+_BLOCKS: Final = count()
 
 
 class Gossip:
@@ -109,6 +116,7 @@ class Gossip:
         self._arguments = [as_list(address), config, options, DEFAULTS]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._step, self._total, self._reply = step, math.inf, MixedModel()
+        self._has_total = False
         self._site = self._seed = self._num_resets = self._num_own = 0
         self._state = "new"  # then "training", "showing the mean" and "closed"
         self._cleanup, self._pid = ExitStack(), os.getpid()
@@ -143,7 +151,10 @@ class Gossip:
             ranks.lead(lambda: self._leader.steps),
             self._reply.num_resets,
         )
-        self._seed = zlib.crc32(f"{self._request.options.get('seed', 0)} {self._site} {self._step}".encode()) >> 1
+        self._seed = (
+            zlib.crc32(f"{self._request.options.get('seed', 0)} {self._site} {self._step} {next(_BLOCKS)}".encode())
+            >> 1
+        )
         if (lead := self._schedule.begin(self._step)) and not ranks.rank:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
         self._batches = FirstBatches(self._model)
@@ -197,7 +208,8 @@ class Gossip:
             `step`, until it reaches `total` or the other sites have ended the run.
         """
         self._require_training("steps()")
-        self._total, num_idle = total, 0
+        self.set_total(total)
+        num_idle = 0
         while (step := self._step) < total and not self.is_over:
             yield step
             self._losses.end_iteration()
@@ -213,10 +225,12 @@ class Gossip:
     def set_total(self, total: float) -> None:
         """Set the length of the run in a loop without `steps`. It gives the page its progress, and `step` never jumps beyond it.
 
+        A loop with a `scheduler` needs one of the two methods. Continue it while `step < total and not is_over`.
+
         Args:
             total: The number of steps, or `math.inf`.
         """
-        self._total = total
+        self._total, self._has_total = total, True
 
     def log_loss(self, loss: Tensor | float) -> None:
         """Report the training loss, for the web page and the metrics. Calling this method is optional, and does not wait for the device.
@@ -292,6 +306,11 @@ class Gossip:
 
     def _before_update(self, optimizer: Optimizer, number: int) -> None:
         self._require_training("optimizer.step()")
+        if self._schedule and not (self._has_total and self._step < self._total):
+            raise refusal(
+                "the scheduler follows the step of the run, which can jump, so this loop could pass the end of its "
+                "schedule; iterate over gossip.steps(total), or call gossip.set_total and stop when gossip.step reaches it"
+            )
         if not self._ranks.rank:
             self._leader.before_step(optimizer, number)
         groups = optimizer.param_groups
@@ -327,3 +346,5 @@ class Gossip:
             facts = self._leader.facts
             checksum = 0 if self._request.has_own_data else self._batches.checksum
             self._leader.facts = facts._replace(batch_size=self._facts.batch_size or sum(sizes), first_sample=checksum)
+            if not (self._batches.is_open or self._leader.facts.batch_size or self._facts.weight):
+                print_warning(UNKNOWN_BATCH)

@@ -58,6 +58,10 @@ OLDER_RUN: Final = (
     "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
     "resume from them, stop all sites before this one saves, and start this one first"
 )
+FASTER_SITE: Final = (
+    "a faster site has set the pace, so this one trained on less than half of its batches; give faster sites larger batches, or "
+    'set closing="barrier"'
+)
 NO_STEP: Final = (
     "the weights have changed, but the optimizer that grapevine.Gossip got has made no step; if another object wraps that "
     "optimizer, pass the one that updates the weights"
@@ -94,6 +98,7 @@ class Leader:
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest, parts: SiteParts, facts: SiteFacts) -> None:
         self.steps, self.facts = 0, facts
+        self._first_step = self._num_own = 0
         self._daemon, self._request = daemon, request
         self._replica, self._transfers, self._states, self._losses = parts
         self._times, self._frozen = StepTimes(request, _WholeBatches()), FrozenWeights(daemon, parts.transfers)
@@ -119,6 +124,7 @@ class Leader:
         if self._site.reply.position == LATER_PHASE:
             raise refusal("the run is in a later phase of an unchanged script, which grapevine.Gossip can't follow")
         self.steps = max(self._site.reply.position, self._site.reply.standing.step)  # a copy can take many steps
+        self._first_step = self.steps
         if self.steps < step:
             print_warning(OLDER_RUN.format(self.steps, step))
         elif self.steps > step:
@@ -172,6 +178,7 @@ class Leader:
     def after_step(self, steps: int, total: float) -> MixedModel:
         """Count a step, and exchange the model if that is due. `total` is the length of the loop."""
         self.steps, site, is_first = steps, self._site, not self._times.pace.num_steps
+        self._num_own += 1
         self._replica.check_trained(self._model)
         site.has_update = not self.skips
         site.add_step(site.has_update * (self.facts.batch_size or self.facts.ranks), counts=site.has_update)
@@ -230,7 +237,15 @@ class Leader:
         if difference:
             print_warning(difference)
         Completeness(self._request).end_block(site.reply.averaged)
-        for message in self._times.pace.summary() if self._times.pace.num_steps else ():
+        if self._times.pace.num_steps:
+            self._summarize()
+
+    def _summarize(self) -> None:
+        num_own, total = self._num_own, self.steps - self._first_step
+        print_notice(f"this site made {num_own} of the {total} steps of the run since its start")
+        if 2 * num_own < total and self._site.reply.standing.weight >= 1:
+            print_warning(FASTER_SITE)
+        for message in [*self._times.pace.summary()][1:]:  # the first one has no steps that were skipped
             print_notice(message)
 
     def _has_changed(self) -> bool:

@@ -142,6 +142,8 @@ class Replica:
             return f"Grapevine does not support the device {local.device.type}"
         if not has_checksum(local) and any(each is parameter for each in self.parameters):
             return f"grapevine.Gossip can't average {name}, because it is a {type(local).__name__}; train it as a plain tensor"
+        if parameter.requires_grad and has_checksum(local) and not local.isfinite().all():
+            return f"the parameter {name} has NaN or infinite values; initialize the model first"
         try:
             if is_sharded(parameter) and shape_of(boxes_of(parameter, ranks.size)[ranks.rank]) != local.shape:
                 raise ValueError("its shards have unexpected sizes")

@@ -22,7 +22,8 @@ def position_of(scheduler: Any) -> int:
         return position_of(inner[0])
     raise refusal(
         f"scheduler: {type(scheduler).__name__} does not count its steps in `last_epoch`; pass a scheduler of "
-        "torch.optim.lr_scheduler without a wrapper, or compute the learning rate from the step"
+        "torch.optim.lr_scheduler without a wrapper, or compute the learning rate from the step. With accelerate, leave it "
+        "out of `prepare`"
     )
 
 
@@ -34,6 +35,9 @@ class Schedule:
         self._lead = 0  # by how many steps they were ahead of the run at the start
         for each in schedulers:
             position_of(each)
+
+    def __bool__(self) -> bool:
+        return bool(self._schedulers)
 
     @property
     def step(self) -> int:
