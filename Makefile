@@ -133,7 +133,7 @@ build/grafana/ready: $(addprefix tests/docker/monitoring/grafana/,package.json p
 	cd $(@D) && npm ci --ignore-scripts --no-audit --no-fund
 	touch $@
 
-# Benchmark unchanged scripts alone, with `grapevine run` and with torch DDP, for docs/reference/results.md. The host should be otherwise idle
+# Benchmark unchanged scripts alone, with `grapevine run` and with torch DDP, for bench/comparisons.md. The host should be otherwise idle
 bench-scripts: $(VENV)/run-ready
 	$(BIN)/python bench/scripts.py
 

@@ -135,7 +135,7 @@ def main() -> None:
     if given.insert:
         draw(stored(file), given.seconds, ROOT / "docs" / "images" / PICTURE)
         description = "Held-out loss over time for Grapevine, torchft, hivemind, one machine and the oracle"
-        insert("language model", f"![{description}](../images/{PICTURE})\n\n{text}")
+        insert("language model", f"![{description}](../docs/images/{PICTURE})\n\n{text}")
     if failed:
         raise SystemExit(f"these runs have failed: {'; '.join(failed)}. Their logs are in {given.logs}")
 

@@ -1,4 +1,4 @@
-"""Measure the data for a plot in results.md: the loss over time on slow links, with a straggler and a killed peer.
+"""Measure the data for a plot in comparisons.md: the loss over time on slow links, with a straggler and a killed peer.
 
     python bench/loss_over_time.py            # execute the runs that the result file lacks, then print the table; 13 minutes
     python bench/loss_over_time.py --insert   # also write the table and the picture into the docs

@@ -314,7 +314,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=2, help="runs of each script with each method")
     parser.add_argument("--no-warm-up", dest="warm_up", action="store_false", help="the caches are filled already")
     parser.add_argument("--out", type=Path, default=HERE / "results" / "public_scripts.json")
-    parser.add_argument("--insert", action="store_true", help="write the tables into docs/reference/results.md")
+    parser.add_argument("--insert", action="store_true", help="write the tables into bench/comparisons.md")
     given = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the script stops, and its namespace is deleted
     settings = {name: " ".join(each.arguments.split()) for name, each in SCRIPTS.items()}

@@ -2,7 +2,7 @@
 
     python bench/sites.py                             # execute the missing runs, then print the table; about seven minutes
     python bench/sites.py --rows Grapevine --again    # repeat the rows whose names contain one of these words
-    python bench/sites.py --repeats 3 --insert        # three seeds for each row; write the table into docs/reference/results.md
+    python bench/sites.py --repeats 3 --insert        # three seeds for each row; write the table into bench/comparisons.md
     python bench/sites.py --table                     # execute nothing
 
 Each site is a separate command on the loopback interface. This host should be otherwise idle. The benchmark needs the Debian package

@@ -1,4 +1,4 @@
-# Trains a task on three pods. It needs the Secret `grapevine` and the ConfigMap `grapevine-task`; docs/guides/start-a-cluster.md has the
+# Trains a task on three pods. It needs the Secret `grapevine` and the ConfigMap `grapevine-task`; docs/guides/restarts.md has the
 # commands that create them.
 apiVersion: v1
 kind: Service

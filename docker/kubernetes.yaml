@@ -1,4 +1,4 @@
-# Trains a script on three pods. It needs the Secret `grapevine` and the ConfigMap `grapevine-script`; docs/guides/start-a-cluster.md has
+# Trains a script on three pods. It needs the Secret `grapevine` and the ConfigMap `grapevine-script`; docs/scripts/start-a-cluster.md has
 # the commands that create them.
 apiVersion: v1
 kind: Service

@@ -29,12 +29,7 @@ pygments_dark_style = "github-dark"
 NAVIGATION = {
     "": ["getting-started", "tutorial", "gossip-tutorial"],
     "Guides": [
-        "own-script",
-        "speed",
-        "gossip",
-        "sites",
         "federated",
-        "start-a-cluster",
         "own-task",
         "epochs",
         "standalone-peers",
@@ -50,6 +45,7 @@ NAVIGATION = {
         "paper",
         "plug-ins",
     ],
+    "Scripts": ["own-script", "start-a-cluster", "speed", "gossip", "sites", "restarts", "limits"],
     "Reference": [
         "options",
         "api",
@@ -57,9 +53,11 @@ NAVIGATION = {
         "algorithms",
         "results",
         "metrics",
+        "alerts",
         "report",
         "log-events",
         "exit-codes",
+        "patches",
         "glossary",
     ],
     "Contributing": ["architecture", "add-an-algorithm"],

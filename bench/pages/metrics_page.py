@@ -1,5 +1,5 @@
-"""Write docs/reference/metrics.md from peer/grapevine/monitoring/metrics.py, and the fields of a peer in docs/reference/report.md from
-peer/grapevine/monitoring/report/figures.py.
+"""Write docs/reference/metrics.md from peer/grapevine/monitoring/metrics.py, the fields of a peer in docs/reference/report.md from
+peer/grapevine/monitoring/report/figures.py, and docs/reference/alerts.md from docker/prometheus/rules/alerts.yml.
 
     python bench/pages/metrics_page.py [--check]
 
@@ -9,6 +9,7 @@ peer/grapevine/monitoring/report/figures.py.
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from dataclasses import fields
 from pathlib import Path
@@ -17,6 +18,7 @@ from grapevine.monitoring.metrics import SECTIONS, Metric
 from grapevine.monitoring.report.figures import PeerSummary
 
 FOLDER = Path(__file__).parents[2] / "docs" / "reference"
+ALERTS = Path(__file__).parents[2] / "docker" / "prometheus" / "rules" / "alerts.yml"
 #: The list of a peer's fields in the report is between these lines.
 BEGIN, END = "<!-- `python bench/pages/metrics_page.py` writes this list. -->\n\n", "\n<!-- end of the list -->"
 
@@ -41,16 +43,34 @@ Useful queries:
 | `rate(x_sum[1m]) / rate(x_count[1m])` | mean of a histogram or summary `x` |
 """
 
+ALERTS_HEAD = """# Alerts
+
+<!-- Written by `python bench/pages/metrics_page.py` from the `#:` comments of docker/prometheus/rules/alerts.yml. Change them there. -->
+
+[Prometheus](../guides/monitoring.md#prometheus-and-grafana) shows these alerts at `/alerts`.
+"""
+
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--check", action="store_true")
     check = parser.parse_args().check
-    for name, text in {"metrics.md": metrics_page(), "report.md": report_page()}.items():
+    pages = {"metrics.md": metrics_page(), "report.md": report_page(), "alerts.md": alerts_page()}
+    for name, text in pages.items():
         if not check:
             (FOLDER / name).write_text(text)
         elif (FOLDER / name).read_text() != text:
             sys.exit(f"{name} is out of date: run python bench/pages/metrics_page.py")
+
+
+def alerts_page() -> str:
+    """Return the text of docs/reference/alerts.md: the severity of each alert, and the `#:` lines above it."""
+    parts = [ALERTS_HEAD]
+    pattern = r"((?:^ +#:.*\n)+) +- alert: (\w+)\n(?s:.*?)severity: (\w+)"
+    for comment, name, severity in re.findall(pattern, ALERTS.read_text(), re.MULTILINE):
+        runbook = re.sub(r"^ +#: ?", "", comment, flags=re.MULTILINE)
+        parts.append(f"## {name}\n\n**{severity.capitalize()}.** {runbook}")
+    return "\n".join(parts)
 
 
 def report_page() -> str:

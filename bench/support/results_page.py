@@ -1,11 +1,11 @@
-"""The two pages into which benchmarks write their tables: the results for users, and the studies behind the defaults."""
+"""The pages into which benchmarks write their tables: the results for users, the full comparisons, and the studies behind the defaults."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGES = ROOT / "docs" / "reference" / "results.md", ROOT / "bench" / "README.md"
+PAGES = ROOT / "docs" / "reference" / "results.md", ROOT / "bench" / "comparisons.md", ROOT / "bench" / "README.md"
 
 
 def insert(name: str, text: str) -> None:

@@ -40,7 +40,7 @@ torch.save(model.state_dict(), "model.pt")
 
 def commands(containing: str) -> str:
     """Return the block of shell commands in the guide that contains a text."""
-    pages = "".join(page.read_text() for page in (ROOT / "docs" / "guides").glob("start-a-cluster*.md"))
+    pages = "".join((ROOT / "docs" / page).read_text() for page in ("scripts/start-a-cluster.md", "guides/restarts.md"))
     blocks: list[str] = re.findall(r"```sh\n(.+?)```", pages, re.DOTALL)
     (found,) = [each for each in blocks if containing in each]
     return found

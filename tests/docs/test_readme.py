@@ -29,7 +29,8 @@ COMMANDS = [
 #: All options on these pages must be options of `grapevine` or of a benchmark. Other pages also mention options of other programs.
 PAGES = [
     *("getting-started.md", "guides/own-task.md", "guides/standalone-peers.md", "guides/comparing.md"),
-    *("reference/algorithms.md", "reference/results.md", "reference/limits.md", "guides/speed.md"),
+    *("reference/algorithms.md", "reference/results.md", "reference/limits.md", "scripts/speed.md"),
+    *("scripts/limits.md", "scripts/restarts.md", "reference/patches.md"),
     *("guides/restarts.md", "guides/security.md", "guides/troubleshooting.md"),
 ]
 MOST_WORDS = 900
@@ -67,6 +68,12 @@ def test_the_readme_is_short() -> None:
 def test_the_table_of_patches_is_current() -> None:
     generator = runpy.run_path(str(ROOT / "bench/pages/patches_page.py"))
     assert generator["PAGE"].read_text() == generator["page"](), "run `make api`"
+
+
+def test_the_page_of_alerts_is_current() -> None:
+    generator = runpy.run_path(str(ROOT / "bench/pages/metrics_page.py"))
+    page = (ROOT / "docs/reference/alerts.md").read_text()
+    assert page == generator["alerts_page"](), "run `python bench/pages/metrics_page.py`"
 
 
 def test_the_page_of_the_package_needs_no_other_file() -> None:
@@ -163,6 +170,7 @@ def test_every_option_in_the_documentation_exists() -> None:
     known = {"--help", "--detach", "--wait", "--hidden"} | {
         option for command in commands for each in command.params for option in (*each.opts, *each.secondary_opts)
     }
+    known |= {"--nodes", "--ntasks-per-node", "--from-file", "--filename"}  # of srun and kubectl
     for source in (
         "bench/race.py",
         "bench/agreement.py",

@@ -1,4 +1,4 @@
-"""Tests the examples that fine-tune a pretrained model as a task, and the recipes of docs/guides/own-task.md for peft and datasets."""
+"""Tests the examples that fine-tune a pretrained model as a task, and the recipes in the docstrings of `Task` for peft and datasets."""
 
 from __future__ import annotations
 

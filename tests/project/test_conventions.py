@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 SOURCES = [
     p for folder in ("peer", "topology", "docker") for p in (ROOT / folder).rglob("*.py") if p.parent.name != "wire"
 ]
-DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), ROOT / "bench" / "README.md"]
+DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "bench").glob("*.md")]
 
 
 @pytest.mark.slow

@@ -85,7 +85,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Alerts",
-                "Number of firing alerts for this run. docs/guides/monitoring.md has the runbooks.",
+                "Number of firing alerts for this run. docs/reference/alerts.md has the runbooks.",
                 Query('count(ALERTS{alertstate="firing",run="$run"}) or vector(0)'),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),
@@ -317,7 +317,7 @@ def _failures() -> Section:
             ),
             state_timeline(
                 "Alerts",
-                "Pending and firing alerts of this run. docs/guides/monitoring.md has the runbooks.",
+                "Pending and firing alerts of this run. docs/reference/alerts.md has the runbooks.",
                 Query(
                     '2 * max by (alertname) (ALERTS{run="$run",alertstate="firing"}) or max by (alertname) (ALERTS{run="$run"})'
                     ' or on () label_replace(vector(0), "alertname", "none", "", "")',

@@ -144,7 +144,7 @@ def _now() -> Section:
             ),
             stat_panel(
                 "Alerts",
-                "Number of firing alerts for this run. docs/guides/monitoring.md has the runbooks.",
+                "Number of firing alerts for this run. docs/reference/alerts.md has the runbooks.",
                 Query(f'count(ALERTS{{alertstate="firing",{RUN}}}) or vector(0)'),
                 unit="none",
                 thresholds=steps(GREEN, (1, RED)),

@@ -2,15 +2,16 @@
 
 This package has no clock, socket, thread or log. Time is an argument. The daemon and the simulator drive it, for tasks and for scripts.
 
-docs/guides/non-blocking-dpsgd.md describes a round of Non-blocking D-PSGD. Five files implement it. Read them in this order:
+docs/guides/non-blocking-dpsgd.md describes a round of Non-blocking D-PSGD. Six files implement it. Read them in this order:
 
 1. mixing/gossip_round.py: `run_round` is the algorithm. It requests a gradient, applies it, and averages the model with those of the
    neighbours. A slow edge instead averages a slice of the model during each computation.
-2. interpreter.py executes these requests. It starts the exchanges and the computation, and waits until the round closes.
-3. grapevine/training/chunks/accumulator.py sums the gradients of the batch's chunks, so that a straggler contributes those that it has
+2. mixing/slice_mixing.py encodes and mixes the models or their slices. It implements the default, `--mixing-order auto`.
+3. interpreter.py executes the requests. It starts the exchanges and the computation, and waits until the round closes.
+4. grapevine/training/chunks/accumulator.py sums the gradients of the batch's chunks, so that a straggler contributes those that it has
    finished. It is outside this package, with the thread that computes them.
-4. round_closing/policies.py decides when the round closes. With `First`, that is when any peer has finished its batch.
-5. exchange/carrying.py collects the models that have arrived, and lets late exchanges continue in the next rounds.
+5. round_closing/policies.py decides when the round closes. With `First`, that is when any peer has finished its batch.
+6. exchange/carrying.py collects the models that have arrived, and lets late exchanges continue in the next rounds.
 
 Each part imports only from parts further down in this list:
 

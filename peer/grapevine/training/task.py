@@ -101,11 +101,12 @@ class Task(ABC):
     takes the class. Implement the four abstract methods, and override others if necessary. Declare hyperparameters with `option`, and
     react to epochs and validations with `hook`. Each peer calls the constructor once, without arguments, and uses this
     object and its one model for training, evaluation and saving. The global random generators are seeded first, so all peers get the
-    same problem.
+    same problem. The methods run on several threads, so open an SQLite connection with `check_same_thread=False`.
 
     Attributes:
         name: The name of the task in logs and metrics. The default is the name of the class.
         defaults: Default values of options for this task, such as `lr`, `batch_size`, `chunks` (micro-batches per batch) and `optimizer`.
+            The keys are the names in the config file. `lr` applies to every optimizer, unless `optimizer` is `sgd` or `momentum` here.
         repeatable: Whether the gradient depends only on the samples and the parameters. Set it only if the task has no dropout, no random
             augmentation and no state. Grapevine then saves the time for seeding generators, and simulated peers share one model.
         loader: Keyword arguments for `DataLoader`: `collate_fn`, and for training also `sampler`, `batch_sampler`, `num_workers` and the
@@ -156,9 +157,12 @@ class Task(ABC):
         Peers average trainable parameters and persistent float buffers (BatchNorm statistics). Each peer keeps its own integer buffers
         and frozen parameters, such as an EMA teacher. Checkpoints and the final model contain all of them that have changed.
 
+        This method runs before the data methods, and again if they change an attribute that it reads. If a layer initializes itself in
+        its first forward pass, all peers run one pass on the same batch. With private data, they average their own initializations.
+
         Returns:
             The model, on the CPU or already on `--device`. Its trainable parameters are float32 or bfloat16; the optimizer always
-            gets them in float32.
+            gets them in float32. `channels_last` applies to the forward and backward passes.
         """
 
     @abstractmethod
@@ -166,7 +170,8 @@ class Task(ABC):
         """Load the full training set. Grapevine shards it among the peers, except with `--partition own`.
 
         A `TensorDataset` is read without a Python loop over its samples. An `IterableDataset` keeps its order, and each of N peers gets
-        every N-th sample, or its `shard_stream`.
+        every N-th sample, or its `shard_stream`. Grapevine calls `set_epoch` of a stream, but not of a map-style dataset, which it shuffles
+        itself. The dataset may be on the GPU, unless `loader` has workers.
 
         Returns:
             A dataset whose samples have one of these forms:
@@ -201,10 +206,11 @@ class Task(ABC):
         """Run the forward pass and compute the loss, in training and in evaluation.
 
         Override this method for `torch.autocast`, or for a loss that needs the model. Do not call `backward()`, and use no
-        `GradScaler`: Grapevine scales the loss if the model computes in float16.
+        `GradScaler`: Grapevine scales the loss if the model computes in float16. It repeats a pass that overflows with a smaller scale, so
+        side effects other than those on buffers repeat too. Backward hooks see scaled gradients, and `before_optimizer_step` unscaled ones.
 
         Args:
-            model: The model, on the peer's device. `model.training` is False in an evaluation.
+            model: The model, on the peer's device. In an evaluation, `model.training` is False and gradients are disabled.
             batch: The samples, on the same device. `batch.arguments` is a tuple or a dict of the model's inputs, `batch.outputs(model)`
                 calls the model with them, and `batch.targets` is the second argument of `loss`.
 
@@ -218,11 +224,13 @@ class Task(ABC):
         """Change the gradients before each optimizer step, for example with `torch.nn.utils.clip_grad_norm_`.
 
         The gradients are those of the whole batch. If the algorithm all-reduces gradients, the method runs after the all-reduce, as with
-        DDP. It must then compute the same result on all peers.
+        DDP. It must then compute the same result on all peers. With gossip or local steps, it gets the peer's own gradient. If a late
+        batch and the next one finish in one round, that is their sum.
 
         Args:
             params: The trainable parameters by name, in float32. They are on the CPU or on `--device`, so create new tensors on
-                their device. `.grad` is None if the batch did not use the parameter.
+                their device. `.grad` is None if the batch did not use the parameter, or if its gradients cancel exactly. The parameter
+                then gets no weight decay or momentum.
         """
 
     def accuracy(self, outputs: Any, targets: Any) -> float | None:
@@ -247,14 +255,17 @@ class Task(ABC):
     def evaluate(self, model: nn.Module) -> Mapping[str, float]:
         """Compute additional metrics, which are shown beside loss and accuracy.
 
-        If the method fails on an accelerator, Grapevine calls it again with the model on the CPU.
+        One peer calls this method in each validation, and its training waits for it. What the method stores in the task is kept, except
+        in a rehearsal at the start, or if Grapevine interrupts a validation that is too slow. If the method fails on an accelerator,
+        Grapevine calls it again with the model on the CPU.
 
         Args:
             model: The model, on `--device` and in evaluation mode. Gradients are disabled. If you call it with tensors on the CPU, it
                 computes on the device, and returns tensors on the CPU.
 
         Returns:
-            The metrics by name, such as `{"BLEU": 31.2}`. By default there are none.
+            The metrics by name, such as `{"BLEU": 31.2}`. By default there are none. A tensor or a list becomes `recall/0`, `recall/1`
+            and so on. The other peers show only the first 64 metrics.
         """
         return {}
 
@@ -268,6 +279,7 @@ class Task(ABC):
                 optimizer's class, except for SGD.
 
         If your method has a further parameter ``num_training_steps``, it gets the length of the run for its scheduler.
+        Grapevine makes your `Adam` or `AdamW` fused, unless you set `fused` or `foreach`.
 
         Returns:
             The optimizer, a pair of it and a scheduler, or any form of Lightning's `configure_optimizers` with one optimizer. A bare
@@ -299,6 +311,9 @@ class Task(ABC):
 
         If it fails, Grapevine saves the model's `state_dict()`, and then reports the error.
 
+        For LoRA, return `peft.get_peft_model_state_dict(model)`. `PeftModel.from_pretrained` loads the file if you name it
+        `adapter_model.safetensors`, and write the configuration to its folder with `LoraConfig.save_pretrained`.
+
         Args:
             model: The model with the final weights, on the CPU. This method may change it.
 
@@ -312,6 +327,8 @@ class Task(ABC):
 
         Without an override, each peer reads the whole stream and keeps every N-th sample. The method is not called with `--partition own`,
         or with `shared-batch`, where any peer may compute any sample.
+
+        For Hugging Face, return `datasets.distributed.split_dataset_by_node(dataset, rank=index, world_size=count)`.
 
         Args:
             dataset: The result of `train_data`. Do not change it.

@@ -44,12 +44,12 @@ tests:
             exp_annotations:
               summary: Peer 1 of run a is down
               description: Prometheus cannot reach it, and it has not left the run according to its neighbours.
-              runbook: docs/guides/monitoring.md#grapevinepeerdown
+              runbook: docs/reference/alerts.md#grapevinepeerdown
           - exp_labels: {severity: critical, run: a, peer: "3"}
             exp_annotations:
               summary: Peer 3 of run a is down
               description: Prometheus cannot reach it, and it has not left the run according to its neighbours.
-              runbook: docs/guides/monitoring.md#grapevinepeerdown
+              runbook: docs/reference/alerts.md#grapevinepeerdown
 
   - name: run a crashes, and run b finishes after one of its peers has crashed; run c finishes between two rare scrapes
     interval: 5s
@@ -78,7 +78,7 @@ tests:
             exp_annotations:
               summary: Run a disappeared
               description: Prometheus reaches none of its peers, and the run did not shut down cleanly.
-              runbook: docs/guides/monitoring.md#grapevinerunlost
+              runbook: docs/reference/alerts.md#grapevinerunlost
 
   - name: no alert for a peer that returns within half a minute, or for a run that ends
     interval: 5s
@@ -160,7 +160,7 @@ tests:
             exp_annotations:
               summary: Peer 0 of run a makes no progress
               description: Its state is training, but its last round or step ended 5m 55s ago.
-              runbook: docs/guides/monitoring.md#grapevinenoprogress
+              runbook: docs/reference/alerts.md#grapevinenoprogress
 
   - name: a long transfer in the first round, and a growing distance in the first long rounds, cause no alert
     interval: 15s
@@ -205,7 +205,7 @@ tests:
             exp_annotations:
               summary: Peer 0 of run a makes no progress
               description: Its state is training, but its last round or step ended 1h 2m 0s ago.
-              runbook: docs/guides/monitoring.md#grapevinenoprogress
+              runbook: docs/reference/alerts.md#grapevinenoprogress
 
   - name: the peers of run a refuse peer 1 for ever, because it has another learning rate; in run b, a peer restarts once
     interval: 5s
@@ -233,7 +233,7 @@ tests:
             exp_annotations:
               summary: Peers of run a refuse to connect to each other
               description: The reason is --lr.
-              runbook: docs/guides/monitoring.md#grapevinepeerrefused
+              runbook: docs/reference/alerts.md#grapevinepeerrefused
       - eval_time: 5m50s
         alertname: GrapevinePeerMissing
         exp_alerts: []
@@ -244,7 +244,7 @@ tests:
             exp_annotations:
               summary: Run a trains with fewer peers than planned
               description: 'Peers that have been missing for five minutes: 1.'
-              runbook: docs/guides/monitoring.md#grapevinepeermissing
+              runbook: docs/reference/alerts.md#grapevinepeermissing
 
   - name: peer 0 trains alone for a minute, peer 1 only for half a minute; peer 2 has finished the run
     interval: 5s
@@ -272,7 +272,7 @@ tests:
             exp_annotations:
               summary: Peer 0 of run a trains alone
               description: It has exchanged nothing in its last 31 rounds or steps, so the other peers do not receive its work.
-              runbook: docs/guides/monitoring.md#grapevinepeeralone
+              runbook: docs/reference/alerts.md#grapevinepeeralone
 
   - name: the consensus distance of run a grows without end, that of run b only in its first minute, and that of run c is NaN
     interval: 5s
@@ -302,12 +302,12 @@ tests:
             exp_annotations:
               summary: The models of run a diverge from each other
               description: "The consensus distance is 22.63. It has more than doubled in five minutes, or it is not a number."
-              runbook: docs/guides/monitoring.md#grapevineconsensusdistancegrows
+              runbook: docs/reference/alerts.md#grapevineconsensusdistancegrows
           - exp_labels: {severity: warning, run: c}
             exp_annotations:
               summary: The models of run c diverge from each other
               description: "The consensus distance is NaN. It has more than doubled in five minutes, or it is not a number."
-              runbook: docs/guides/monitoring.md#grapevineconsensusdistancegrows
+              runbook: docs/reference/alerts.md#grapevineconsensusdistancegrows
 
   - name: peer 0 needs four times as long for a sample as the three other peers
     interval: 5s
@@ -365,7 +365,7 @@ tests:
             exp_annotations:
               summary: Peer 0 of run a is a straggler
               description: It needs 4 times as long for a sample as the median peer.
-              runbook: docs/guides/monitoring.md#grapevinestraggler
+              runbook: docs/reference/alerts.md#grapevinestraggler
 
   - name: no alert for a run in which all peers are equally slow
     interval: 5s
@@ -417,7 +417,7 @@ tests:
             exp_annotations:
               summary: The event loop of peer 0 of run a is late
               description: 1 % of its timers are late by 235ms or more.
-              runbook: docs/guides/monitoring.md#grapevinelooplag
+              runbook: docs/reference/alerts.md#grapevinelooplag
 
   - name: peer 0 discards one gradient
     interval: 5s
@@ -439,7 +439,7 @@ tests:
             exp_annotations:
               summary: Peer 0 of run a discards gradients with NaN or infinity
               description: 'The loss or the gradient was NaN or infinite. Micro-batches discarded in the last five minutes: 1.'
-              runbook: docs/guides/monitoring.md#grapevinenonfinitechunks
+              runbook: docs/reference/alerts.md#grapevinenonfinitechunks
       - eval_time: 8m
         alertname: GrapevineNonfiniteChunks
         exp_alerts: []
@@ -470,7 +470,7 @@ tests:
             exp_annotations:
               summary: Peers of run a can't reach each other
               description: 'Peers that are still training, but unreachable from a neighbour: 2.'
-              runbook: docs/guides/monitoring.md#grapevinerunsplit
+              runbook: docs/reference/alerts.md#grapevinerunsplit
       - eval_time: 250s
         alertname: GrapevineRunSplit
         exp_alerts: []
@@ -502,7 +502,7 @@ tests:
             exp_annotations:
               summary: Peer 0 of run a on alice contributes nothing
               description: It does not match the other peers, or had to leave the cluster. Its output and the web page give the reason.
-              runbook: docs/guides/monitoring.md#grapevinescriptleftout
+              runbook: docs/reference/alerts.md#grapevinescriptleftout
       - eval_time: 4m
         alertname: GrapevineNoProgress
         exp_alerts: []
@@ -540,12 +540,12 @@ tests:
             exp_annotations:
               summary: Run a trains without the data of peer 2
               description: The site has been missing for 1m 30s. The model forgets its data unless it rejoins.
-              runbook: docs/guides/monitoring.md#grapevinesitemissing
+              runbook: docs/reference/alerts.md#grapevinesitemissing
           - exp_labels: {severity: critical, run: b, site: "1"}
             exp_annotations:
               summary: Run b trains without the data of peer 1
               description: The site has been missing for 1m 30s. The model forgets its data unless it rejoins.
-              runbook: docs/guides/monitoring.md#grapevinesitemissing
+              runbook: docs/reference/alerts.md#grapevinesitemissing
       - eval_time: 130s
         alertname: GrapevineSiteMissing
         exp_alerts: []
@@ -569,7 +569,7 @@ tests:
             exp_annotations:
               summary: The trainer of peer 0 of run a hangs
               description: A pass or a step has taken longer than --round-timeout. The peer contributes no gradients.
-              runbook: docs/guides/monitoring.md#grapevinetrainerhung
+              runbook: docs/reference/alerts.md#grapevinetrainerhung
       - eval_time: 60s
         alertname: GrapevineTrainerHung
         exp_alerts: []
@@ -580,7 +580,7 @@ tests:
             exp_annotations:
               summary: The evaluation of peer 1 of run a hangs
               description: A batch of the evaluation has taken longer than --round-timeout.
-              runbook: docs/guides/monitoring.md#grapevineevaluationhung
+              runbook: docs/reference/alerts.md#grapevineevaluationhung
       - eval_time: 60s
         alertname: GrapevineEvaluationHung
         exp_alerts: []
@@ -591,7 +591,7 @@ tests:
             exp_annotations:
               summary: Peer 2 of run a can't write checkpoints
               description: Training continues. Repair the disk before you restart the peer.
-              runbook: docs/guides/monitoring.md#grapevinecheckpointfailed
+              runbook: docs/reference/alerts.md#grapevinecheckpointfailed
       - eval_time: 60s
         alertname: GrapevineCheckpointFailed
         exp_alerts: []
@@ -602,7 +602,7 @@ tests:
             exp_annotations:
               summary: The checkpoint of peer 3 of run a is too old
               description: A write hangs, or the peer has trained for four intervals without a checkpoint.
-              runbook: docs/guides/monitoring.md#grapevinecheckpointold
+              runbook: docs/reference/alerts.md#grapevinecheckpointold
       - eval_time: 60s
         alertname: GrapevineCheckpointOld
         exp_alerts: []
@@ -625,7 +625,7 @@ tests:
             exp_annotations:
               summary: Peer 1 of run a is quarantined
               description: 'It differs from the other peers (reason: gradient). The cause may be a fault or unusual data.'
-              runbook: docs/guides/monitoring.md#grapevinefaultypeer
+              runbook: docs/reference/alerts.md#grapevinefaultypeer
       - eval_time: 60s
         alertname: GrapevineFaultyPeer
         exp_alerts: []

@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[3]
 PROVISIONING = ROOT / "docker" / "grafana" / "provisioning"
 CONFIGS = ("prometheus.yml", "prometheus-static.yml")
 UNIT_TESTS = Path(__file__).with_name("rules.test.yml")
-GUIDE = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
+GUIDE = (ROOT / "docs" / "reference" / "alerts.md").read_text()
 
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="`promtool` is not installed; the Debian package prometheus has it"
@@ -67,8 +67,8 @@ def test_every_alert_is_documented(rule: dict[str, Any]) -> None:
     annotations = rule["annotations"]
     assert set(annotations) == {"summary", "description", "runbook"}
     assert "{{ $labels.run }}" in annotations["summary"]
-    assert annotations["runbook"] == f"docs/guides/monitoring.md#{rule['alert'].lower()}"
-    assert f"\n### {rule['alert']}\n\n**{rule['labels']['severity'].capitalize()}.** " in GUIDE
+    assert annotations["runbook"] == f"docs/reference/alerts.md#{rule['alert'].lower()}"
+    assert f"\n## {rule['alert']}\n\n**{rule['labels']['severity'].capitalize()}.** " in GUIDE
 
 
 def test_the_two_configurations_differ_only_in_how_they_find_peers() -> None:

@@ -17,7 +17,7 @@ from grapevine.system.torch_internals import loaded_compiler
 
 
 class Hook(NamedTuple):
-    """A kind of hook. The first three fields are its row in docs/reference/limits.md."""
+    """A kind of hook. The first three fields are its row in docs/reference/patches.md."""
 
     label: str
     used_with: str

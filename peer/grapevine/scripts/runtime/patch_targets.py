@@ -1,6 +1,6 @@
 """Declares everything that Grapevine patches, once and with its reason. patching.py refuses any other target.
 
-`python -m bench.pages.patches_page` generates the table in docs/reference/limits.md from `GROUPS`.
+`python -m bench.pages.patches_page` generates the table in docs/reference/patches.md from `GROUPS`.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ GROUPS: Final = (
     ),
     Group(
         EVERY,
-        "[a process group of size 1](#scripts-for-torchrun), and to notice FSDP",
+        "[a process group of size 1](../scripts/own-script.md#scripts-for-torchrun), and to notice FSDP",
         Targets(
             DistributedDataParallel,
             f"__init__ __setstate__ forward register_comm_hook {internals.REGISTER_BUILTIN_HOOK}",
@@ -120,7 +120,7 @@ GROUPS: Final = (
     ),
     Group(
         EVERY,
-        "[one process writes the results](#files-and-output)",
+        "[one process writes the results](../scripts/limits.md#files-and-output)",
         Targets("builtins", "open"),
         Targets("io", "open"),
         Targets("tempfile", "mkdtemp"),
@@ -154,7 +154,7 @@ GROUPS: Final = (
     ),
     Group(
         RUN,
-        "[the same input for all processes](#standard-input) of `--local`",
+        "[the same input for all processes](../scripts/limits.md#files-and-output) of `--local`",
         Targets("sys", "stdin __stdin__", are_values=True),
         Targets("builtins", "input"),
         Targets("numpy.lib.npyio:DataSource", "open"),
@@ -182,13 +182,13 @@ GROUPS: Final = (
     ),
     Group(
         EVERY,
-        "[the same decisions by elapsed time](#the-clock), and time limits after a resume",
+        "[the same decisions by elapsed time](../scripts/limits.md#the-clock), and time limits after a resume",
         Targets("time", "time monotonic perf_counter"),
         Targets("timeit", "default_timer"),
     ),
     Group(
         DEFAULT,
-        "[to skip batches, and to load them once per host](#data-loading)",
+        "[to skip batches, and to load them once per host](../scripts/restarts.md#fast-forward)",
         Targets(DataLoader, internals.GET_ITERATOR),
         Targets("torch", "tensor as_tensor asarray"),
         Targets(Tensor, "new_tensor"),
@@ -227,7 +227,7 @@ GROUPS: Final = (
     Group(GOSSIP, "to notice weights that the script loads", Targets("torch.nn:Module", "load_state_dict")),
     Group(
         GOSSIP,
-        "to [evaluate and save the mean](../guides/gossip.md#evaluating-and-saving) of all replicas",
+        "to [evaluate and save the mean](../scripts/gossip.md#evaluating-and-saving) of all replicas",
         Targets("torch.nn:Module", "state_dict __getstate__"),
         Targets("torch.autograd", "grad"),
     ),

@@ -9,7 +9,8 @@ Three kinds of work take turns at the module, each with its own vector:
 On an accelerator, that copy takes the memory of the working vector, whose values wait on the host.
 
 What a pass or a step writes is kept: in the vector (flat.py), or else as local state (local_state.py). Checks, warm-ups and evaluations are
-undone (rollback.py).
+undone (rollback.py). Local state, such as an EMA teacher, is not averaged: that would double the traffic, and it follows the averaged
+weights anyway.
 """
 
 from __future__ import annotations

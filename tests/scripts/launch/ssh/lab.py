@@ -22,7 +22,9 @@ from tests.scripts.launch.ssh.fork_server import PROXY_SITE
 
 PATIENCE_SECONDS: Final = 240.0
 ROOT: Final = Path(__file__).parents[4]
-GUIDE: Final = (ROOT / "docs/guides/start-a-cluster.md").read_text()
+GUIDE: Final = "".join(
+    (ROOT / "docs" / page).read_text() for page in ("scripts/start-a-cluster.md", "guides/restarts.md")
+)
 NAMES: Final = ("laptop", "alice", "bob", "carol")
 
 

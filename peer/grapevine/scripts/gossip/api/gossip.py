@@ -59,7 +59,7 @@ class Gossip:
 
     Use it in a `with` statement around the training loop, on all ranks. After `optimizer.step()`, it mixes the model with those of the
     neighbouring sites. At the end of the block, all ranks of all sites hold the same mean. The sites may differ in their number of ranks,
-    and in whether they use a plain module, DDP or FSDP2. Nothing is patched. See docs/guides/sites.md.
+    and in whether they use a plain module, DDP or FSDP2. Nothing is patched. See docs/scripts/sites.md.
 
     Args:
         model: The module, after `fully_shard` or DDP. All sites start with the weights of one of them.
