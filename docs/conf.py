@@ -32,6 +32,7 @@ NAVIGATION = {
         "federated",
         "own-task",
         "epochs",
+        "friends",
         "standalone-peers",
         "restarts",
         "security",

@@ -20,7 +20,7 @@ HEADER = """\
 
 ## Options for a script
 
-`grapevine run [OPTIONS] SCRIPT [ARGS...]` runs [your own script](../scripts/own-script.md). Write its options before the name of the script.
+`grapevine run [OPTIONS] SCRIPT [ARGS...]` runs [your own script](../scripts/own-script.md). Write its options before the script's name.
 `grapevine run -h` shows only the most common ones.
 
 `grapevine.join(..., local_steps=4, config="run.toml")` has the same options by their Python names, except those that start processes. The

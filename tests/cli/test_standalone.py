@@ -66,6 +66,7 @@ class Host:
         self.peer, self.end = 0, SimpleNamespace(check_target=lambda loss_of, seconds: loss_of(torch.zeros(7)))
         self.on_start: list[object] = []
         self.fault_watch = SimpleNamespace(summary=list, shortened=str)
+        self.code = SimpleNamespace(summary=list)
         self.limits = SimpleNamespace(applied=None)
         self.health = SimpleNamespace(watch=lambda name, work: None)
         final = Validation(1, 0, "mean", 40, 320, 1.0, 0.25, None, (("F1", 0.5),))
@@ -152,7 +153,7 @@ async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report() -
     slot, reporter = Slot(0, config, new_keyring(), {}), Reporter(Console(quiet=True))
     with Results(config, reporter) as results:
         async with asyncio.timeout(20):
-            report, _ = await standalone._run(slot, reporter, results, Restarts(slot.config, 0), print)
+            report, _ = await standalone._run(slot, reporter, results, Restarts(slot.config, 0), print, None)
     assert results.fatal is not None
     assert results.fatal.code is ExitCode.TASK
     assert "the flux capacitor is empty" in results.fatal.message

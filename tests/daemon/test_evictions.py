@@ -12,7 +12,7 @@ import pytest
 from grapevine.cli.evict import evict
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.security.authority_folder import AuthorityFolder
-from grapevine.security.eviction import is_signed_eviction, sign_eviction
+from grapevine.security.eviction import ALL_PEERS, is_signed_eviction, sign_eviction
 from grapevine.security.secret import new_secret
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.peer import TaskPeer
@@ -94,3 +94,15 @@ def test_a_site_verifies_the_order_of_its_authority(tmp_path: Path) -> None:
     assert is_signed_eviction(trusted, "a", 1, signature)
     for run, peer, signed in (("b", 1, signature), ("a", 2, signature), ("a", 1, b"")):
         assert not is_signed_eviction(trusted, run, peer, signed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce", "shared-batch", "relay", "sync-sgd"])
+async def test_the_operator_ends_the_run_with_one_final_model(algorithm: str) -> None:
+    async with training(algorithm=algorithm) as (rig, runs):
+        await until(lambda: all(peer.control.round > 2 for peer in rig.peers))
+        assert "not signed" in rig.peers[1].evict(Eviction(peer=ALL_PEERS, signature=b"forged"))
+        await evict(rig.peers[2].bound.address, None, [KEYRING])
+        await asyncio.gather(*runs)
+    assert all(peer.outcome is not None and not peer.status().findings for peer in rig.peers)
+    assert all(peer.final_model()[0].equal(rig.peers[0].final_model()[0]) for peer in rig.peers)

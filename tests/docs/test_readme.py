@@ -8,14 +8,15 @@ import runpy
 import subprocess
 import sys
 import tomllib
-from contextlib import nullcontext
+from contextlib import ExitStack
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 
 from tests.conftest import Grapevine
 from tests.ports import free_address
-from tests.tasks.launch.tasks import held
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text()
@@ -117,10 +118,8 @@ def test_the_two_machines_of_the_guide_train_together(folder: Path) -> None:
         assert "all 2 peers are ready" in output
 
 
-def output_of_survivor(commands: str, folder: Path, sign: str, *, is_held: bool = False) -> str:
-    """Run two commands of a page, with free ports. The first is killed when the second prints the sign, instead of after its time.
-
-    is_held: the commands train `HeldDigits`, which waits for the kill."""
+def output_of_survivor(commands: str, folder: Path, sign: str) -> str:
+    """Run two commands of a page, with free ports. The first is killed when the second prints the sign, instead of after its time."""
     addresses = {old: free_address() for old in ("127.0.0.1:7000", "127.0.0.1:7001")}
     commands = re.sub("|".join(addresses), lambda old: addresses[old[0]], commands)
     lines = [re.sub(r"timeout -s KILL \d+ | &$", "", line) for line in commands.splitlines()]
@@ -129,10 +128,9 @@ def output_of_survivor(commands: str, folder: Path, sign: str, *, is_held: bool 
         try:
             assert survivor.stdout is not None
             assert any(re.search(sign, line) for line in survivor.stdout)
-            with held(folder) if is_held else nullcontext():
-                assert killed.poll() is None
-                killed.kill()
-                killed.wait()
+            assert killed.poll() is None
+            killed.kill()
+            killed.wait()
             output: str = survivor.stdout.read()
             assert survivor.wait() == 0, output
         finally:
@@ -152,13 +150,43 @@ def test_the_first_script_survives_with_the_stated_loss(folder: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_standalone_peer_of_the_readme_survives_the_other_one(folder: Path) -> None:
-    (folder / "tests").symlink_to(ROOT / "tests")
-    commands = block(README, "sh", "grapevine peer").replace("--max-seconds 30", "--max-rounds 200")
-    commands = commands.replace(
-        "grapevine peer", "HOLD_FOLDER=. grapevine peer --task tests.tasks.launch.tasks:HeldDigits"
-    )
-    assert "lost its link to peer 1" in output_of_survivor(commands, folder, "all 2 peers are ready", is_held=True)
+def test_a_friend_joins_with_the_printed_line_and_survives_a_restart_of_the_host(folder: Path) -> None:
+    """The commands are those of the README, on loopback. The run is too long to end before the operator's order."""
+    pause = "time.sleep(0.01)\n        return torch.nn.functional"
+    task = block(README, "python", "class Circle").replace("return torch.nn.functional", pause)
+    (folder / "job.py").write_text("import time\n" + task)
+    first, _ = block(README, "sh", "grapevine peer").replace("203.0.113.5:7000", address := free_address()).splitlines()
+    first = f". .venv/bin/activate\nunset GRAPEVINE_SAVE\nexec {first.replace('--max-epochs 5', '--max-epochs 5000')}"
+    with ExitStack() as running:
+
+        def begin(script: str, sign: str) -> tuple[subprocess.Popen[str], str]:
+            running.callback((process := running.enter_context(start(script, folder))).kill)
+            assert process.stdout is not None
+            return process, "".join(takewhile(lambda line: sign not in line, process.stdout))
+
+        def output_of(command: str) -> str:
+            return start(f". .venv/bin/activate\n{command}", folder).communicate(timeout=MAX_SECONDS)[0]
+
+        host, log = begin(first, ", training")
+        (line,) = re.findall(
+            rf"grapevine join {address}/(\S+ .+)", output_of(re.findall("grapevine invite .+", log)[0])
+        )
+        friend, _ = begin(
+            f". .venv/bin/activate\nunset GRAPEVINE_SAVE\nexec grapevine join {address}/{line}",
+            "with the model of peer 0",
+        )
+        assert host.stdout is not None
+        assert any("peer 1 has joined" in each for each in host.stdout)
+        host.kill()
+        host, second_log = begin(first, "ready, training")
+        assert "with the model of peer 1" in second_log
+        assert "ended run" in output_of(f"grapevine evict {address}/{line.split()[0]} --all")
+        ends = [each.communicate(timeout=MAX_SECONDS)[0] for each in (host, friend)]
+
+    assert [host.returncode, friend.returncode] == [0, 0], ends
+    assert line.split()[0] not in log + second_log + "".join(ends)
+    of_host, of_friend = (load_file(path) for path in folder.glob("*.safetensors"))
+    assert all(of_host[name].equal(of_friend[name]) for name in of_host)
 
 
 def test_every_option_in_the_documentation_exists() -> None:

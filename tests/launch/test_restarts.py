@@ -180,10 +180,10 @@ class Cluster:
         monkeypatch.setattr("grapevine.cli.standalone.run_peer", self._run_peer)
 
     def join(self, **own: object) -> int:
-        join.join(FIRST, validated(own), Console(file=io.StringIO()))
+        join.join(FIRST, validated({"start_timeout": 0.01, **own}), Console(file=io.StringIO()))
         return self.slots[-1].number
 
-    async def _invite(self, address: str, keyrings: object) -> InvitationAnswer:
+    async def _invite(self, address: str, keyrings: object, client: int) -> InvitationAnswer:
         if address not in self.live:
             raise PeerUnreachable("no peer answers")
         given, new = json.dumps({"peers": 2, "run": self.name}), [len(self.addresses)]

@@ -15,7 +15,9 @@ ROOT = Path(__file__).parents[2]
 SOURCES = [
     p for folder in ("peer", "topology", "docker") for p in (ROOT / folder).rglob("*.py") if p.parent.name != "wire"
 ]
-DOCUMENTS = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "bench").glob("*.md")]
+DOCUMENTS = [
+    path for pattern in ("*.md", "docs/**/*.md", "bench/*.md", "changelog/*.md") for path in ROOT.glob(pattern)
+]
 
 
 @pytest.mark.slow

@@ -206,12 +206,13 @@ def test_a_library_in_c_can_read_what_datasets_has_cached(tmp_path: Path, monkey
 
 def test_the_place_of_the_model_is_known_after_it_was_moved(tmp_path: Path) -> None:
     with (layer := FileLayer()).active():
-        torch.save(torch.ones(2), tmp_path / "new.tmp")
+        torch.save({"weight": torch.ones(2)}, tmp_path / "new.tmp")
         os.replace(tmp_path / "new.tmp", tmp_path / "best.ckpt")
         assert layer.place_of_model() == tmp_path / "best.ckpt"
         (tmp_path / "last").mkdir()
         with (tmp_path / "last" / "model").open("wb") as file:
-            torch.save(torch.ones(2), file)
+            torch.save({"weight": torch.ones(2)}, file)
+        torch.save(torch.ones(2), tmp_path / "samples.pt")
         assert layer.place_of_model() == tmp_path / "last" / "model"
 
 

@@ -106,7 +106,7 @@ class StubService:
     def evict(self, order: wire.Eviction) -> str:
         return ""
 
-    def invitation(self) -> wire.Invitation:
+    def invitation(self, client: int = 0) -> wire.Invitation:
         return wire.Invitation()
 
     async def snapshot(self) -> tuple[int, Tensor]:

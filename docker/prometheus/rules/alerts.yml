@@ -46,7 +46,7 @@ groups:
       #:
       #: 1. `grapevine top` and the page of any other peer show which one is missing.
       #: 2. If its process is in a restart loop, its log has the reason. See also [GrapevinePeerRefused](#grapevinepeerrefused).
-      #: 3. Another host can [take its place](../guides/standalone-peers.md#add-a-host-while-training-runs).
+      #: 3. Another host can [join the run](../guides/standalone-peers.md#add-a-host-while-training-runs).
       - alert: GrapevinePeerMissing
         expr: max by (run) (sum by (run, peer) (grapevine_peers{state=~"suspect|absent"})) > 0
         for: 5m

@@ -50,7 +50,7 @@ def growth_obstacle(config: Config, schedule: Schedule) -> str:
         schedule: The result of `schedule_of_peer`.
     """
     if not algorithm_class(config.algorithm).supports_growth:
-        return f"{config.algorithm} needs a fixed number of slots"
+        return f"{config.algorithm} needs a fixed number of slots, unlike --algorithm dpsgd"
     if not isinstance(schedule, HealingSchedule):
         return "Grapevine adds no edges to a custom graph"
     if (config.task, config.partition) == (SCRIPT, "own"):

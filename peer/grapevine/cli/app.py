@@ -13,6 +13,7 @@ import typer
 
 from grapevine.cli import script
 from grapevine.cli.certificates import app as certificates_app
+from grapevine.cli.invitations import keyrings_to_try, read_invitation
 from grapevine.cli.options import (
     JOIN_OPTIONS,
     Certificates,
@@ -24,11 +25,11 @@ from grapevine.cli.options import (
 )
 from grapevine.cli.root import make_app
 from grapevine.cli.slurm_peer import slurm_options
-from grapevine.cli.task_flags import JoinCommand, TaskCommand
+from grapevine.cli.task_flags import JoinCommand, PeerCommand, TaskCommand
 from grapevine.launch.addresses import check_address
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import DAEMON_OPTIONS, VALIDATION_OPTIONS, Config
-from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for, keyrings_of_runs
+from grapevine.security.keyring import Keyring, find_keyring, keyrings_for
 from grapevine.security.secret import create_secret, new_secret
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
@@ -49,7 +50,7 @@ Task = Annotated[
 PlugIn = Annotated[
     str | None, typer.Option(metavar="MODULE:CLASS", help="Plug-in of the run; naming it allows its code to run here")
 ]
-AnyPeer = Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the run")]
+AnyPeer = Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the run, or an invitation")]
 AsJson = Annotated[bool, switch("--json", "Print JSON")]
 console = make_console()
 NOT_OF_UP = ("peer", "listen", "addresses", "page")
@@ -194,10 +195,10 @@ def _names(text: str) -> list[str]:
     return list(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
 
 
-@app.command(cls=TaskCommand)
-@with_options(all_but(), slurm_options)
+@app.command(cls=PeerCommand)
+@with_options(all_but(), slurm_options, may_open=True)
 def peer(config: Config) -> None:
-    """Run one peer of a cluster that trains a task. Set the addresses with --address or in the config file, or start it with srun."""
+    """Run one peer that trains a task. With one --address and no ids, it opens a run that others can join."""
     from grapevine.cli.standalone import run_standalone
 
     run_standalone(config, console)
@@ -213,7 +214,7 @@ def join(
     topology: PlugIn = None,
     announce: script.Announce = None,
 ) -> None:
-    """Join a running task from this host, in place of a missing peer. For a script, use `grapevine run --join`."""
+    """Join the run of a task from this host, and wait for it if necessary. For a script, use `grapevine run --join`."""
     from grapevine.cli.join import join
 
     join(address, config, console, task, announce, algorithm=algorithm, topology=topology)
@@ -240,7 +241,7 @@ def invite(address: AnyPeer, secret_file: SecretFile = None, certificates: Certi
     """Print the command and the secret that a new host needs to join a running cluster."""
     from grapevine.cli.join import invite
 
-    invite(address, find_keyring(certificates, secret_file, os.environ), console)
+    invite(*read_invitation(address, secret_file, certificates), console)
 
 
 @app.command()
@@ -272,24 +273,22 @@ def plan(
     show_plan(config, algorithm, console, as_json=as_json, rounds=rounds, parameters=parameters)
 
 
-def _keyrings(address: str, secret_file: Path | None, certificates: Path | None) -> list[Keyring]:
-    """Return the secrets or certificates that the peer at this address may accept. Raise ConfigError."""
-    check_address(address)
-    chosen = find_keyring(certificates, secret_file, os.environ)
-    launched = [] if chosen or is_local(address) else keyrings_of_runs()
-    return launched or keyrings_for(address, chosen)
+def _peer_at(text: str, secret_file: Path | None, certificates: Path | None) -> tuple[str, list[Keyring]]:
+    """Return the address in an invitation or an address, and the keys that the peer there may accept. Raise ConfigError."""
+    address, chosen = read_invitation(text, secret_file, certificates)
+    return address, keyrings_to_try(address, chosen)
 
 
 @app.command()
 def status(
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the peer")],
+    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of the peer, or an invitation")],
     as_json: AsJson = False,
     timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for the answer")] = 5.0,
     secret_file: SecretFile = None,
     certificates: Certificates = None,
 ) -> None:
     """Print the state of a running peer."""
-    keyrings = _keyrings(address, secret_file, certificates)
+    address, keyrings = _peer_at(address, secret_file, certificates)
     from grapevine.cli.status import show_status
 
     run_loop(show_status(address, keyrings, console, as_json=as_json, timeout=timeout))
@@ -297,7 +296,9 @@ def status(
 
 @app.command()
 def top(
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the cluster")],
+    address: Annotated[
+        str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the cluster, or an invitation")
+    ],
     once: Annotated[bool, switch("--once", "Print the table once, and exit")] = False,
     every: Annotated[float, typer.Option("--every", min=0.1, help="Seconds between two updates")] = 1.0,
     timeout: Annotated[float, typer.Option("--timeout", min=0.1, help="Seconds to wait for an answer")] = 2.0,
@@ -305,7 +306,7 @@ def top(
     certificates: Certificates = None,
 ) -> None:
     """Show a running cluster live, with one row per peer, until ctrl-C."""
-    keyrings = _keyrings(address, secret_file, certificates)
+    address, keyrings = _peer_at(address, secret_file, certificates)
     with suppress(KeyboardInterrupt):  # ctrl-C during the imports; later the event loop handles it
         from grapevine.cli.top import show_top
 
@@ -314,8 +315,13 @@ def top(
 
 @app.command()
 def evict(
-    address: Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of a healthy peer of the cluster")],
-    peer: Annotated[int, typer.Argument(metavar="PEER", help="Id of the peer to remove")],
+    address: Annotated[
+        str, typer.Argument(metavar="HOST:PORT", help="Address of a healthy peer of the cluster, or an invitation")
+    ],
+    peer: Annotated[int | None, typer.Argument(metavar="PEER", help="Id of the peer to remove")] = None,
+    ends_run: Annotated[
+        bool, switch("--all", "End the run of a task: all peers save the final model, and exit")
+    ] = False,
     secret_file: Annotated[
         Path | None,
         typer.Option(
@@ -324,8 +330,10 @@ def evict(
         ),
     ] = None,
 ) -> None:
-    """Remove a peer from a running cluster for the rest of the run."""
-    keyrings = _keyrings(address, secret_file, None)
+    """Remove a peer from a running cluster for the rest of the run, or end the run for all peers."""
+    if ends_run == (peer is not None):
+        raise ConfigError("name either the id of the peer to remove, or --all to end the run")
+    address, keyrings = _peer_at(address, secret_file, None)
     from grapevine.cli.evict import evict
 
     console.print(run_loop(evict(address, peer, keyrings)), soft_wrap=True)
@@ -358,7 +366,8 @@ def export(
     sources: Annotated[
         list[str],
         typer.Argument(
-            metavar="FOLDER... | HOST:PORT", help="Folders of --checkpoint, or the address of a running peer"
+            metavar="FOLDER... | HOST:PORT",
+            help="Folders of --checkpoint, or the address of a running peer, or an invitation",
         ),
     ],
     save: Annotated[Path, typer.Option("--save", help="File to write")] = Path("grapevine-model.safetensors"),
@@ -377,8 +386,8 @@ def export(
     if len(sources) > 1 or folders[0].is_dir() or ":" not in sources[0]:
         export_checkpoints(folders, save, console, task, task_options or ())
         return
-    keyrings = _keyrings(sources[0], secret_file, certificates)
-    run_loop(export_running(sources[0], keyrings, save, console, task, task_options or ()))
+    address, keyrings = _peer_at(sources[0], secret_file, certificates)
+    run_loop(export_running(address, keyrings, save, console, task, task_options or ()))
 
 
 @app.command()

@@ -1,4 +1,4 @@
-"""`grapevine evict`: remove a peer from a running cluster."""
+"""`grapevine evict`: remove a peer from a running cluster, or end the run on all peers."""
 
 from __future__ import annotations
 
@@ -8,21 +8,29 @@ from grapevine.checkpoints.phases import first_run
 from grapevine.launch.slots.start import ANSWER_SECONDS, request_invitation
 from grapevine.options.config import MAX_PEERS
 from grapevine.options.run_names import name_of
-from grapevine.security.eviction import sign_eviction
+from grapevine.security.eviction import ALL_PEERS, sign_eviction
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.transport.client import connect
 from grapevine.wire.gossip_pb2 import Eviction
 
 
-async def evict(address: str, peer: int, keyrings: Sequence[Keyring]) -> str:
-    """Send the order to the peer at this address, and return the message for the user. Raise ConfigError or Fatal."""
-    if not 0 <= peer < MAX_PEERS:
+async def evict(address: str, peer: int | None, keyrings: Sequence[Keyring]) -> str:
+    """Send the order to the peer at this address, and return the message for the user. None stands for all peers.
+
+    Raise ConfigError or Fatal."""
+    if peer is not None and not 0 <= peer < MAX_PEERS:
         raise ConfigError(f"{peer} is not a peer id; use a number from 0 to {MAX_PEERS - 1}")
-    keyring = (await request_invitation(address, keyrings)).keyring
+    keyring, _, invitation = await request_invitation(address, keyrings)
     client, status = await connect(address, [keyring], ANSWER_SECONDS)
     async with client:
-        order = Eviction(peer=peer, signature=sign_eviction(keyring.secrets[0], first_run(status.run), peer))
+        number = ALL_PEERS if peer is None else peer
+        order = Eviction(peer=number, signature=sign_eviction(keyring.secrets[0], first_run(status.run), number))
         if refusal := await client.evict(order, ANSWER_SECONDS):
-            raise Fatal(ExitCode.REFUSED, f"peer {peer} was not evicted: {refusal}")
+            what = "the run was not ended" if peer is None else f"peer {peer} was not evicted"
+            raise Fatal(ExitCode.REFUSED, f"{what}: {refusal}")
+    if peer is None:
+        lost = ", ".join(f"peer {j}" for j in invitation.lost_slots)
+        missed = f". The order does not reach {lost}; stop what still runs there" if lost else ""
+        return f"ended run {name_of(status.run)!r}; each connected peer now saves the final model, and exits{missed}"
     return f"evicted peer {peer} from run {name_of(status.run)!r}; the other peers continue without it"

@@ -1,31 +1,30 @@
 """`grapevine join` adds this host to a running cluster, in the slot of a missing peer or a new one. `grapevine invite` prints the
-instructions for this. The user must copy the secret of the cluster and the files with the task and any plug-ins, because peers never
-send code to each other."""
+instructions for this. The user must copy the files with the task and any plug-ins, because peers never send code to each other."""
 
 from __future__ import annotations
 
-import os
-import shlex
 import signal
 import sys
 from collections.abc import Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from getpass import getpass
 from pathlib import Path
 
 from rich.console import Console
 
 from grapevine.checkpoints.notes import has_ended, limits_of
+from grapevine.cli.invitations import files_to_copy, join_command, keyrings_to_try, named_classes, read_invitation
 from grapevine.cli.options import JOIN_OPTIONS, allowed_task
 from grapevine.launch.addresses import check_address
 from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
 from grapevine.launch.slots.tickets import Ticket, TicketFile
+from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import HOST_OPTIONS, SCRIPT, Config, validated
 from grapevine.options.plug_ins import PLUG_IN_OPTIONS, names_class
 from grapevine.options.run_names import name_of
 from grapevine.options.task_names import file_of, is_own_task
-from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for
+from grapevine.security.keyring import Keyring, find_keyring, is_local, private_keyring, shared_with_user
 from grapevine.security.secret import VARIABLE
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -45,7 +44,7 @@ def join(
     """Run a new peer of a running cluster on this host.
 
     Args:
-        address: The address of any peer of the cluster.
+        address: An invitation, or the address of any peer of the cluster.
         own: The options that the user set for this host.
         console: Where to print the progress.
         task: The task whose code the user allows to run here. Built-in tasks need no permission.
@@ -57,7 +56,8 @@ def join(
         ConfigError: If an option is invalid, or the run needs code that the user did not name.
         Fatal: If the peer can't join, or its training fails.
     """
-    check_address(address)
+    is_invited = "/" in address  # by a person, so it waits for the next run. A service must end with its run
+    address, chosen = read_invitation(address, own.secret_file, own.certificates)
     # The run's values replace the defaults of the task. `_for_this_host` adds the options of the task.
     of_run = {name for name, source in own.origins.sources.items() if source == "task"}
     of_run -= {*HOST_OPTIONS, *PLUG_IN_OPTIONS}
@@ -72,7 +72,6 @@ def join(
             )
     if announce:
         check_address(announce, "--announce")
-    chosen = find_keyring(own.certificates, own.secret_file, os.environ)
     if chosen is None and not is_local(address) and sys.stdin.isatty():
         chosen = find_keyring(None, None, {VARIABLE: getpass("Secret of the cluster (not shown): ")})
     reporter = Reporter(console)
@@ -89,7 +88,8 @@ def join(
         def remember(addresses: Mapping[int, str]) -> None:
             file.store(Ticket(slot=slot.number, addresses=dict(addresses), limits=limits_of(slot.config)))
 
-        await run_peer(slot, reporter, remember)
+        with shared_with_user(slot.keyring) if slot.keyring.secrets else nullcontext():
+            await run_peer(slot, reporter, remember)
 
     def on_taken(slot: int) -> None:
         reporter.emit(f"another peer took slot {slot}; trying the next empty slot", "slot-taken", slot=slot)
@@ -103,14 +103,24 @@ def join(
     }
     with closing(TicketFile(command, own.checkpoint)) as file, reporter.until_interrupted():
         ticket = file.ticket
+        search = SlotSearch(
+            *([address], chosen, lambda text: reporter.emit(text, "waits-for-run"), on_taken),
+            announce=announce,
+            ticket=ticket,
+            client=file.client,
+            has_ended=lambda: (
+                not is_invited and bool(ticket and own.checkpoint and has_ended(own.checkpoint, ticket.limits))
+            ),
+            wait_seconds=own.start_timeout if "start_timeout" in own.model_fields_set else LONGEST_WAIT_SECONDS,
+        )
         try:
-            run_loop(
-                SlotSearch([address], chosen, on_taken=on_taken, announce=announce, ticket=ticket).run(options, run)
-            )
+            run_loop(search.run(options, run))
         except PeerUnreachable as error:
-            if isinstance(error, NotAdmitted) or not (
-                ticket and own.checkpoint and has_ended(own.checkpoint, ticket.limits)
-            ):
+            if isinstance(error, NotAdmitted) and is_invited:
+                raise NotAdmitted(
+                    f"the run at {address} has a different secret; ask its host for the current invitation"
+                ) from None
+            if isinstance(error, NotAdmitted) or ticket is None or not search.has_ended():
                 raise
             reporter.emit(f"peer {ticket.slot}: the run has ended, and no new one answers at {address}", "ended")
 
@@ -123,33 +133,28 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
         chosen: The secret or certificates that the user specified, or None.
         console: Where to print.
     """
-    check_address(address)
-    keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_for(address, chosen)))
+    keyring, status, invitation = answer = run_loop(request_invitation(address, keyrings_to_try(address, chosen)))
     if not (invitation.empty_slots or invitation.new_slots):
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
-    reachable = address if status.only_forwards else invitation.addresses[status.peer] or address
+    is_added = status.peer >= status.num_peers and 0 not in invitation.lost_slots  # such a peer is often behind NAT
+    reachable = address if status.only_forwards else invitation.addresses[0 if is_added else status.peer] or address
     grows = ", and it can grow" if invitation.new_slots else ""
     lines = [
         f"{len(invitation.empty_slots)} of {status.num_peers + status.num_added} slots of run {name_of(status.run)!r} are empty{grows}. "
         "To join from a new host:"
     ]
-    is_script = status.task == SCRIPT
-    command = f"    grapevine {'run --join' if is_script else 'join'} {reachable}"
-    classes = {
-        name: getattr(status, name) for name in ("task", *PLUG_IN_OPTIONS) if names_class(name, getattr(status, name))
-    }
-    if os.path.isabs(classes.get("task", "")):  # the other host has other folders
-        classes["task"] = os.path.basename(classes["task"])
-    files = dict.fromkeys(map(file_of, classes.values()))
-    lines += [f"- Copy {file} to the folder from which you start Grapevine there." for file in files]
-    for name, spec in classes.items():
-        command += f" --{name} {shlex.quote(spec)}"
+    is_script, classes = status.task == SCRIPT, named_classes(status)
+    command = f"    {join_command(reachable, classes, is_script=is_script)}"
+    lines += [f"- Copy {file} to the folder from which you start Grapevine there." for file in files_to_copy(classes)]
     if keyring.certificates is not None:
         lines += ["- Copy a folder with certificates there (--certificates).", "- Run this command:"]
         lines.append(f"{command} --certificates FOLDER{' SCRIPT' if is_script else ''}")
     elif is_script:
         lines += ["- Write the secret of the cluster to a file there:", f"    {keyring.secrets[0]}"]
         lines += ["- Run this command:", f"{command} --secret-file FILE SCRIPT"]
+    elif status.num_peers == 1 and chosen is None and keyring != private_keyring():
+        line = join_command(f"{reachable}/{keyring.secrets[0]}", classes)
+        lines += ["- Run this command, which contains the secret:", f"    {line}"]
     else:
         lines += ["- Run this command:", command]
         if not is_local(reachable):

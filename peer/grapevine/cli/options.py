@@ -56,6 +56,8 @@ GROUPS = {
 DEFAULT = re.compile(r" \(default: ([^)]*)\)")
 #: A boolean option x has a second parameter, which turns it off. The name of this parameter has this prefix: no_x.
 NO = "no_"
+#: The key in the `meta` of a command's context that `--help-all` sets.
+ALL_HELP = "grapevine.all_help"
 #: The algorithms with which only a script has an option.
 _ONLY_FOR_SCRIPTS = dict.fromkeys(("compress", "compress_ratio"), ("ring-all-reduce",))
 
@@ -86,13 +88,14 @@ PANELS = _panels()
 
 
 def with_options(
-    names: Collection[str], placed: Placed | None = None, /, **always: object
+    names: Collection[str], placed: Placed | None = None, /, *, may_open: bool = False, **always: object
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds config options and --config FILE to a command `f(config, ...)`, which gets their values in `config`.
 
     Args:
         names: The options that the command accepts.
         placed: Returns the options that a launcher sets, given those of the user.
+        may_open: Whether one address without peer ids opens a run.
         **always: Fixed values for options that the user can't set.
     """
 
@@ -105,7 +108,12 @@ def with_options(
             arguments.pop("help_all")
             chosen = _take_typed(arguments, (*names, *REMOVED_OPTIONS)) | always
             config = load_config(
-                chosen, file, selects="topology" in names, placed=placed, joined_task=arguments.get("task")
+                chosen,
+                file,
+                selects="topology" in names,
+                placed=placed,
+                may_open=may_open,
+                joined_task=arguments.get("task"),
             )
             command(config=config, **arguments)
 
@@ -121,6 +129,7 @@ def load_config(
     *,
     selects: bool = True,
     placed: Placed | None = None,
+    may_open: bool = False,
     joined_task: str | None = None,
 ) -> Config:
     """Return the config of a command from its typed options, the environment and a file. Raise ConfigError or Fatal.
@@ -139,6 +148,7 @@ def load_config(
         set_error_format,
         *((select, kept_graph) if selects else ()),
         placed=placed,
+        may_open=may_open,
         declared_by=declared_by,
         joined_task=joined_task,
     )
@@ -282,12 +292,13 @@ def _common() -> list[inspect.Parameter]:
     file = typer.Option(
         "--config", "-c", help="Config file; `grapevine init` writes one with comments", show_default=False
     )
-    former = switch("--help-all", "The same as --help", hidden=True, is_eager=True, callback=_show_help)
-    return [keyword("config", Annotated[Path | None, file]), keyword("help_all", Annotated[bool, former], False)]
+    whole = switch("--help-all", "Show all options", hidden=True, is_eager=True, callback=_show_help)
+    return [keyword("config", Annotated[Path | None, file]), keyword("help_all", Annotated[bool, whole], False)]
 
 
 def _show_help(context: typer.Context, wanted: bool) -> None:
     if wanted:
+        context.meta[ALL_HELP] = True
         typer.echo(context.get_help())
         raise typer.Exit
 

@@ -6,7 +6,7 @@ import shlex
 
 from rich.console import Console
 
-from grapevine.checkpoints.checkpoints import files_of
+from grapevine.checkpoints.checkpoints import SUFFIX
 from grapevine.checkpoints.good_checkpoint import GOOD
 from grapevine.checkpoints.snapshot import read_facts
 from grapevine.monitoring.report.best_model import best_path
@@ -21,7 +21,7 @@ def rescue(results: Results, reporter: Reporter) -> None:
     if results.fatal is None or results.fatal.code is not ExitCode.NONFINITE:
         return
     folder = config.checkpoint and config.checkpoint / GOOD
-    files = [] if folder is None else [file for peer in range(config.peers) for file in files_of(folder, peer)]
+    files = [] if folder is None else [*folder.glob(f"peer-*/*{SUFFIX}")]
     if folder is None or not files:
         if folder is not None:
             advice = f"this host has no checkpoint of a good validation; if no other one has {folder}, start again with a new --run"

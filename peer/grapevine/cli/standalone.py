@@ -13,11 +13,13 @@ from typing import Any, Final
 
 from rich.console import Console
 
+from grapevine.cli.hosting import check_growth, follow_members, print_invitation
 from grapevine.cli.peer_results import conclude, track_validation
 from grapevine.cli.rescue import rescue
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.launch.addresses import page_address
 from grapevine.launch.slots.graph_of_run import with_graph_of_run
+from grapevine.launch.slots.open_run import OpenRun, is_open
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot, configured_slot
@@ -27,6 +29,7 @@ from grapevine.monitoring.terminal.console import Reporter, results_text
 from grapevine.monitoring.terminal.progress import BestProgress, RunProgress
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config
+from grapevine.security.keyring import shared_with_user
 from grapevine.system.event_loop import Background, Signals, run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import configure_logs
@@ -47,7 +50,13 @@ OnListening = Callable[[Mapping[int, str]], None]
 
 def run_standalone(config: Config, console: Console) -> None:
     """Run the peer of `grapevine peer`. Raise Fatal or ConfigError."""
-    slot, reporter = configured_slot(config), Reporter(console)
+    reporter = Reporter(console)
+    if is_open(config):
+        hosted = OpenRun(config)
+        with reporter.until_interrupted(), shared_with_user(hosted.slot.keyring):
+            run_loop(run_peer(hosted.slot, reporter, hosted=hosted))
+        return
+    slot = configured_slot(config)
     with reporter.until_interrupted():
         try:
             run_loop(run_peer(slot, reporter))
@@ -58,8 +67,13 @@ def run_standalone(config: Config, console: Console) -> None:
             run_loop(run_peer(adopted, reporter))
 
 
-async def run_peer(slot: Slot, reporter: Reporter, on_listening: OnListening = lambda addresses: None) -> None:
+async def run_peer(
+    slot: Slot, reporter: Reporter, on_listening: OnListening = lambda addresses: None, *, hosted: OpenRun | None = None
+) -> None:
     """Run a peer until it reaches a limit or the target loss, or receives a signal. Write its report and model, even after an error.
+
+    Args:
+        hosted: The open run whose host this peer is.
 
     Raises:
         ConfigError: If an option is invalid.
@@ -77,8 +91,10 @@ async def run_peer(slot: Slot, reporter: Reporter, on_listening: OnListening = l
         return
     with Results(restarts.config(), reporter) as results:
         report, has_resumed = await _run(
-            slot._replace(config=results.peer_config), reporter, results, restarts, on_listening
+            slot._replace(config=results.peer_config), reporter, results, restarts, on_listening, hosted
         )
+    if hosted is not None and report["model"] == "final":
+        hosted.forget()
     results.announce_best()
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
     own = f" ({report['rounds']} since this start)" if has_resumed else f" (it took part in {report['rounds']})"
@@ -100,20 +116,30 @@ async def run_peer(slot: Slot, reporter: Reporter, on_listening: OnListening = l
 
 
 async def _run(
-    slot: Slot, reporter: Reporter, results: Results, restarts: Restarts, on_listening: OnListening
+    slot: Slot,
+    reporter: Reporter,
+    results: Results,
+    restarts: Restarts,
+    on_listening: OnListening,
+    hosted: OpenRun | None,
 ) -> tuple[dict[str, Any], bool]:
     """Run the peer until it stops, and write its results. Return the report, and whether the peer has continued an existing run."""
 
     async def announce(bound: BoundPorts) -> Mapping[int, str]:
         _announce(slot, bound, reporter)
+        if hosted is not None:
+            print_invitation(hosted, reporter)
         on_listening(addresses := slot.address_book(bound.address))
         return addresses
 
     # The peer first loads its data on this thread. Only an exception can interrupt the loading, so ctrl-C must raise one.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
-        make = partial(TaskPeer, on_replica=lambda seen: track_validation(seen, results, "replica/"))
+        former = slot.addresses.keys() - {0} if hosted else ()
+        make = partial(TaskPeer, former=former, on_replica=lambda seen: track_validation(seen, results, "replica/"))
         async with open_peer(slot, make, TaskPeer.prepare) as peer:
+            if hosted is not None:
+                check_growth(peer)
             if slot.config.save is not None:
                 results.reserve(expected_bytes(peer.replica))
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
@@ -127,7 +153,10 @@ async def _run(
             reporter.show_memory(peer.parts.memory)  # before a join, which can take long
             peer.on_start.append(lambda: reporter.show_plan(plan))
             peer.on_start.append(lambda: _announce_training(peer, reporter))
-            watching = asyncio.gather(_track(peer, results), _show_progress(peer, reporter), _watch_loss(peer, results))
+            hosting = [follow_members(hosted, peer, reporter)] if hosted else []
+            watching = asyncio.gather(
+                _track(peer, results), _show_progress(peer, reporter), _watch_loss(peer, results), *hosting
+            )
             try:
                 summary = await peer.run(announce)
             except Fatal as fatal:
@@ -145,7 +174,7 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
     config, port = slot.config, bound.metrics_port
     metrics = f", metrics on port {port}" if port > 0 else ""
     page = page_address(config.listen, port, slot.keyring, config.page) if port > 0 else None
-    waiting = "; waiting for the other peers" if config.peers > 1 or slot.number else ""
+    waiting = "; waiting for the other peers" if config.peers > 1 else ""
     reporter.emit(
         f"peer {slot.number} listens on {bound.address}{metrics}{waiting}",
         "listening",
@@ -159,7 +188,7 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
 
 
 def _announce_training(peer: TaskPeer, reporter: Reporter) -> None:
-    ready, peers = peer.num_ready(), peer.control.coordination.members.num_slots
+    ready, peers = peer.num_ready(), len({*range(peer.config.peers), *peer.control.coordination.members.held})
     who = f"all {peers} peers are ready" if ready == peers else f"{ready} of {peers} peers are ready"
     resumed = f"; it continues in {peer.resumed}" if peer.resumed else ""
     reporter.emit(f"peer {peer.peer}: {who if peers > 1 else 'ready'}, training{resumed}", "training", style="dim")

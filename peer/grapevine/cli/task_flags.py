@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
-from rich.markup import escape
+from rich.markup import escape, render
 from typer.core import TyperCommand
 
-from grapevine.cli.options import declared_by, keyword, set_error_format, with_parameters
+from grapevine.cli.options import ALL_HELP, declared_by, keyword, set_error_format, with_parameters
+from grapevine.cli.short_help import PEER_TEXT
 from grapevine.options.config import OPTIONS, flag
 from grapevine.options.plug_in_options import type_of
 from grapevine.options.sources import ENV_PREFIX, from_file
@@ -43,6 +44,19 @@ class TaskCommand(TyperCommand):
         if options := [f"{name}={value}" for name, value in typed.items() if value is not None]:
             ctx.params["task_options"] = [*(ctx.params["task_options"] or ()), *options]
         return left
+
+
+class PeerCommand(TaskCommand):
+    """The command `grapevine peer`. Its help has only the common options and those of the task, unless it is `--help-all`."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        if ctx.meta.get(ALL_HELP):
+            super().format_help(ctx, formatter)
+            return
+        formatter.write(PEER_TEXT + "\n")
+        if flags := [each for each in self.params if str(each.name).startswith(_PREFIX)]:
+            with formatter.section("Options of the task"):
+                formatter.write_dl([(_usage(each), render(getattr(each, "help", "")).plain) for each in flags])
 
 
 class JoinCommand(TaskCommand):
@@ -105,3 +119,7 @@ def _typed(args: Sequence[str], *flags: str) -> str | None:
     """Return the last value of a flag on the command line."""
     words = [part for word in args for part in (word.split("=", 1) if word.startswith("--") else [word])]
     return next((words[i + 1] for i in reversed(range(len(words) - 1)) if words[i] in flags), None)
+
+
+def _usage(flag: Any) -> str:
+    return f"{', '.join((*flag.opts, *flag.secondary_opts))} {flag.metavar}".strip()

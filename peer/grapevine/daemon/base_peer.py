@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Self
 
 from torch import Tensor
 
@@ -21,6 +21,7 @@ from grapevine.daemon.control_links import Change, ControlLinks, Progress
 from grapevine.daemon.healing import keep_healing
 from grapevine.daemon.joining import Joining
 from grapevine.daemon.parts import Parts
+from grapevine.daemon.slot_offers import NUM_NEW_SLOTS, SlotOffers
 from grapevine.daemon.watches.fault_watch import FaultWatch
 from grapevine.daemon.watches.health_watch import HealthWatch
 from grapevine.daemon.watches.link_watch import LinkWatch
@@ -44,6 +45,7 @@ from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from grapevine.options.config import Config, options_of_run
 from grapevine.options.run_names import name_of
+from grapevine.security.eviction import ALL_PEERS
 from grapevine.system.event_loop import Interrupted, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
@@ -57,10 +59,6 @@ from grapevine_topology import Schedule
 if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
 
-#: If peers search for their slots, one that was offered to a peer is offered to others only as a last choice for this many seconds.
-OFFER_SECONDS: Final = 30.0
-#: An invitation offers this many ids beyond the highest one in use, for hosts that join at the same time.
-NUM_NEW_SLOTS: Final = 32
 #: If a peer ended its training after a request to stop, and not because of a limit, its `stop_reason` starts with this text.
 STOP_REQUESTED = "asked: "
 
@@ -124,7 +122,7 @@ class BasePeer(ABC):
         self.stop_reason = ""
         self.on_start: list[Callable[[], object]] = []
         self._loop = asyncio.get_running_loop()
-        self._offered: dict[int, float] = {}  # slots that a peer is about to take, and until when
+        self._offers = SlotOffers()
         self._is_complete = False  # whether the training has ended because its goal is reached
         self._has_failed = False
         self._fatal: Fatal | None = None
@@ -235,14 +233,14 @@ class BasePeer(ABC):
         address_book: AddressBook,
         checkpoints: tuple[Checkpoint, ...] = (),
         limits: Limits = NO_LIMITS,
-        site_samples: int = 0,
+        **fields: object,
     ) -> None:
         """Connect to the other peers, and wait until the training can start or the peer must stop.
 
         Args:
             checkpoints: The checkpoints from which this peer could resume.
             limits: The options that end its training.
-            site_samples: The size of its private training set, if the others need it.
+            fields: Other values for its first record.
         """
         try:
             address = await self.transport.start(self.control)
@@ -257,7 +255,7 @@ class BasePeer(ABC):
         searches = self.joining.rules.searches
         hostname = socket.gethostname() if searches else ""
         own = {"address": address, "hostname": hostname, "start_clock": self.joining.first_model}
-        self.control.announce(State.STARTING, checkpoints=checkpoints, limits=limits, site_samples=site_samples, **own)
+        self.control.announce(State.STARTING, checkpoints=checkpoints, limits=limits, **fields, **own)
         self._background += map(asyncio.create_task, (self.joining.keep_introducing(), self._defend_slot()))
         self._background.append(asyncio.create_task(keep_healing(self.control)))
         if searches:
@@ -330,6 +328,9 @@ class BasePeer(ABC):
         self._fail(fatal)
         self._stop_requested.set()
 
+    def on_end_ordered(self) -> None:  # noqa: B027
+        """Handle the operator's order to end the run."""
+
     def uses_link(self, peer: int) -> bool:
         """Return whether the link to a peer must stay open, although the schedule may not need it."""
         return False
@@ -362,6 +363,8 @@ class BasePeer(ABC):
     def evict(self, order: Eviction) -> str:
         """Carry out the operator's order, unless the run needs that peer. Return why it is refused, or ""."""
         peer, own = order.peer, self.control.coordination
+        if peer == ALL_PEERS:
+            return self._why_no_end() or self._accept(order)
         others = {j for j in (self.peer, *own.connected()) if j != peer}
         if own.members.get(peer) is None:
             return "it has never joined this run"
@@ -372,30 +375,39 @@ class BasePeer(ABC):
         is_fixed = own.healer is None and self.control.ring_watch is None
         if is_fixed and component(min(others), others, lambda j: self.schedule.links(own.round, j)) != others:
             return "the topology would be disconnected without it"
+        return self._accept(order)
+
+    def _accept(self, order: Eviction) -> str:
         return "" if self.control.evictions.accept(order) else "the order is not signed by the cluster's authority"
 
-    def invitation(self) -> Invitation:
-        """Return what a new peer needs to join: the run's options, the addresses, and the empty slots.
+    def _why_no_end(self) -> str:
+        """Return why the operator can't end the run now, or ""."""
+        return "the peers run a script, whose own loop decides when it ends"
 
-        The new peer takes the first slot in the list. Peers often start simultaneously, so recently offered slots are listed last.
-        """
-        now, coordination = self._loop.time(), self.control.coordination
-        num_slots = coordination.members.num_slots
+    def invitation(self, client: int = 0) -> Invitation:
+        """Return what a new peer needs to join: the run's options, the addresses, and the slots that it can take."""
+        now, coordination, addresses = self._loop.time(), self.control.coordination, self.control.neighbors.addresses
+        num_slots = max(coordination.members.num_slots, 1 + max(self.joining.rules.former, default=0))
         records = [coordination.members.get(slot) for slot in range(num_slots)]
         empty = [slot for slot in coordination.empty_slots(now) if slot not in self.control.evictions.orders]
-        empty.sort(key=lambda slot: self._offered.get(slot, now) > now)
         new = [*range(num_slots, min(num_slots + NUM_NEW_SLOTS, self.identity.max_peers))]
-        new.sort(key=lambda slot: self._offered.get(slot, now) > now)
-        if (offered := empty or new) and self.joining.rules.searches:
-            self._offered[offered[0]] = now + OFFER_SECONDS
+        preferred = list[int]()
+        if self.joining.rules.searches:
+            empty, new = self._offers.for_script(empty, new, now)
+        else:
+            # One of the first peers has a shard of the data. If it has left in order, a newcomer should replace it.
+            free = (j for j in empty if j < self.config.peers > 1 and coordination.members.has_left(j))
+            owned = {*coordination.members.held, *self.joining.rules.former}.difference(free)
+            preferred = self._offers.for_task(empty, new, owned, client, now)
         options = options_of_run(self.config.model_dump(mode="json", exclude_unset=True))
         if self.config.resume != "auto":  # the new peer's old checkpoints must not undo a new start or a rollback
             options["resume"] = "never"
         return Invitation(
             options=json.dumps(options),
-            addresses=[self.control.neighbors.addresses.get(slot, "") for slot in range(num_slots)],
+            addresses=[addresses.get(slot, "") for slot in range(num_slots)],
             empty_slots=empty,
             new_slots=new,
+            preferred_slots=preferred,
             growth_obstacle=growth_obstacle(self.config, self.schedule),
             release=__version__,
             hostnames=[record.hostname if record else "" for record in records],

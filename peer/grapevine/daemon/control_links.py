@@ -30,7 +30,7 @@ from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import Fatal
 from grapevine.system.logs import event
-from grapevine.transport.base import RELEASED, ExchangeKey, Identity, LossReason, Transport
+from grapevine.transport.base import RELEASED, REPLACED, ExchangeKey, Identity, LossReason, Transport
 from grapevine_topology import Schedule
 
 if TYPE_CHECKING:
@@ -113,6 +113,8 @@ class Owner(Protocol):
 
     def on_evicted(self, fatal: Fatal) -> None: ...
 
+    def on_end_ordered(self) -> None: ...
+
     def uses_link(self, peer: int) -> bool: ...
 
 
@@ -165,7 +167,9 @@ class ControlLinks:
             needs_all_heartbeats=owner.needs_all_heartbeats,
         )
         self.neighbors = Neighbors(self.coordination, transport, owner.metrics, owner.uses_link)
-        self.evictions = Evictions(transport, self.coordination.members, self.on_members, owner.on_evicted)
+        self.evictions = Evictions(
+            transport, self.coordination.members, self.on_members, owner.on_evicted, owner.on_end_ordered
+        )
         self.register(OF_EVICTION, Handlers(lambda _, data: self.evictions.receive(data)))
         self._records_timer: asyncio.TimerHandle | None = None
         self._owner, self._algorithm, self._metrics, self._monitor = owner, algorithm, owner.metrics, owner.monitor
@@ -314,7 +318,10 @@ class ControlLinks:
             self._membership_changed()
         elif not self._is_leaving:
             # If the peer has left or was silent before, the log already contains a message about it. So this one is less important.
-            level = logging.WARNING if self.coordination.link_down(peer, self._now()) else logging.INFO
+            is_news = self.coordination.link_down(peer, self._now()) and reason != REPLACED
+            level = logging.WARNING if is_news else logging.INFO
+            if reason == REPLACED:
+                self._seen.discard(peer)
             lost = event("link-lost", neighbor=peer, reason=reason)
             name = self.required_role(peer) or f"peer {peer}"
             log.log(level, "peer %d lost its link to %s: %s", self.peer, name, reason, extra=lost)

@@ -1,7 +1,7 @@
 """Carries out `grapevine evict`: spreads the signed order over all links, and keeps the evicted peer out for the rest of the run.
 
 Each peer verifies the order, closes its link to the evicted peer, and replaces that peer's record by one in which it has left. So the
-eviction also works if that peer hangs or ignores it.
+eviction also works if that peer hangs or ignores it. The order of `--all` spreads in the same way, and ends the run.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from grapevine.checkpoints.phases import first_run
 from grapevine.members.records import Member, Members
-from grapevine.security.eviction import is_signed_eviction
+from grapevine.security.eviction import ALL_PEERS, is_signed_eviction
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
@@ -30,9 +30,11 @@ class Evictions:
     Args:
         store: Handles membership records, given their sender.
         on_own: Called with the error if this peer itself is evicted.
+        on_end: Called once, when the operator has ended the run.
 
     Attributes:
         orders: The order for each evicted peer.
+        end: The order to end the run, if there is one.
     """
 
     def __init__(
@@ -41,25 +43,34 @@ class Evictions:
         members: Members,
         store: Callable[[int, Sequence[Member]], None],
         on_own: Callable[[Fatal], None],
+        on_end: Callable[[], None],
     ) -> None:
         self.orders: dict[int, Eviction] = {}
         self._transport, self._members, self._store, self._on_own = transport, members, store, on_own
+        self.end: Eviction | None = None
+        self._on_end = on_end
         self._fetching: asyncio.Task[None] | None = None
 
     def accept(self, order: Eviction) -> bool:
         """Carry out an order and forward it. Return False if it is invalid."""
         transport, peer = self._transport, order.peer
-        if peer in self.orders:
+        if peer in self.orders or (peer == ALL_PEERS and self.end is not None):
             return True
-        run, is_known = first_run(transport.identity.run), peer < transport.identity.max_peers
+        run, is_known = first_run(transport.identity.run), peer < transport.identity.max_peers or peer == ALL_PEERS
         if not (
             is_known and transport.authorities and is_signed_eviction(transport.authorities, run, peer, order.signature)
         ):
             return False
-        self.orders[peer] = Eviction(peer=peer, signature=order.signature)
+        order = Eviction(peer=peer, signature=order.signature)
+        if peer == ALL_PEERS:
+            self.end = order
+        else:
+            self.orders[peer] = order
         for neighbor in transport.linked():
             self.link_up(neighbor)
-        if peer == self._members.slot:
+        if peer == ALL_PEERS:
+            self._on_end()
+        elif peer == self._members.slot:
             self._on_own(Fatal(ExitCode.EVICTED, f"peer {peer} was evicted by the operator, and can't rejoin this run"))
         else:
             transport.ban(peer)
@@ -71,7 +82,7 @@ class Evictions:
         return member.is_evicted == (member.slot in self.orders)
 
     def link_up(self, peer: int) -> None:
-        for order in self.orders.values():
+        for order in filter(None, (*self.orders.values(), self.end)):
             self._transport.send(peer, PREFIX + order.SerializeToString())
 
     def receive(self, data: bytes) -> str:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
@@ -62,6 +62,8 @@ NOTICE_SECONDS: Final = 10.0
 RECENT_SECONDS: Final = 60.0
 #: A late peer with a recent checkpoint gives the copy of a neighbour's newer state this much time.
 QUICK_COPY_SECONDS: Final = 5.0
+#: The restarted host of an open run waits this long for the peers that had joined it, or `--start-timeout` if it has checkpoints.
+FORMER_SECONDS: Final = 20.0
 #: If a connection was refused for one of these reasons, it may succeed later without a change of this peer's options.
 TEMPORARY: Final = ("secret", "duplicate", "revoked", "evicted", "peer", "data")
 
@@ -79,6 +81,7 @@ class StartRules(NamedTuple):
             the lowest id.
         check: Called while the peer waits for a run to begin. It may raise Fatal.
         copy_frozen: Copies the frozen weights of a neighbour, if they can differ between peers.
+        former: The ids that have joined an earlier process of this peer. They keep their slots, and may still have the model.
     """
 
     begins: bool = True
@@ -88,6 +91,7 @@ class StartRules(NamedTuple):
     first_model: int = 0
     check: Callable[[], object] = lambda: None
     copy_frozen: Callable[[int], Awaitable[None]] | None = None
+    former: Collection[int] = ()
 
 
 class Joining:
@@ -161,12 +165,17 @@ class Joining:
                 self._control.announce(State.STARTING)
             if self._has_records() and await self._catch_up():
                 return True
-        elif self.rules.begins and self._has_records() and not self._can_begin():
+        elif self.rules.begins and self._has_records() and not (self._can_begin() or self._awaits_former()):
             await self._agree()
         if not coordination.has_begun:
             self.rules.check()
         self._check_time()
         return self._can_begin()
+
+    def _awaits_former(self) -> bool:
+        """Return whether the run of an earlier process may still be alive. Its peers may be able only to dial out."""
+        seconds = self.timeout if self._coordination.members.own.checkpoints else FORMER_SECONDS
+        return self._loop.time() < self._started_at + seconds and not {*self.rules.former} <= {*self._present()}
 
     def _is_deserted(self) -> bool:
         """Return whether this peer has been connected for DESERTED_SECONDS without finding any peer that trains."""
@@ -232,6 +241,8 @@ class Joining:
         config = self._config
         if any(self._control.required_role(j) and j not in members for j in range(config.peers) if j != self._peer):
             return False
+        if not is_overdue and self._loop.time() < self._deadline and min(members, default=0) >= config.peers:
+            return False  # an added peer must not begin without the host, which may be waiting for a running peer
         if is_overdue or self._loop.time() >= self._deadline:
             return len(members) >= min(self._overdue_min_peers or config.peers // 2 + 1, config.peers)
         return len(members) >= min(self._min_peers or config.peers, config.peers)
@@ -362,10 +373,12 @@ class Joining:
         is_new = members.own.state < State.TRAINING and self._loop.time() < self._started_at + LEAVE_SECONDS
         if is_new and state in (None, State.DRAINING):
             return
+        # The rival may be behind NAT, but the first listed address must be reachable for all.
+        reachable = next(filter(None, self._config.addresses), rival.address)
         raise SlotTaken(
             ExitCode.REFUSED,
             f"peer {self._peer}: another process has this id and is at {rival.address}; start this one with another --peer, or with "
-            f"`grapevine join {rival.address}`",
+            f"`grapevine join {reachable}`",
         )
 
     def _is_linked_elsewhere(self) -> bool:
@@ -617,7 +630,8 @@ class JoiningWithState(Joining):
     async def _catch_up(self) -> bool:
         """Copy the state of a peer that already trains, or load a recent checkpoint if the copy is slow. Return whether that succeeded."""
         # Sorted by the distance from this peer, so that joining peers copy from different ones.
-        for j in sorted(self._coordination.sources(), key=lambda j: (j - self._peer) % self._config.peers):
+        num_slots = self._coordination.members.num_slots
+        for j in sorted(self._coordination.sources(), key=lambda j: (j - self._peer) % num_slots):
             record = self._coordination.members.get(j)
             if record is None or not await self._get_frozen(record):
                 continue
@@ -641,7 +655,9 @@ class JoiningWithState(Joining):
             else:
                 self.resumed = f"round {loaded.round} with the model of peer {j}"
                 resumed = event("resumed", neighbor=j, round=loaded.round)
-            log.warning("peer %d continues in %s", self._peer, self.resumed, extra=resumed)
+            is_new = self._peer >= self._config.peers and not self._coordination.members.own.incarnation
+            level = logging.INFO if is_new else logging.WARNING
+            log.log(level, "peer %d continues in %s", self._peer, self.resumed, extra=resumed)
             return True
         return False
 

@@ -360,6 +360,10 @@ class Peer(BasePeer):
     def on_membership(self) -> None:
         if self.limits.update() and self.state == "training" and self._ended_at == math.inf and not self.stop_reason:
             self._set_time_limit()
+        coordination = self.control.coordination
+        if coordination.members.num_slots > self.config.peers:
+            added = (j for j in (self.peer, *coordination.connected()) if j >= self.config.peers)
+            self.parts.algorithm.state.num_added = sum(1 for _ in added)
         self.runner.update_view()
 
     def on_broadcast(self) -> None:
@@ -392,9 +396,9 @@ class Peer(BasePeer):
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         return None if of_script else await self.snapshots.for_other_peer()
 
-    def invitation(self) -> Invitation:
+    def invitation(self, client: int = 0) -> Invitation:
         """Return an invitation with the limits of the run, so that a new peer does not repeat a wrong one of this peer."""
-        invitation, limits = super().invitation(), self.limits
+        invitation, limits = super().invitation(client), self.limits
         outvoted = {
             name: value
             for name, value in limits.agreed.lengths().items()

@@ -21,6 +21,8 @@ log = logging.getLogger("grapevine.peer")
 MAX_NAMED: Final = 5
 #: The pause between two checks for unauthenticated connections.
 CHECK_SECONDS: Final = 2.0
+#: An older refusal no longer explains an absence, because that process has probably ended.
+RECENT_SECONDS: Final = 60.0
 
 
 class Waiting:
@@ -61,6 +63,7 @@ class Waiting:
 
     def _reasons(self, absent: list[int]) -> Iterator[str]:
         refusals, addresses = self._control.refusals, self._control.neighbors.addresses
+        refusals = {j: each for j, each in refusals.items() if self._now() < each.time + RECENT_SECONDS}
         if refused := next((refusals[j] for j in absent if j in refusals), None):
             yield f"{self._now() - refused.time:.0f} s ago, {refused.message}"
         others = [j for j in absent if j not in refusals]
@@ -70,14 +73,15 @@ class Waiting:
             yield "a peer without an address must connect by itself"
 
     async def keep_reporting_strangers(self) -> None:
-        """Log connections that fail to authenticate while a peer is absent, until this is cancelled.
+        """Log connections that fail to authenticate while a peer is absent or the run is open, until this is cancelled.
 
         A client with another secret ends the TLS handshake, so the server gets no reason and no address."""
         control, num_seen, num_new, due_at, pauses = self._control, 0, 0, 0.0, notice_pauses()
+        is_host = self._config.is_open and not control.peer
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             before, num_seen = num_seen, control.transport.num_unauthenticated()
-            num_new = num_new + num_seen - before if num_seen and self.absent() else 0
+            num_new = num_new + num_seen - before if num_seen and (is_host or self.absent()) else 0
             if not num_new or self._now() < due_at:
                 continue
             text = (

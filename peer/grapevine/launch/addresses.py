@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import os
+import re
 import socket
 import sys
 from collections.abc import Sequence
@@ -22,7 +23,8 @@ def check_address(address: str, option: str = "") -> None:
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) <= LAST_PORT:
         example = {"--announce": "203.0.113.5:7000", "--listen": "0.0.0.0:7000"}.get(option, "127.0.0.1:7000")
-        message = f"{address!r} is not an address of a peer; write HOST:PORT, as in {example}"
+        shown = re.sub(r"(?<=/)[\w-]{16,}|[\w-]{40,}", "...", address)  # the secret of an invitation
+        message = f"{shown!r} is not an address of a peer; write HOST:PORT, as in {example}"
         raise ConfigError(f"{option}: {message}" if option else message)
 
 

@@ -327,12 +327,13 @@ class Config(BaseModel):
     addresses: tuple[str, ...] = Field(
         (),
         description="HOST:PORT at which the others reach a peer. Repeat the option for the peers in the order of their ids. "
-        "The last peers need none if they can connect to the others, as from behind NAT",
+        "The last peers need none if they can connect to the others, as from behind NAT. One address without --peers and --peer opens a "
+        "run that any number of hosts can join, by default with dpsgd and --preset wan",
     )
     secret_file: Path | None = Field(
         None,
         description="File with the secret of the cluster, which `grapevine secret` creates (default: the variable GRAPEVINE_SECRET; on "
-        "a single host, a file that Grapevine creates for you)",
+        "a single host or in an open run, a file that Grapevine creates for you)",
     )
     certificates: Path | None = Field(
         None,
@@ -525,6 +526,11 @@ class Config(BaseModel):
     def has_default_graph(self) -> bool:
         """Whether Grapevine chooses the graph (default_graph.py)."""
         return self.algorithm == "dpsgd" and "topology" not in self.model_fields_set
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the run begins with one peer that others can reach, so that `peers` says nothing about its size."""
+        return self.peers == 1 and bool(self.addresses)
 
     @property
     def has_private_randomness(self) -> bool:

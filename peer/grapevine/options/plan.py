@@ -15,6 +15,8 @@ from grapevine.options.request import MIXING_GRADIENTS, SHARED_BATCH, ClusterReq
 
 #: The source of an option that the user has typed, and that of an option that nobody has set.
 TYPED, DEFAULT = "command line", "default"
+#: The source of the options that `grapevine peer` sets when it opens a run.
+OPEN: Final = "open run"
 #: The drift correction is off on an edge that needs more rounds to exchange a model. It would decay between two exchanges.
 MAX_DRIFT_ROUNDS: Final = 50
 
@@ -66,7 +68,8 @@ class Origins:
     """Where the options come from. Two configs with the same values are equal, whatever their origins are.
 
     Attributes:
-        sources: For each option that is set: "command line", "environment", "file", "task", or "given" by the cluster or a program.
+        sources: For each option that is set: "command line", "environment", "file", "task", "open run", or "given" by the cluster
+            or a program.
         selection: Why Grapevine has selected the algorithm. Empty if the algorithm is set, or is the default.
     """
 

@@ -19,9 +19,10 @@ from grapevine.options.config import (
     Config,
     default_monitor_mode,
     flag,
+    split_list,
     validated,
 )
-from grapevine.options.plan import TYPED, Origins
+from grapevine.options.plan import OPEN, TYPED, Origins
 from grapevine.options.plug_ins import OPTION_TABLES, overridden
 from grapevine.options.selection import Selection
 from grapevine.security.secret import VARIABLE
@@ -49,6 +50,8 @@ OF_LAUNCHERS = (
     *("local", "port", "join", "module", "log_dir"),
     *("hosts", "hostfile", "python", "copy", "env", "install", "requirements"),
 )
+#: An open run begins with one peer. Its algorithm can grow, and its hosts are distant.
+OPEN_DEFAULTS = {"algorithm": "dpsgd", "preset": "wan"}
 Placed = Callable[[Mapping[str, object]], Mapping[str, object]]
 log = logging.getLogger("grapevine.run")
 
@@ -63,6 +66,7 @@ def load(
     kept_graph: Callable[[Config], str | None] = lambda config: None,
     *,
     placed: Placed | None = None,
+    may_open: bool = False,
     declared_by: Callable[[str], Collection[str]] = lambda task: (),
     joined_task: str | None = None,
 ) -> Config:
@@ -78,6 +82,7 @@ def load(
         select: Returns the final algorithm, given the config with the one that the options alone select.
         kept_graph: Returns the graph that a resumed run keeps instead of the default, or None.
         placed: Returns the options that a launcher such as Slurm sets, given those of the user.
+        may_open: Whether one address without peer ids opens a run, which then gets OPEN_DEFAULTS.
         declared_by: Returns the names of the options of a task. It is only called for an error message.
         joined_task: The --task of `grapevine join`. Its defaults are not read, because they may depend on the options of the run.
     """
@@ -98,7 +103,8 @@ def load(
     if full_name != task:
         given["task"] = full_name
     defaults = _suitable(own_defaults, given)
-    values = overridden(defaults, given)
+    opened = _opening(defaults, given) if may_open else {}
+    values = overridden(defaults, opened, given)
     try:
         config = validated(values)
     except ConfigError as error:
@@ -113,7 +119,7 @@ def load(
             del values[name]
             if (CHOICE_OPTIONS[name].choice if name in CHOICE_OPTIONS else name.removesuffix("_options")) not in given:
                 log.warning("one of the defaults of task %s has no effect: %s", full_name, message)
-    places = {"task": defaults, "file": in_file, "environment": in_environment, TYPED: command_line}
+    places = {"task": defaults, OPEN: opened, "file": in_file, "environment": in_environment, TYPED: command_line}
     sources = {name: source for source, names in places.items() for name in names if name in values}
     config = validated(values)
     algorithm, reason = select(config) if select else (config.algorithm, config.origins.selection)
@@ -123,6 +129,20 @@ def load(
     if graph := kept_graph(config):  # without the algorithm, a graph could select another one
         config = validated({**values, "algorithm": algorithm, "topology": graph}).with_origins(config.origins)
     return config if "seed" in given else config.with_inherited_seed()
+
+
+def _opening(of_task: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:
+    """Return the options that make a run open, or none if the others place this peer in a cluster of a fixed size."""
+    values = {**of_task, **given}
+    addresses = split_list(values.get("addresses"))
+    is_placed = "peer" in values or "peers" in given or str(of_task.get("peers")) == "1"
+    if is_placed or not isinstance(addresses, tuple | list) or len(addresses) != 1:
+        return {}
+    if "min_peers" in given:
+        raise ConfigError("--min-peers: an open run trains at once; leave it out, or set --peers and --peer")
+    if (partition := values.get("partition", "iid")) not in ("iid", "iid-fixed"):
+        raise ConfigError(f"--partition: {partition} needs a fixed number of peers; set --peers and --peer")
+    return {"peers": 1, "min_peers": None} | {name: each for name, each in OPEN_DEFAULTS.items() if name not in values}
 
 
 def _suitable(of_task: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""Signs and verifies the order to evict a peer from a run.
+"""Signs and verifies the order to evict a peer from a run, or to end the run.
 
 The certificate authority signs it. So any peer can forward it, but a site that has only its own certificate can't issue one.
 """
@@ -6,6 +6,7 @@ The certificate authority signs it. So any peer can forward it, but a site that 
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Final
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -13,6 +14,9 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from grapevine.security.certificates import Authority
+
+#: An order with this id ends the run on all peers.
+ALL_PEERS: Final = 2**32 - 1
 
 
 def sign_eviction(secret: str, run: str, peer: int) -> bytes:

@@ -2,10 +2,10 @@
 
 They come from the first of these sources that the user has set: `--certificates`, `--secret-file`, the variable GRAPEVINE_SECRET. If the
 user has set none of them, and all peers run on the local host, Grapevine keeps a secret in a private file of the user. All peers that were
-started with `grapevine peer` share one permanent file. Each run of `grapevine up` or `run --hosts` has its own file, and deletes it at its
-end. With these files, the commands `status`, `top` and `evict` of the same user can connect to the peers.
+started with `grapevine peer` share one permanent file. Each run of `grapevine up`, `join` or `run --hosts` and each open run has its own
+file, and deletes it at its end. With these files, the commands `status`, `top` and `evict` of the same user can connect to the peers.
 
-There is no option for the secret itself, because other users of the host can read command lines.
+There is no option for the secret itself, because other users of the host can read command lines. Only an invitation has it there.
 """
 
 from __future__ import annotations

@@ -36,3 +36,12 @@ def is_user_file(path: str) -> bool:
 def is_user_code(path: str) -> bool:
     """Like `is_user_file`, but also true for code without a file, which the user may have typed."""
     return origin_of(path) in ("user", "string")
+
+
+def file_of_module(module: object) -> str | None:
+    """Return a module's `__file__`. This avoids `getattr`, which would trigger the imports of a lazy module."""
+    try:
+        file: str | None = object.__getattribute__(module, "__dict__").get("__file__")
+    except AttributeError:
+        return None
+    return file

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
 from torch import Tensor
@@ -37,6 +37,7 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.host_memory import host_bytes
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
+from grapevine.tasks.code_watch import CodeWatch
 from grapevine.tasks.parts import TaskParts, assemble, warm_up
 from grapevine.tasks.quorum import Quorum
 from grapevine.tasks.site_sizes import sum_of_sites
@@ -52,6 +53,7 @@ from grapevine.training.chunks.gradient_process import GradientWorkerDied, Gradi
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.rehearsal import rehearse_batches
+from grapevine.training.source_hashes import source_hashes
 from grapevine.training.task import TaskError
 from grapevine.transport.base import ExchangeKey, Transport
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
@@ -74,10 +76,12 @@ class TaskPeer(Peer):
 
     Args:
         begins: See `StartRules`.
+        former: See `StartRules`.
         shares_log: Whether all peers write to one log, so that only one of them warns about the task or a faulty peer.
         on_replica: Gets each validation of this peer's own replica, with `--metrics-eval-every`.
 
     Attributes:
+        code: Compares the task's source files with those of the other peers, after `prepare`.
         end: Agrees on the final model with the other peers.
         has_own_limit: Whether the limit that ended the training was only this peer's, so that the others continue.
         missing_sites: After a complete training, the error message if it lacks the private data of a site.
@@ -96,6 +100,7 @@ class TaskPeer(Peer):
         make_transport: Callable[[TaskPeer], Transport],
         *,
         begins: bool = True,
+        former: Collection[int] = (),
         shares_log: bool = False,
         on_replica: Callable[[Validation], object] = lambda seen: None,
     ) -> None:
@@ -115,7 +120,7 @@ class TaskPeer(Peer):
             config, peer, self._on_trainer_event, lambda: None if self._clock is None else self._clock.elapsed()
         )
         self.replica = parts.replica
-        rules = StartRules(begins, is_patient="start_timeout" not in config.model_fields_set)
+        rules = StartRules(begins, is_patient="start_timeout" not in config.model_fields_set, former=former)
         super().__init__(config, parts, make_transport, rules)
 
     def _make_snapshots(self) -> TaskSnapshots:
@@ -127,6 +132,8 @@ class TaskPeer(Peer):
         self._steps = (
             TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
         )
+        self.code = CodeWatch(control.coordination.members, {})
+        self.on_start.append(self.on_end_ordered)  # the order may have arrived while this peer was joining
         self._quorum = quorum = Quorum(config, control, self.partitions, self.limits, runner.totals)
         self.snapshots.absences, self.snapshots.inherit_absences = quorum.absences, quorum.inherit
         self.end = TaskEnd(
@@ -142,9 +149,8 @@ class TaskPeer(Peer):
         self._events = self.snapshots.events = None
         if parts.events is not None:
             has_steps = parts.algorithm.has_rounds or parts.algorithm.shares_batches
-            is_synchronous = config.peers == 1 or (
-                has_steps and (self.end.has_one_model or config.closing == "barrier")
-            )
+            is_alone = config.peers == 1 and not (config.is_open and self.identity.max_growth)
+            is_synchronous = is_alone or (has_steps and (self.end.has_one_model or config.closing == "barrier"))
             self._events = self.snapshots.events = TaskEvents(
                 parts.events, control, runner, state, config.round_timeout, is_synchronous=is_synchronous
             )
@@ -181,6 +187,8 @@ class TaskPeer(Peer):
         self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.batch_size)
         if not (self._shares_log and self.peer):
             warn_about_split(config, parts.gradient_worker)
+        files = source_hashes(type(self.replica.task), is_private=config.partition == "own")
+        self.code = CodeWatch(self.control.coordination.members, files)
         release_free_memory()  # building and warming up the model has left about two copies of it
         if parts.trainer_kind == "process" and config.algorithm != "shared-batch":
             lower_priority()  # with shared-batch, the trainers wait for this process
@@ -213,9 +221,8 @@ class TaskPeer(Peer):
         config = self.config
         size = num_train_samples(config, self.replica.epoch_data) if has_sites(config) else 0
         counts_epochs = needs_epochs(config, self.parts.rule, self.parts.events)
-        await self._join(
-            address_book, self._checkpoints.found, self.limits.own, size if config.max_epochs or counts_epochs else 0
-        )
+        fields = {"site_samples": size if config.max_epochs or counts_epochs else 0, "sources": self.code.sources}
+        await self._join(address_book, self._checkpoints.found, self.limits.own, **fields)
         members = self.control.coordination.members
         if self.stop_reason or not (
             has_sites(config)
@@ -361,6 +368,16 @@ class TaskPeer(Peer):
             self._was_overtaken = True
             self._reach_limit(reason)
 
+    def _why_no_end(self) -> str:
+        has_begun = self.control.coordination.members.own.state >= State.TRAINING or self.control.coordination.has_begun
+        return "" if has_begun else "its training has not begun; stop the peers instead"
+
+    def on_end_ordered(self) -> None:
+        """End the training as at a limit. A peer with a stale model waits for the final one instead."""
+        is_stale = self._steps is not None and self._steps.is_behind and self._steps.newer_peer() is not None
+        if self.control.evictions.end is not None and self.state == "training" and not (self.stop_reason or is_stale):
+            self._reach_limit("the operator has ended the run")
+
     # a request to stop
 
     def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
@@ -438,6 +455,7 @@ class TaskPeer(Peer):
 
     def on_membership(self) -> None:
         super().on_membership()
+        self.code.check()
         self._quorum.see()
         self.end.changed.set()
         self.validator.on_membership()

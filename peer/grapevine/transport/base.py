@@ -60,6 +60,8 @@ FLUSH_SECONDS: Final = 0.3
 
 READ_SECONDS: Final = 2.0
 """How long `stop` waits until a remote peer has read the last vectors, or the reason why this peer refused its connection."""
+#: The reason for the end of a link if both ends have connected at once, or a direct link follows a forwarded one.
+REPLACED: Final = "replaced by another link to the same process"
 
 
 class _Fault(NamedTuple):
@@ -442,7 +444,7 @@ class Transport(ABC):
         if await self._is_redundant(session) or peer in self._banned:
             return
         if (old := self._links.get(peer)) is not None:
-            self._remove_link(old, "replaced by a newer link")
+            self._remove_link(old, REPLACED if old.session.process == session.process else "replaced by a newer link")
         traffic = self._traffic.setdefault(peer, Traffic())
         traffic.data_plane, traffic.forwarder = plane, session.forwarder
         link = Link(session, control, frames, self._listener, traffic, self._oldest_valid, local_control)

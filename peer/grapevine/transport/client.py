@@ -123,8 +123,8 @@ class PeerClient:
     async def status(self, timeout: float = REQUEST_SECONDS) -> wire.StatusReply:
         return await self._call("Status", wire.StatusRequest(), wire.StatusReply, timeout)
 
-    async def invitation(self, timeout: float = REQUEST_SECONDS) -> wire.Invitation:
-        return await self._call("Invite", wire.InviteRequest(), wire.Invitation, timeout)
+    async def invitation(self, timeout: float = REQUEST_SECONDS, client: int = 0) -> wire.Invitation:
+        return await self._call("Invite", wire.InviteRequest(client=client), wire.Invitation, timeout)
 
     async def evict(self, order: wire.Eviction, timeout: float = REQUEST_SECONDS) -> str:
         """Send an eviction order. Return why the peer refuses it, or ""."""

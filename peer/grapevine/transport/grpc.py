@@ -88,7 +88,7 @@ class PeerService(Protocol):
     def on_caller(self, member: Member, run: str) -> None:
         """Handle each peer that introduces itself, before `introduce`. It may belong to another run."""
 
-    def invitation(self) -> wire.Invitation: ...
+    def invitation(self, client: int = 0) -> wire.Invitation: ...
 
     def evict(self, order: wire.Eviction) -> str:
         """Carry out an eviction. Return why that is refused, or ""."""
@@ -467,8 +467,8 @@ class GrpcTransport(Transport):
                     reply.routes[neighbor.peer] = routes[0].address
         return reply
 
-    async def _invite(self, _request: wire.InviteRequest, _context: Context) -> wire.Invitation:
-        return self._service.invitation()
+    async def _invite(self, request: wire.InviteRequest, _context: Context) -> wire.Invitation:
+        return self._service.invitation(request.client)
 
     async def _evict(self, order: wire.Eviction, _context: Context) -> wire.EvictReply:
         return wire.EvictReply(refusal=self._service.evict(order))

@@ -145,7 +145,9 @@ def check_hello(
         return Refusal("certificate", f"{name} has a certificate for {_quote(', '.join(sorted(certificate_names)))}")
     if expected_peer is not None and remote.peer != expected_peer:
         return Refusal("peer", f"{name} answers at the address of peer {expected_peer}")
-    # An option of the task, such as a width, explains a different model best.
+    # Another task, or an option of the task such as a width, explains a different model best.
+    if (theirs := remote.settings.get("--task", "")) != (ours := local.settings.get("--task", "")) and theirs and ours:
+        return Refusal("--task", f"{name} has --task {_quote(theirs)}, but this peer has --task {_quote(ours)}")
     for key in sorted(local.settings.keys() & remote.settings.keys()):
         if key.startswith("--task-option ") and (theirs := remote.settings[key]) != local.settings[key]:
             ours = local.settings[key]

@@ -1287,6 +1287,7 @@ class Member(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     IS_UNFIT_FIELD_NUMBER: _builtins.int
     LOG_HEAD_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1400,6 +1401,10 @@ class Member(_message.Message):
     def log_head(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """For a task that gets validations as events: the weight and the checksum of the member's log of them. The highest log wins."""
 
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each source file of a task: a hash of its name in the upper 32 bits, and one of its code in the lower ones."""
+
     def __init__(
         self,
         *,
@@ -1439,10 +1444,11 @@ class Member(_message.Message):
         kept: Global___Best | None = ...,
         is_unfit: _builtins.bool = ...,
         log_head: _abc.Iterable[_builtins.float] | None = ...,
+        sources: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2097,12 +2103,17 @@ Global___IntroduceReply: _TypeAlias = IntroduceReply  # noqa: Y015
 class InviteRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    CLIENT_FIELD_NUMBER: _builtins.int
+    client: _builtins.int
+    """Identifies a command that is about to join a task, also after its restart. The peer reserves a slot for it. 0: no reservation."""
     def __init__(
         self,
+        *,
+        client: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2123,6 +2134,7 @@ class Invitation(_message.Message):
     RELEASE_FIELD_NUMBER: _builtins.int
     NEW_SLOTS_FIELD_NUMBER: _builtins.int
     GROWTH_OBSTACLE_FIELD_NUMBER: _builtins.int
+    PREFERRED_SLOTS_FIELD_NUMBER: _builtins.int
     options: _builtins.str
     """The options of the run as a JSON object, without those that concern only one machine."""
     is_joining: _builtins.bool
@@ -2151,6 +2163,10 @@ class Invitation(_message.Message):
     def new_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The next ids by which the run can grow, for a new peer that gets no empty slot. The best one is first."""
 
+    @_builtins.property
+    def preferred_slots(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The empty and the new slots in the order in which the host of a task should try them."""
+
     def __init__(
         self,
         *,
@@ -2163,10 +2179,11 @@ class Invitation(_message.Message):
         release: _builtins.str = ...,
         new_slots: _abc.Iterable[_builtins.int] | None = ...,
         growth_obstacle: _builtins.str = ...,
+        preferred_slots: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "growth_obstacle", b"growth_obstacle", "hostnames", b"hostnames", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "new_slots", b"new_slots", "options", b"options", "release", b"release"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "empty_slots", b"empty_slots", "growth_obstacle", b"growth_obstacle", "hostnames", b"hostnames", "is_joining", b"is_joining", "lost_slots", b"lost_slots", "new_slots", b"new_slots", "options", b"options", "preferred_slots", b"preferred_slots", "release", b"release"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2631,14 +2648,14 @@ Global___Finding: _TypeAlias = Finding  # noqa: Y015
 
 @_typing.final
 class Eviction(_message.Message):
-    """The order to remove a peer from a run. Peers forward it on all their links."""
+    """The order to remove a peer from a run, or to end the run. Peers forward it on all their links."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     PEER_FIELD_NUMBER: _builtins.int
     SIGNATURE_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
-    """Id of that peer."""
+    """Id of that peer, or 4294967295 to end the run on all peers."""
     signature: _builtins.bytes
     """The certificate authority's signature of this id and the name of the run."""
     def __init__(

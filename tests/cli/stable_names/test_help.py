@@ -18,7 +18,8 @@ COMMANDS: Final = [command.name or command.callback.__name__ for command in app.
 def test_the_help_texts(grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "100")
     text = "\n".join(
-        grapevine(*words).out for words in [["-h"], ["run", "--help"], *([name, "-h"] for name in COMMANDS)]
+        grapevine(*words).out
+        for words in [["-h"], ["run", "--help"], ["peer", "--help-all"], *([name, "-h"] for name in COMMANDS)]
     )
     assert "<bool>" not in text
     if "WRITE_SEEN" in os.environ:

@@ -131,10 +131,12 @@ class LinkWatch:
             and (link.route, link.forwarder) != self._reported.get(pair, ("direct", ""))
         }
         for pair, link in changed.items():
+            before, _ = self._reported.get(pair, ("direct", ""))
             self._reported[pair] = link.route, link.forwarder
             if slot in pair:
                 fields = event("link-route", neighbor=sum(pair) - slot, route=link.route, forwarder=link.forwarder)
-                log.warning("peer %d: %s", slot, describe({pair: link}, link.route), extra=fields)
+                level = logging.WARNING if "missing" in (link.route, before) else logging.INFO  # NAT is no fault
+                log.log(level, "peer %d: %s", slot, describe({pair: link}, link.route), extra=fields)
         if self._prints and self._printing[0] is self:
             for route in ROUTES:
                 links = [

@@ -126,6 +126,7 @@ class PeerState:
         relative_rate: Maps a sample clock to a number that is proportional to a task's learning rate, including its scheduler.
         length: The limit in samples, and the time that the learning-rate schedule sees.
         descent: The step size of a task's optimizer, for the check of large steps.
+        num_added: How many running peers have joined beyond `num_peers`.
     """
 
     peer: int
@@ -164,6 +165,7 @@ class PeerState:
     relative_rate: Callable[[int], float] = lambda samples_clock: 1.0
     length: RunLength = field(default_factory=RunLength)
     descent: Descent = UNKNOWN
+    num_added: int = 0
     _origin: tuple[int, int] = (0, 0)  # the round from which `end_round` counts, and the sample clock at its beginning
     _began: tuple[int, int] = (0, 0)  # the current round, and the sample clock at its beginning
 

@@ -186,7 +186,8 @@ class SliceMixing:
         if header.allows_quantized and references is not None and not references.reserve():
             header = header._replace(allows_quantized=False)
         if state.plan.outer_momentum:
-            momentum = outer_momentum.proposal(edge, self._options.outer_momentum, state.num_peers, state.local_steps)
+            num_peers = state.num_peers + state.num_added
+            momentum = outer_momentum.proposal(edge, self._options.outer_momentum, num_peers, state.local_steps)
             header = header._replace(outer_momentum=momentum)
         if self._drift is not None:
             header = header._replace(drift_gain=self._drift.proposal(j, edge.span, is_quantized=edge.is_quantized))

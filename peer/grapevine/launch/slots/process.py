@@ -146,6 +146,8 @@ async def serving_web(config: Config, peer: BasePeer, keyring: Keyring) -> Async
         listener = listen(address, config.metrics_port)
     except OSError:
         why = listen_error(f"{address}:{config.metrics_port}")
+        if why.errno == errno.EADDRNOTAVAIL:  # the peer's own port would fail next
+            raise Fatal(ExitCode.PORT, f"peer {peer.peer} can't listen: {why.strerror}") from None
         advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
         raise Fatal(ExitCode.PORT, f"peer {peer.peer} can't serve metrics: {why.strerror}{advice}") from None
     peer.bound = BoundPorts(peer.peer, "", listener.getsockname()[1])

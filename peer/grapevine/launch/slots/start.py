@@ -165,7 +165,9 @@ class SlotSearch:
         listen: The bind address for connections to the public address.
         name: The required name of the run.
         ticket: The place that this command had before a restart (tasks only).
-        wait_seconds: How long a script waits for the host that starts the run; None for WAIT_SECONDS.
+        client: Identifies this command, so that the run reserves one slot for it (tasks only).
+        has_ended: Returns whether the run is known to be over, so that waiting is useless (tasks only).
+        wait_seconds: How long to wait for the host that starts the run; None for WAIT_SECONDS.
     """
 
     addresses: Sequence[str]
@@ -177,6 +179,8 @@ class SlotSearch:
     name: str | None = None
     announce: str | None = None
     ticket: Ticket | None = None
+    client: int = 0
+    has_ended: Callable[[], bool] = lambda: False
     wait_seconds: float | None = None
     _has_forwarder: bool = False  # whether a standalone one has answered
     _public_slot: int | None = None  # the peer of this process that has the public address
@@ -269,7 +273,7 @@ class SlotSearch:
         """
         first = self.addresses[0]
         if self.new_run is None:
-            return take_slot(*await self._ask_for_task(), self._tried, own, ticket=self.ticket)
+            return take_slot(*await self._wait_for_task(), self._tried, own, ticket=self.ticket)
         known = recall(first)
         self._hints = dict.fromkeys(known.addresses, known.run) | self._hints
         began, limit = time.monotonic(), self.wait_seconds or WAIT_SECONDS
@@ -303,18 +307,44 @@ class SlotSearch:
                 raise Fatal(ExitCode.ABSENT, f"no peer of the cluster answered within {limit:g} s: {found.message}")
             await asyncio.sleep(RETRY_SECONDS if seconds < WAIT_SECONDS else SLOW_RETRY_SECONDS)
 
+    async def _wait_for_task(self) -> _Found:
+        """Ask for an invitation until a peer of the run answers. Raise PeerUnreachable."""
+        began, limit = time.monotonic(), self.wait_seconds or WAIT_SECONDS
+        notice_at, pauses = 0.0, notice_pauses()
+        while True:
+            try:
+                found = await self._ask_for_task()
+                if found.answer.status.state != STATE_DRAINING:
+                    return found
+                reason = f"the peer at {found.address} is leaving its run"
+            except PeerUnreachable as error:
+                if isinstance(error, NotAdmitted) or self.has_ended():
+                    raise
+                reason = error.message
+            seconds, advice = time.monotonic() - began, _what_to_check(self.addresses[0])
+            if seconds > limit:
+                raise PeerUnreachable(f"{reason}, also after {limit:g} s; {advice}")
+            if seconds >= notice_at:
+                self.notify(
+                    f"still waiting after {seconds:.0f} s: {reason}"
+                    if notice_at
+                    else f"waiting for the run: {reason}; {advice}"
+                )
+                notice_at = seconds + next(pauses)
+            await asyncio.sleep(min(SLOW_RETRY_SECONDS, limit))
+
     async def _ask_for_task(self) -> _Found:
         """Request an invitation at the given address, or else from the peers on the ticket. Raise PeerUnreachable."""
         first, ticket = self.addresses[0], self.ticket
         keyrings = keyrings_for(first, self.chosen)
         try:
-            return _Found(first, await request_invitation(first, keyrings))
+            return _Found(first, await request_invitation(first, keyrings, self.client))
         except PeerUnreachable as error:
             if ticket is None or isinstance(error, NotAdmitted):
                 raise
             known = [each for i, each in ticket.addresses.items() if i != ticket.slot and each != first][:MAX_HINTS]
             answers = await asyncio.gather(
-                *(request_invitation(each, keyrings) for each in known), return_exceptions=True
+                *(request_invitation(each, keyrings, self.client) for each in known), return_exceptions=True
             )
             for address, answer in zip(known, answers, strict=True):
                 if isinstance(answer, InvitationAnswer) and ticket.is_of(answer.status.run):
@@ -466,6 +496,13 @@ def _advice(first: str) -> str:
     )
 
 
+def _what_to_check(address: str) -> str:
+    host, _, port = address.rpartition(":")
+    if is_local(address):
+        return "check that `grapevine peer` runs with this address"
+    return f"check that `grapevine peer` runs on {host}, that its firewall allows TCP port {port}, and that its router forwards this port"
+
+
 class InvitationAnswer(NamedTuple):
     """The answer of a peer to the request for an invitation.
 
@@ -478,18 +515,18 @@ class InvitationAnswer(NamedTuple):
     invitation: Invitation
 
 
-async def request_invitation(address: str, keyrings: Sequence[Keyring]) -> InvitationAnswer:
+async def request_invitation(address: str, keyrings: Sequence[Keyring], client: int = 0) -> InvitationAnswer:
     """Request an invitation to a run from the peer at this address. Try the keyrings (secrets or certificates) until the peer accepts one.
-    Raise PeerUnreachable."""
+    It reserves a slot for a `client` other than 0. Raise PeerUnreachable."""
     refusal = PeerUnreachable(f"there is no secret for the peer at {address}")
     for keyring in keyrings:
         try:
             # Hosts that are switched off must not delay the search for long.
-            client, status = await connect(address, [keyring], ANSWER_SECONDS, connect_seconds=CONNECT_SECONDS)
+            peer, status = await connect(address, [keyring], ANSWER_SECONDS, connect_seconds=CONNECT_SECONDS)
             try:
-                return InvitationAnswer(keyring, status, await client.invitation(ANSWER_SECONDS))
+                return InvitationAnswer(keyring, status, await peer.invitation(ANSWER_SECONDS, client))
             finally:
-                await client.close()
+                await peer.close()
         except NotAdmitted as refused:
             refusal = refused
     raise refusal
@@ -615,8 +652,9 @@ def _first_slot(keyring: Keyring, num_peers: int) -> int:
 
 def _next_slot(address: str, answer: InvitationAnswer, tried: set[int], former: Sequence[int]) -> int:
     """Return the first former, empty or new slot that this host has not tried. With certificates, it must be one that they name."""
-    new = [slot for slot in answer.invitation.new_slots if slot < MAX_PEERS]
-    empty = [slot for slot in dict.fromkeys((*former, *answer.invitation.empty_slots, *new)) if slot not in tried]
+    invitation = answer.invitation
+    offered = (*former, *invitation.preferred_slots, *invitation.empty_slots, *invitation.new_slots)
+    empty = [slot for slot in dict.fromkeys(offered) if slot not in tried and slot < MAX_PEERS]
     if not empty:
         raise Fatal(ExitCode.REFUSED, no_slot(address, answer))
     if answer.keyring.certificates is not None:

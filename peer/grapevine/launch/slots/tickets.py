@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import secrets
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
@@ -53,10 +54,12 @@ class TicketFile:
 
     Attributes:
         ticket: What an earlier process has stored.
+        client: A number that differs between commands and hosts, and stays the same after a restart.
     """
 
     def __init__(self, command: Mapping[str, object], checkpoints: Path | None) -> None:
         self.ticket: Ticket | None = None
+        self.client = secrets.randbits(64)
         self._file: IO[bytes] | None = None
         with suppress(OSError, ValueError):
             name = hashlib.sha256(json.dumps([socket.gethostname(), command], default=str).encode()).hexdigest()[:16]
@@ -68,6 +71,8 @@ class TicketFile:
                     old.unlink(missing_ok=True)
             self._file = _open_unlocked(folder, name)
             if self._file is not None:
+                identity = f"{self._file.name} {os.fstat(self._file.fileno()).st_ino}".encode(errors="replace")
+                self.client = int.from_bytes(hashlib.sha256(identity).digest()[:8])
                 self._file.seek(0)
                 self.ticket = Ticket.model_validate_json(self._file.read())
 

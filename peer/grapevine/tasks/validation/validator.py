@@ -344,7 +344,8 @@ class Validator:
     def _check_duration(self) -> None:
         """Give up on an `evaluate()` that would keep the module until the other peers time out."""
         longest = self._config.round_timeout / 2
-        if (self._pace.limit or 0.0) > longest and self._config.peers > 1 and overrides(self._replica.task, "evaluate"):
+        has_others = self._config.peers > 1 or self._config.is_open
+        if (self._pace.limit or 0.0) > longest and has_others and overrides(self._replica.task, "evaluate"):
             self._pace.pause = self._due_at = math.inf
             message = "a validation takes too long to run by default; to run it regularly, set --eval-steps"
             log.warning(message, extra=event("validation-skipped"))

@@ -11,7 +11,7 @@ from typing import Final
 
 from grapevine.scripts.checkpoints.script_checkpoints import digest_of
 from grapevine.scripts.system.mirror import original
-from grapevine.system.user_code import is_user_file
+from grapevine.system.user_code import file_of_module, is_user_file
 
 #: A script argument with one of these suffixes names a configuration file. JSON is omitted, because it is just as often an output.
 CONFIGURATIONS: Final = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".gin")
@@ -41,12 +41,12 @@ class SourceDigests:
 
     def update(self) -> None:
         """Add the configurations, and the modules that the script has imported from its own folder or from the current one."""
-        files = map(_file_of, [*sys.modules.values()])
+        files = map(file_of_module, [*sys.modules.values()])
         module_files = {each for each in files if isinstance(each, str)}
         config_files = {word.rpartition("=")[2] for word in self._arguments if word.endswith(CONFIGURATIONS)}
         configurations = {name: digest_of(self._working_directory / name) for name in config_files - self._seen}
         self.digests = {name: digest for name, digest in configurations.items() if digest} | self.digests
-        script = original(self._working_directory / (_file_of(sys.modules["__main__"]) or "__main__"))
+        script = original(self._working_directory / (file_of_module(sys.modules["__main__"]) or "__main__"))
         own = self._working_directory, script.parent
         for path in (_beside(script, original(self._working_directory / name)) for name in module_files - self._seen):
             if not (any(map(path.is_relative_to, own)) and is_user_file(str(path))):
@@ -64,12 +64,3 @@ def _beside(script: Path, path: Path) -> Path:
             if near.samefile(path):
                 return near
     return path
-
-
-def _file_of(module: object) -> str | None:
-    """Return a module's `__file__`. This avoids `getattr`, which would trigger the imports of a lazy module."""
-    try:
-        file: str | None = object.__getattribute__(module, "__dict__").get("__file__")
-    except AttributeError:
-        return None
-    return file
