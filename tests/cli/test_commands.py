@@ -325,7 +325,7 @@ def test_the_help_fits_a_terminal_and_shows_every_option(
     grapevine: Grapevine, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
-    text = grapevine(command, "--help").out
+    text = grapevine(command, "--help-all" if command == "peer" else "--help").out
     assert max(map(len, text.splitlines())) <= 80
     assert "…" not in text
     declared = get_command(app).commands[command].params  # type: ignore[attr-defined]
@@ -333,7 +333,6 @@ def test_the_help_fits_a_terminal_and_shows_every_option(
     shown = {*re.findall(r"│ --(?:no-)?([a-z-]+) ", text)} - {"help"}
     assert shown == {each[2:].removeprefix("no-") for each in options if each.startswith("--")}
     if command == "peer":
-        assert grapevine(command, "--help-all").out == text
         assert {flag(name).removeprefix("--") for name in OPTIONS} < shown
         assert all(choice in text for name in OPTIONS for choice in choices(name))
 

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from grapevine.launch.slots.start import InvitationAnswer, take_slot
+from grapevine.members.records import SLOT_KEPT_SECONDS
 from grapevine.system.exit_codes import Fatal
 from tests.daemon.rig import config
 from tests.transport.rig import KEYRING
@@ -128,6 +129,7 @@ async def test_a_cluster_grows_and_outlives_its_first_peers(options: dict[str, A
         assert list(cluster.current[0].peer.invitation().empty_slots) == [5, 6, 7, 8]
         if options.get("closing") == "barrier":
             assert len({each.peer.parts.algorithm.state.samples_clock for each in cluster.current.values()}) == 1
+        assert {each.peer.parts.algorithm.state.num_added for each in cluster.current.values()} == {3}
         for peer in range(3):
             cluster.kill(cluster.current.pop(peer))
         await check_consensus(cluster)
@@ -146,6 +148,20 @@ async def test_added_peers_take_part_in_the_all_reduce(algorithm: str) -> None:
             assert each.reports[round][0].num_received == 4
             assert torch.equal(each.models[round], cluster.current[0].models[round])
         cluster._check_shares()
+
+
+@in_virtual_time
+@pytest.mark.slow
+async def test_a_newcomer_replaces_a_peer_that_has_left_but_not_a_silent_one() -> None:
+    async with training(range(3), peers=3) as cluster:
+        cluster.kill(cluster.current.pop(1))
+        await asyncio.sleep(SLOT_KEPT_SECONDS + 10)
+        invitation = cluster.current[0].peer.invitation()
+        assert ([*invitation.empty_slots], invitation.preferred_slots[0], invitation.preferred_slots[-1]) == ([1], 3, 1)
+        cluster.current[2].peer.request_stop("its user has left")
+        await asyncio.sleep(10)
+        assert cluster.current[0].peer.invitation().preferred_slots[:2] == [2, 3]
+        del cluster.current[2]
 
 
 @in_virtual_time

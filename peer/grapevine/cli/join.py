@@ -58,18 +58,7 @@ def join(
     """
     is_invited = "/" in address  # by a person, so it waits for the next run. A service must end with its run
     address, chosen = read_invitation(address, own.secret_file, own.certificates)
-    # The run's values replace the defaults of the task. `_for_this_host` adds the options of the task.
-    of_run = {name for name, source in own.origins.sources.items() if source == "task"}
-    of_run -= {*HOST_OPTIONS, *PLUG_IN_OPTIONS}
-    of_run |= {"task_options", "task"} if own.task == task else {"task_options"}
-    options = {name: value for name, value in own.model_dump(exclude_unset=True).items() if name not in of_run}
-    for name, value in (("algorithm", algorithm), ("topology", topology)):
-        if names_class(name, value):
-            options[name] = value
-        elif value is not None:
-            raise ConfigError(
-                f"--{name}: the cluster sets this option; leave it out, unless it is a plug-in (module:Class)"
-            )
+    options = _own_options(own, task, algorithm, topology)
     if announce:
         check_address(announce, "--announce")
     if chosen is None and not is_local(address) and sys.stdin.isatty():
@@ -123,6 +112,23 @@ def join(
             if isinstance(error, NotAdmitted) or ticket is None or not search.has_ended():
                 raise
             reporter.emit(f"peer {ticket.slot}: the run has ended, and no new one answers at {address}", "ended")
+
+
+def _own_options(own: Config, task: str | None, algorithm: str | None, topology: str | None) -> dict[str, object]:
+    """Return the options of this host that take precedence over those of the run. Raise ConfigError."""
+    # The run's values replace the defaults of the task. `_for_this_host` adds the options of the task.
+    of_run = {name for name, source in own.origins.sources.items() if source == "task"}
+    of_run -= {*HOST_OPTIONS, *PLUG_IN_OPTIONS}
+    of_run |= {"task_options", "task"} if own.task == task else {"task_options"}
+    options = {name: value for name, value in own.model_dump(exclude_unset=True).items() if name not in of_run}
+    for name, value in (("algorithm", algorithm), ("topology", topology)):
+        if names_class(name, value):
+            options[name] = value
+        elif value is not None:
+            raise ConfigError(
+                f"--{name}: the cluster sets this option; leave it out, unless it is a plug-in (module:Class)"
+            )
+    return options
 
 
 def invite(address: str, chosen: Keyring | None, console: Console) -> None:
