@@ -186,7 +186,7 @@ def test_a_friend_joins_with_the_printed_line_and_survives_a_restart_of_the_host
     assert [host.returncode, friend.returncode] == [0, 0], ends
     assert line.split()[0] not in log + second_log + "".join(ends)
     of_host, of_friend = (load_file(path) for path in folder.glob("*.safetensors"))
-    assert all(of_host[name].equal(of_friend[name]) for name in of_host)
+    assert all(of_host[name].equal(of_friend[name]) for name in of_host), (second_log, ends)
 
 
 def test_every_option_in_the_documentation_exists() -> None:

@@ -284,6 +284,7 @@ class BasePeer(ABC):
     def _announce_training(self) -> None:
         self.control.announce(State.TRAINING, checkpoints=())
         self._started_at = self._loop.time()
+        self._rival_seen.set()  # the record of an earlier process may have arrived while this peer copied a model
 
     def _end(self, reason: str) -> None:
         """End the training of this peer."""

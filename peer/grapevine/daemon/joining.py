@@ -655,7 +655,8 @@ class JoiningWithState(Joining):
             else:
                 self.resumed = f"round {loaded.round} with the model of peer {j}"
                 resumed = event("resumed", neighbor=j, round=loaded.round)
-            is_new = self._peer >= self._config.peers and not self._coordination.members.own.incarnation
+            members = self._coordination.members
+            is_new = self._peer >= self._config.peers and not (members.own.incarnation or members.rival)
             level = logging.INFO if is_new else logging.WARNING
             log.log(level, "peer %d continues in %s", self._peer, self.resumed, extra=resumed)
             return True

@@ -6,6 +6,7 @@ The daemon keeps only their checksums. Weights that differ pass through it in pi
 from __future__ import annotations
 
 import asyncio
+import re
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -61,7 +62,7 @@ def differing(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> lis
 
 def _differ_in_prefix(own: Sequence[FrozenWeight], other: Sequence[FrozenWeight]) -> bool:
     """Compare the names without the class of the model, with which they begin. They end with the shape and the dtype."""
-    ours, theirs = (["." + each.name.partition(".")[2] for each in weights] for weights in (own, other))
+    ours, theirs = (["." + re.sub(r"^\w+\.", "", each.name) for each in weights] for weights in (own, other))
     return len(own) == len(other) and all(a.endswith(b) or b.endswith(a) for a, b in zip(ours, theirs, strict=True))
 
 

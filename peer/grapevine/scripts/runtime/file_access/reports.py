@@ -26,7 +26,8 @@ def report_unverified(names: Sequence[str]) -> None:
 
 def place_of_model(written: Sequence[Path], home: Path) -> Path | None:
     """Return where the model was saved: the last written file, or its folder if that holds a multi-file checkpoint."""
-    if not (written := [original(path) for path in written if path.exists() and not _is_tensor(path)]):
+    written = [path for path in written if path.exists()]
+    if not (written := [original(path) for path in written if len(written) == 1 or not _is_tensor(path)]):
         return None
     last = written[-1]
     is_alone = sum(path.parent == last.parent for path in written) == 1
