@@ -98,7 +98,7 @@ class Leader:
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest, parts: SiteParts, facts: SiteFacts) -> None:
         self.steps, self.facts = 0, facts
-        self._first_step = self._num_own = 0
+        self._first_step = self._num_own = self._last_own = 0
         self._daemon, self._request = daemon, request
         self._replica, self._transfers, self._states, self._losses = parts
         self._times, self._frozen = StepTimes(request, _WholeBatches()), FrozenWeights(daemon, parts.transfers)
@@ -178,7 +178,7 @@ class Leader:
     def after_step(self, steps: int, total: float) -> MixedModel:
         """Count a step, and exchange the model if that is due. `total` is the length of the loop."""
         self.steps, site, is_first = steps, self._site, not self._times.pace.num_steps
-        self._num_own += 1
+        self._num_own, self._last_own = self._num_own + 1, steps
         self._replica.check_trained(self._model)
         site.has_update = not self.skips
         site.add_step(site.has_update * (self.facts.batch_size or self.facts.ranks), counts=site.has_update)
@@ -262,7 +262,8 @@ class Leader:
         return self._replica.optimizers
 
     def complete(self, report: StepsReport) -> StepsReport:
-        report = report._replace(site=self.facts)
+        # After a jump, the last rates belong to an earlier step, and would look like another schedule.
+        report = report._replace(site=self.facts, rates=report.rates if self.steps == self._last_own else ())
         if self._request.has_own_data:  # the loss is private
             return report
         if losses := self._losses.of_last_steps(report.num_steps):
