@@ -419,7 +419,8 @@ class ScriptLink:
         self._pacing.update_speed(trainer.steps, other_loops(control))
         if (site := self.last.site).ranks:
             changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample}
-            changes |= {"rates": self.last.rates, "base_rates": self.last.base_rates}
+            is_current = self._is_site or self.last.steps == trainer.steps  # the others compare rates by their step
+            changes |= {"rates": self.last.rates if is_current else (), "base_rates": self.last.base_rates}
         now = before._replace(
             round=control.round if self._peer.parts.algorithm.has_rounds else 0,
             steps=trainer.steps,
