@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.members.records import MAX_SOURCES, Member, Members
-from grapevine.tasks.code_watch import CodeWatch
+from grapevine.tasks.code_watch import MAX_VERSIONS, CodeWatch
 from grapevine.training.source_hashes import source_hashes
 
 JOB = "import hashed_0\n\nclass Job:\n    scale = 255\n    path = '/data'\n"
@@ -70,3 +70,8 @@ def test_many_files_share_the_last_hash(hashes: Hashes) -> None:
     own, other = (hashes(JOB, *["x = 1"] * 9, last, *["x = 1"] * 20) for last in ("x = 1", "x = 2"))
     assert len(own) == MAX_SOURCES
     assert "or one of 15 more files" in summary(own, other)[0]
+
+
+def test_only_so_many_versions_are_remembered(caplog: pytest.LogCaptureFixture) -> None:
+    (message,) = summary({0: "job.py"}, *({1 + i: "job.py"} for i in range(MAX_VERSIONS + 10)))
+    assert (len(caplog.messages), message.endswith("job.py")) == (MAX_VERSIONS, True)

@@ -1,4 +1,4 @@
-"""Reads and writes invitations. An invitation is HOST:PORT/SECRET, and works wherever a command needs the address of a running peer."""
+"""Reads and writes invitations. An invitation is HOST:PORT/SECRET, and replaces the address of a running peer of a task."""
 
 from __future__ import annotations
 

@@ -5,12 +5,16 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Mapping
+from typing import Final
 
 from grapevine.gossip.partitions import names_of
 from grapevine.members.records import Members
 from grapevine.system.logs import event
 
 log = logging.getLogger("grapevine.peer")
+
+#: At most this many other versions of the code are remembered and logged. The summary still names all files.
+MAX_VERSIONS: Final = 64
 
 
 class CodeWatch:
@@ -36,7 +40,7 @@ class CodeWatch:
             files = [found[1] for value, found in own if found and found[0] != value]
             for file in files:
                 self._peers[file].add(member.slot)
-            if files and member.sources not in self._seen:
+            if files and member.sources not in self._seen and len(self._seen) <= MAX_VERSIONS:
                 self._seen.add(member.sources)
                 log.warning(
                     "peer %d: peer %d has different code in %s. Unless only a path differs, this can spoil the model; copy "

@@ -61,9 +61,8 @@ class OpenRun:
 
     def forget(self) -> None:
         """Delete the files, because the run has ended. With a new secret, a peer that slept through the end can't enter the next run."""
-        for suffix in (
-            (".peers",) if self.slot.config.checkpoint else (".peers", ".secret")
-        ):  # checkpoints can continue it
+        can_continue = self.slot.config.checkpoint is not None
+        for suffix in (".peers",) if can_continue else (".peers", ".secret"):
             with suppress(OSError):
                 self._file(suffix).unlink()
 
