@@ -79,6 +79,14 @@ def test_a_machine_that_is_still_behind_at_the_end_gets_the_final_state() -> Non
 
 
 @pytest.mark.slow
+def test_finished_machines_wait_for_one_that_may_have_begun_a_fast_forward() -> None:
+    """Its script gives up the weights after a reply, and pauses before it tells its daemon."""
+    job = Job(steps=20, size=LARGE, loading=0.03, validate_every=99)
+    faults = Fault(0.8, "join", 2), Fault(1.1, "pause script", 2, 0.5), Fault(1.62, "pause script", 2, 3.0)
+    assert outcomes(simulate(Schedule(job, (1.0, 1.0), faults))) == ["right"] * 3
+
+
+@pytest.mark.slow
 def test_a_fast_forward_ends_with_an_error_if_the_weights_are_lost() -> None:
     simulation = simulate(Schedule(replace(JOB, loading=0.05), (1.0,), (Fault(6, "join", 1), Fault(7.5, "kill", 0))))
     assert outcomes(simulation) == ["killed", str(WeightsLost())]

@@ -634,6 +634,7 @@ class Member:
         self._has_waited_for_donor &= not donors
         # Two stragglers must not both let their weights go stale, each expecting to copy the other's.
         can_follow = any(each.position > request.ask.position or each.is_resuming for each in donors)
+        next_pass = (max(request.ask.position, START)[0] + 1,)
         compute = None if replica.has(request.ask.position) else request.compute
         messages: list[Message | None] = [compute, request.heal, request.fact, *self._notices]
         self._notices.clear()
@@ -665,6 +666,7 @@ class Member:
             round_trip=self.peers.round_trip,
             data=join([*entries, *(encode(each) for each in messages if each is not None)]),
         )
+        self._transfer.may_fast_forward = can_follow and (view.may_skip or view.head[:1] > next_pass)
         if (
             self.status.is_up_to_date
             and request.ask.signature_id is not None

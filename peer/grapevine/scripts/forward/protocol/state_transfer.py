@@ -34,6 +34,7 @@ class StateTransfer:
         file: The path of the downloaded state, until it is passed to the script.
         has_state: Whether a state is available that the script has not loaded yet.
         state_at: The position of that state.
+        may_fast_forward: Whether the last reply lets the script start a fast-forward. The daemon learns of one only from the next request.
         holds_until: The time until which the other peers must wait for this one.
         stored: The position and the path of a checkpoint's state, until the script reaches that position.
     """
@@ -44,6 +45,7 @@ class StateTransfer:
         self.file = ""
         self.has_state = False
         self.state_at: Position = ()
+        self.may_fast_forward = False
         self.holds_until = -math.inf
         self.stored: tuple[Position, str] | None = None
         self._began_at = self._next_at = -math.inf
@@ -60,6 +62,7 @@ class StateTransfer:
 
     def on_request(self, ask: ScriptRequest) -> None:
         """Track the script's progress, and provide the checkpoint's state once the script starts to fast-forward."""
+        self.may_fast_forward = False
         if self.stored is not None:
             position, file = self.stored
             if file and not ask.is_up_to_date and not self.is_busy:
@@ -160,7 +163,7 @@ class StateTransfer:
         """Return the finished peers that may exit, because this peer needs neither their log nor their state."""
         donors = self.donors(others)
         can_do_without = own.has_ended or any(not each.has_ended for each in donors.values())
-        needs_state = not (own.is_up_to_date or self.has_state)
+        needs_state = self.may_fast_forward or not (own.is_up_to_date or self.has_state)
 
         def is_needed(slot: int) -> bool:
             has_longer_log = others[slot].frontier > own.frontier
