@@ -53,7 +53,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.messages import LIVENESS_OFFSET
 from grapevine.scripts.children import Children
 from grapevine.scripts.cluster import LOADER_ENGINE, Cluster, import_engine
-from grapevine.scripts.runtime import stop_signals
+from grapevine.scripts.runtime import daemon_connection, stop_signals
 from grapevine.scripts.runtime.daemon_connection import ClusterError, PeerNotNeeded, connect
 from grapevine.scripts.runtime.file_access.layer import FileLayer
 from grapevine.scripts.runtime.file_access.listing_order import original_order
@@ -245,6 +245,7 @@ def main() -> NoReturn:
         import_engine(ClusterRequest.from_json(request))
     signal.signal(signal.SIGINT, _interrupt_once())
     variable = os.environ.pop(DAEMON)
+    daemon_connection.is_launched = True
     names = LAUNCHED, STARTED, FILES, PRIVATE, CORES, WARNINGS, STEPS, HOLD, INPUT
     own = {name: os.environ.pop(name) for name in names if name in os.environ}
     started_at, folder, unused = float(own.get(STARTED, 0)), Path(own[FILES]), os.environ.pop(UNUSED, None)

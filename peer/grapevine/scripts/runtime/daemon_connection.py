@@ -40,6 +40,8 @@ WAIT_SECONDS: Final = 10.0
 LENT: Final = "lent "
 DEPARTURES: Final = {"": "", "ended": "a peer left; ", "lost": "a peer is lost; "}
 ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-precision disables this"
+#: Whether `grapevine run` started this process. scripts/script_process.py sets it.
+is_launched = False
 
 
 class PeerNotNeeded(SystemExit):

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 import grapevine
 from grapevine import ClusterError, Gossip
 from grapevine.launch.addresses import free_address
+from grapevine.system.exit_codes import ExitCode
 from tests.scripts.gossip.api.equality import check_equality
 from tests.scripts.gossip.api.groups import (
     StartGroup,
@@ -28,6 +29,7 @@ from tests.scripts.gossip.api.groups import (
     train_on,
     wrapped,
 )
+from tests.scripts.machines import Start
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -190,3 +192,13 @@ def test_a_loop_can_not_pass_its_schedule_and_an_unknown_batch_is_reported(group
     site = group(0, _loop_of_its_own, free_address())
     site.wait_for("warning: this site can't measure its batch size")
     site.wait_for("could pass the end of its schedule")
+
+
+def test_a_site_under_grapevine_run_is_refused(machine: Start, tmp_path: Path) -> None:
+    """Two engines would otherwise change one model."""
+    (tmp_path / "site.py").write_text(
+        "import torch, grapevine\nmodel = torch.nn.Linear(1, 1)\n"
+        "grapevine.Gossip(model, torch.optim.SGD(model.parameters()), '127.0.0.1:7000')"
+    )
+    output = machine("grapevine", "run", "--local", "1", "site.py").finish(ExitCode.CONFIG)
+    assert "start it with python or torchrun" in output

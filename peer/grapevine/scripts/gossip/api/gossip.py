@@ -37,6 +37,7 @@ from grapevine.scripts.gossip.api.replica import Replica, refusal
 from grapevine.scripts.gossip.api.schedule import Schedule
 from grapevine.scripts.gossip.api.step_hooks import StepHooks
 from grapevine.scripts.gossip.site.site import common_rate
+from grapevine.scripts.runtime import daemon_connection
 from grapevine.scripts.runtime.daemon_connection import DaemonConnection, connect
 from grapevine.scripts.runtime.daemon_process import start_daemon, wait_for
 from grapevine.scripts.runtime.state.optimizer_state import parameters_of
@@ -109,6 +110,10 @@ class Gossip:
         config: str | Path | None = None,
         **options: Any,
     ) -> None:
+        if daemon_connection.is_launched:
+            raise refusal(
+                "a script with grapevine.Gossip joins its run itself; start it with python or torchrun, not `grapevine run`"
+            )
         check_numbers(step, batch_size, weight)
         check_options(options)
         self._model, self._optimizers = model, checked_optimizers(model, optimizer)
