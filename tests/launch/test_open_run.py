@@ -11,7 +11,7 @@ from rich.console import Console
 
 from grapevine.cli.hosting import print_invitation
 from grapevine.cli.invitations import read_invitation
-from grapevine.launch.slots.open_run import OpenRun, is_open
+from grapevine.launch.slots.open_run import OpenRun, opens_run
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import Config
 from grapevine.options.sources import load
@@ -29,10 +29,10 @@ def options(of_task: Mapping[str, object] | None = None, **typed: object) -> Con
 
 def test_one_address_without_ids_opens_a_run() -> None:
     config = options({"peers": 4, "min_peers": 3})
-    assert (is_open(config), config.peers, config.algorithm, config.preset) == (True, 1, "dpsgd", "wan")
+    assert (opens_run(config), config.peers, config.algorithm, config.preset) == (True, 1, "dpsgd", "wan")
     assert (options({"algorithm": "matcha"}).algorithm, options(preset="lan").preset) == ("matcha", "lan")
     placed = options(peer=0), options(peers=1), options({"peers": 1}), options(addresses=[ROUTER, "203.0.113.6:7000"])
-    assert [(is_open(each), each.algorithm) for each in placed] == [(False, "shared-batch")] * 4
+    assert [(opens_run(each), each.algorithm) for each in placed] == [(False, "shared-batch")] * 4
 
 
 def test_the_secret_and_the_peers_survive_a_restart() -> None:

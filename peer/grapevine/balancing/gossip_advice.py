@@ -69,7 +69,7 @@ def _cause_and_fix(edge: SlowEdge, options: Mapping[str, Any]) -> tuple[str, str
     cause, fix = "the bandwidth", "use a faster link"
     if edge.cause in ("cpu", "neighbor"):
         cause = f"the CPU of peer {edge.peer if edge.cause == 'cpu' else edge.neighbor}"
-        fix = "keep a core free for its daemon"
+        fix = "keep a core free for its daemon if it trains on a GPU"
     elif edge.cause == "host":
         cause, fix = "their busy host", "run fewer peers on it"
     elif edge.cause == "latency":

@@ -19,10 +19,11 @@ from grapevine.cli.rescue import rescue
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.launch.addresses import page_address
 from grapevine.launch.slots.graph_of_run import with_graph_of_run
-from grapevine.launch.slots.open_run import OpenRun, is_open
+from grapevine.launch.slots.open_run import OpenRun, opens_run
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot, configured_slot
+from grapevine.members.limits import LENGTHS
 from grapevine.monitoring.report.model_file import expected_bytes
 from grapevine.monitoring.report.trackers import check_tracker
 from grapevine.monitoring.terminal.console import Reporter, results_text
@@ -51,7 +52,7 @@ OnListening = Callable[[Mapping[int, str]], None]
 def run_standalone(config: Config, console: Console) -> None:
     """Run the peer of `grapevine peer`. Raise Fatal or ConfigError."""
     reporter = Reporter(console)
-    if is_open(config):
+    if opens_run(config):
         hosted = OpenRun(config)
         with reporter.until_interrupted(), shared_with_user(hosted.slot.keyring):
             run_loop(run_peer(hosted.slot, reporter, hosted=hosted))
@@ -86,7 +87,9 @@ async def run_peer(
     restarts = Restarts(slot.config, slot.number)
     if restarts.has_ended():
         without = "" if slot.config.resume == "auto" else " without --resume"
-        advice = f"to continue it, set a higher limit{without}; for a new run, add --run with a new name"
+        has_length = any(getattr(slot.config, name) for name in LENGTHS)
+        limit = "a higher limit" if has_length else "a limit such as --max-epochs"
+        advice = f"to continue it, set {limit}{without}; for a new run, add --run with a new name"
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")
         return
     with Results(restarts.config(), reporter) as results:

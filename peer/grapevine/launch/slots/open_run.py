@@ -21,7 +21,8 @@ from grapevine.security.secret import create_secret, state_folder
 from grapevine.system.exit_codes import ConfigError
 
 
-def is_open(config: Config) -> bool:
+def opens_run(config: Config) -> bool:
+    """Return whether this command is that of the host. `Config.is_open` holds for all peers of its run."""
     return config.origins.of("peers") == OPEN
 
 
