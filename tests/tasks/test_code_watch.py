@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,8 +13,26 @@ import pytest
 from grapevine.members.records import MAX_SOURCES, Member, Members
 from grapevine.tasks.code_watch import MAX_VERSIONS, CodeWatch
 from grapevine.training.source_hashes import source_hashes
+from tests.launch.forked_command import ForkedCommand
+from tests.tasks.launch.test_up import DONE_WITHIN, wait_for
 
 JOB = "import hashed_0\n\nclass Job:\n    scale = 255\n    path = '/data'\n"
+TASK = """
+import torch
+from grapevine import Task
+
+class Job(Task):
+    def model(self):
+        return torch.nn.Linear(1, 1)
+
+    def train_data(self):
+        return torch.utils.data.TensorDataset(*torch.linspace(0, 1, 512).view(2, 256, 1))
+
+    test_data = train_data
+
+    def loss(self, outputs, targets):
+        return torch.nn.functional.mse_loss(outputs, targets)
+"""
 Hashes = Callable[..., dict[int, str]]
 
 
@@ -75,3 +94,21 @@ def test_many_files_share_the_last_hash(hashes: Hashes) -> None:
 def test_only_so_many_versions_are_remembered(caplog: pytest.LogCaptureFixture) -> None:
     (message,) = summary({0: "job.py"}, *({1 + i: "job.py"} for i in range(MAX_VERSIONS + 10)))
     assert (len(caplog.messages), message.endswith("job.py")) == (MAX_VERSIONS, True)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_up_and_a_peer_that_joins_it_name_the_file_at_their_end(tmp_path: Path) -> None:
+    (job := tmp_path / "job.py").write_text(TASK)
+    words = "--task", str(job), "--save", "none"
+    with ForkedCommand(["up", "--peers", "2", "--algorithm", "dpsgd", "--max-seconds", "300", *words]) as up:
+        address = wait_for(up, "grapevine top").split()[-1]
+        job.write_text(TASK.replace("mse_loss", "smooth_l1_loss"))
+        with ForkedCommand(["join", address, *words]) as friend:
+            wait_for(friend, "training")
+            ends = []
+            for each in friend, up:
+                each.send_signal(signal.SIGTERM)
+                ends.append(each.communicate(DONE_WITHIN)[0])
+    assert f"peers 0, 1 had different code in {job}" in ends[0]
+    assert ends[1].count(f"peer 2 had different code in {job}") == 1

@@ -71,6 +71,7 @@ async def _run(slot: Slot, end: socket.socket) -> ExitCode:
             peer.on_start.append(training)
             summary = await peer.run(address_book, linger=finished)
         channel.send("missing_sites", peer.missing_sites)
+        channel.send("code_warnings", peer.code.summary())
         channel.send("lowest", peer.validator.good_model.lowest)
         channel.send("best", await asyncio.to_thread(peer.validator.best_model.described))
         channel.send("split", peer.split)

@@ -71,6 +71,7 @@ class Child:
         split: The fields of its `Split`, if it has no common model with the other peers.
         has_final_model: Whether it has the model on which the peers have agreed. None until its part in the run is over.
         missing_sites: The error message if the run lacks the private data of a site.
+        code_warnings: Its messages about peers that had different code, at its end.
         validation: Its latest validation, as in the report.
         lowest: The fields of `Lowest`, at its end.
         best: Describes the best model of which it knows at its end.
@@ -97,6 +98,7 @@ class Child:
     split: tuple[Sequence[int], str, bool, bool] | None = None
     has_final_model: bool | None = None
     missing_sites: str = ""
+    code_warnings: Sequence[str] = ()
     validation: dict[str, Any] | None = None
     lowest: Sequence[Any] | None = None
     best: dict[str, Any] | None = None

@@ -155,7 +155,10 @@ class LocalRun:
                 self.results.explain_missing_model()
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
                 await self._spawn(only_first=False)
-                return await self._run_started(num_elements, started_at)
+                report = await self._run_started(num_elements, started_at)
+                for message in dict.fromkeys(each for child in launcher.children for each in child.code_warnings):
+                    self.view.emit(message, "said", style="red")
+                return report
             finally:
                 await launcher.stop("the cluster is stopping")
 
