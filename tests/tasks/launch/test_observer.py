@@ -215,7 +215,7 @@ async def test_another_peer_writes_the_whole_file_if_the_first_one_dies_in_the_m
         replica = RemoteReplica(launcher, lambda peer: ())
         with Results(launcher.config, Mock()) as results:
             await asyncio.to_thread(results.save_model, torch.full_like(peers[0].model, 7), {}, replica.pack)
-        assert launcher.children[0].died
+        assert await launcher.until(lambda: launcher.children[0].died, 30)
     saved = load_file(tmp_path / "model")
     assert saved.keys() == Signs().model().state_dict().keys()
     assert saved["norm.num_batches_tracked"] == 2
