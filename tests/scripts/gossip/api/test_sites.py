@@ -163,6 +163,7 @@ def _mistakes(address: str) -> list[str]:
             with Gossip(
                 model, optimizer, address, scheduler=scheduler, peers=2, min_peers=1, metrics_port=-1
             ) as gossip:
+                gossip.set_total(3)
                 mistake(gossip)
         except ClusterError as error:
             errors.append(str(error))
