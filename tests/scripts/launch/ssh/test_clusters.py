@@ -9,6 +9,7 @@ import shlex
 import shutil
 import signal
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -511,6 +512,7 @@ def test_the_batch_script_of_the_guide_continues_after_its_warning(kind: str, la
     (lab.folder / "go").touch()
     (lab.folder / "go.2").touch()
     wait_until(lambda: lab.start("squeue -h -o %T").finish().out.strip() == "PENDING", log.read_text)
+    time.sleep(2)  # Slurm refuses a job's start in the same second in which it has revoked the job's credential
     lab.start("scontrol update JobId=1 StartTime=now").finish()  # Slurm would wait two minutes
     wait_until(lambda: resumed in log.read_text(), log.read_text)
     assert started in log.read_text().partition(resumed)[0], "the output of the first job stays"
