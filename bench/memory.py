@@ -42,6 +42,8 @@ GRAPEVINE: Final = (sys.executable, "-m", "grapevine")
 COMMON: Final = f"--peers {PEERS} --algorithm dpsgd --metrics-port -1 --log-format json --log-level debug"
 #: The default interval of checkpoints is at least this long.
 DEFAULT_CHECKPOINT_SECONDS: Final = 30.0
+#: The fake device also has this much room for the temporary tensors of the mixing, which do not grow with the model.
+FIXED_MB: Final = 16
 #: The lines of the table for each run: the title, the place of the memory, and the goal.
 LINES: Final = {
     "fake": [("task on the fake device: device", "device", 21), ("the same: peak on the host", "host", 24)],
@@ -65,7 +67,7 @@ class Setup:
     def environment(self) -> list[str]:
         path = ":".join(map(str, (ROOT, ROOT / "peer", ROOT / "topology", HERE / "workloads")))
         words = ["env", f"PYTHONPATH={path}", f"PARAMETERS={self.parameters}"]
-        words += ["PYTHONDONTWRITEBYTECODE=", f"FAKE_MB={self.device_bytes * self.parameters / 1e6}"]
+        words += ["PYTHONDONTWRITEBYTECODE=", f"FAKE_MB={self.device_bytes * self.parameters / 1e6 + FIXED_MB}"]
         return words + ["DEVICE=fake", "MALLOC_MMAP_THRESHOLD_=65536"] * (self.row == "fake")
 
     def command(self, peer: int) -> list[str]:
