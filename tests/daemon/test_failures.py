@@ -5,11 +5,13 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from grapevine.gossip.core.round import RoundReport
+from grapevine.gossip.mixing.formats import PlainMixing
 from grapevine.members.deadlines import PRESETS, DeadlineBounds
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -364,3 +366,10 @@ async def test_an_unknown_task_or_optimizer_is_refused_when_the_peer_is_built() 
         TaskPeer(validated({"task": "digitz"}), 0, grpc_transport)
     with pytest.raises(TaskError, match="adam"):
         TaskPeer(config(optimizer="adaam"), 0, grpc_transport)
+
+
+@pytest.mark.slow
+async def test_a_device_without_memory_for_the_mixing_is_no_bug(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(PlainMixing, "encode", Mock(side_effect=torch.OutOfMemoryError))
+    fatal = await fails(Rig(config(algorithm="dpsgd")))
+    assert (fatal.code, "no memory left" in fatal.message) == (ExitCode.TASK, True)

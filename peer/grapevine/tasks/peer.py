@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
-from torch import Tensor
+from torch import OutOfMemoryError, Tensor
 
 from grapevine.assembly.events import needs_epochs
 from grapevine.assembly.parts import has_sites, num_train_samples
@@ -272,6 +272,11 @@ class TaskPeer(Peer):
                 self._reach_limit(COMPLETE)
         except TaskError as error:
             raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
+        except OutOfMemoryError:
+            advice = "use an optimizer with less state, or a device with more memory"
+            raise Fatal(
+                ExitCode.TASK, f"peer {self.peer}: its device has no memory left for the round; {advice}"
+            ) from None
 
     async def _before_round(self) -> bool:
         def should_stop() -> bool:
