@@ -7,7 +7,7 @@ killed, and rejoins with the model of a neighbour. Then they compute the final m
 
 A figure is the largest peak of any peer, minus that of the same run with a tiny model. Buffers of a fixed size that only a large model
 fills still count, so the figures fall with the size of the model. The peaks are sampled, except that of the fake device.
-The fake device has only the memory of the goal. With more, a peer keeps a second gradient whenever a pass outlasts its round.
+The fake device has the memory of the goal, plus FIXED_MB. With more, a peer keeps a second gradient whenever a pass outlasts its round.
 The stops of checkpoints are given for an interval of 30 s. The default interval is never shorter, and grows with the stops.
 
 It needs Linux, root, and the Debian package iproute2. 100M parameters need about 16 GB.

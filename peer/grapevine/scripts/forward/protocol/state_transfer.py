@@ -34,7 +34,7 @@ class StateTransfer:
         file: The path of the downloaded state, until it is passed to the script.
         has_state: Whether a state is available that the script has not loaded yet.
         state_at: The position of that state.
-        may_fast_forward: Whether the last reply lets the script start a fast-forward. The daemon learns of one only from the next request.
+        may_fast_forward: Whether the last reply lets the script fast-forward to catch up. The daemon learns of that from the next request.
         holds_until: The time until which the other peers must wait for this one.
         stored: The position and the path of a checkpoint's state, until the script reaches that position.
     """
