@@ -31,6 +31,7 @@ def features(batch):
 
 def show(name):
     print(name, zlib.crc32(repr([norm.running_mean.tolist(), norm.running_var.tolist()]).encode()))
+    print("size", (norm.running_mean.abs() + norm.running_var).sum().item())
     print("batches", norm.num_batches_tracked.item(), flush=True)
 """
 
@@ -189,7 +190,10 @@ def test_sites_freeze_together_in_a_later_phase_and_after_a_resume(
     script, options = write(tmp_path, MODEL + lines), f"{OWN} {options} --freeze-batch-norm 25 --checkpoint saved"
     outputs = [each for epochs in "12" for each in run_local(machine, tmp_path, 2, options, epochs, script)]
     assert [printed("batches", each) for each in outputs] == [25] * 4
-    assert len({printed("weights", each) for each in outputs}) == 1
+    first, other, resumed, other_resumed = (printed("weights", each) for each in outputs)
+    assert (first, resumed) == (other, other_resumed)
+    # Further mixing keeps the mean of the frozen statistics, except for rounding.
+    assert printed("size", outputs[2]) == pytest.approx(printed("size", outputs[0]), rel=1e-5)
     assert all(each.count("are now frozen") == 1 and "GroupNorm" not in each for each in outputs)
 
 
