@@ -108,7 +108,7 @@ def test_alert_panels_and_summary_show_a_restarted_site_and_one_that_never_joins
         wait_for_sites(alert, "2")
         first.wait_for_more(STEP, 50)
         for output in finish([first, second], tmp_path):
-            assert re.search(r"peer 1 on \S+ were missing for .* steps; it took part in the last", output)
+            assert re.search(r"peer 1 on \S+ were missing for .* steps?; it took part in the last", output)
             never = re.search(r"peer 2 were missing at the END .* (\d+) steps, because it never joined", output)
             assert never
             assert int(never[1]) > position / 2, "the restarted site has the earlier steps too"
