@@ -90,6 +90,23 @@ def test_a_restarted_site_continues_the_count_of_another_one() -> None:
     assert watch(trains, restarts(0, 0, 35), missing, start=30) == [Absence(0, 15, 150, "", 15, 150, 250)]
 
 
+@pytest.mark.parametrize("ready", [30, 40], ids=["at once", "after a fast-forward"])
+@pytest.mark.parametrize(
+    "inherited", [[], [Absence(0, 7, 70, "lost", 7, 70)]], ids=["from before the absence", "from its middle"]
+)
+def test_a_restarted_site_corrects_the_old_count_that_it_has_inherited(inherited: list[Absence], ready: int) -> None:
+    own, seen = restarts(0, 0, ready), Absence(0, ready - 20, 10 * (ready - 20), "", ready - 20, 10 * (ready - 20))
+    missing = MissingSites(0, range(2), 1, 5.0)
+    missing.inherit(inherited)
+    for now in range(30, 60):
+        missing.update({0: own(now) or LoopProgress(), 1: trains(now)}, now)
+        missing.compare(inherited if now < ready + 2 else [seen])
+    expected = seen._replace(steps_since=10 * (59 - ready))
+    assert missing.absences == [expected]
+    missing.compare([Absence(0, 90, 900)])  # from the other side of a later partition
+    assert missing.absences == [expected]
+
+
 def test_a_paused_site_takes_the_seconds_of_the_same_absence_from_another_one() -> None:
     missing = MissingSites(0, range(2), 1, 5.0)
     missing.inherit([Absence(0, 4, 300, "", 4, 300)])

@@ -107,11 +107,15 @@ def test_alert_panels_and_summary_show_a_restarted_site_and_one_that_never_joins
         position = int((second := start(1)).wait_for(r"(?<=the run is at step )\d+"))
         wait_for_sites(alert, "2")
         first.wait_for_more(STEP, 50)
+        missed = []
         for output in finish([first, second], tmp_path):
-            assert re.search(r"peer 1 on \S+ were missing for .* steps?; it took part in the last", output)
+            restarted = re.search(r"peer 1 on \S+ were missing for .* (\d+) steps; it took part in the last", output)
+            assert restarted
+            missed.append(int(restarted[1]))
             never = re.search(r"peer 2 were missing at the END .* (\d+) steps, because it never joined", output)
             assert never
             assert int(never[1]) > position / 2, "the restarted site has the earlier steps too"
+        assert missed[1] > missed[0] / 2, "the restarted site knows of its own absence"
 
 
 @pytest.mark.parametrize(("token", "up"), [("the-token", "1"), ("READ_TOKEN", "0")])
