@@ -90,7 +90,7 @@ class Peaks:
 
     Attributes:
         measured, planned: Bytes by their place, "device" or "host".
-        phases: The peak of the whole processes in each phase of the run.
+        phases: The peak of the whole processes in each phase of the run. The phase "end" includes the rest of a task's training.
         stops: The seconds for which each checkpoint has stopped the training.
         slices: The least number of slices in which a peer's slowest edge exchanged the model. 0 if it is unknown.
     """
