@@ -95,3 +95,26 @@ def test_a_shard_that_changes_a_weight_ends_the_script() -> None:
         model(torch.randn(12, 4))
         with pytest.raises(ClusterError, match="outside the forward pass"):
             model(torch.randn(12, 4) + 100)
+
+
+@pytest.mark.parametrize(
+    ("passes", "checked"),
+    [
+        pytest.param([(4, 421), (1, 402), (2, 421), (1, 402), (2, 421)], [1], id="the shard size changes"),
+        pytest.param([(1, 402), (2, 421), (1, 402), (3, 421)], [1], id="the first shard has one sample"),
+        pytest.param([(4, 421), (1, 421), (2, 421)], [], id="one sample needs as many nodes"),
+        pytest.param([(4, 421), (2, 421), (2, 430)], [2], id="another branch"),
+        pytest.param([(4, 421), (1, 402), (1, 411)], [1, 2], id="another branch with one sample"),
+        pytest.param([(4, 421), (1, 402), (2, 430)], [1, 2], id="another branch when the shard grows"),
+        pytest.param([(4, 421), (1, 402), (2, 402)], [1, 2], id="another branch with the nodes of one sample"),
+    ],
+)
+def test_graph_is_compared_with_that_of_a_similar_shard(passes: list[tuple[int, int]], checked: list[int]) -> None:
+    policy, found = recheck_policy.RecheckPolicy(), []
+    for number, (num_samples, num_nodes) in enumerate(passes):
+        call = 100 * number + 1
+        policy.observe_graph(call, num_nodes, num_samples)
+        if policy.is_urgent:
+            found.append(number)
+            policy.record_check(call, 0.0, 0.0, 0, is_same=True)
+    assert found == checked

@@ -275,7 +275,7 @@ class ModuleCall(ShardableCall):
         """
         before = self._spec
         shards = self._shards
-        self.signature.recheck_policy.observe_values(self.signature.costs.num_calls, {"nodes": shard.num_nodes})
+        self.signature.recheck_policy.observe_graph(self.signature.costs.num_calls, shard.num_nodes, len(shard.rows))
         if self.signature.recheck_policy.is_urgent and shards is not None:
             if self._is_over_budget:
                 shards.undo()
@@ -387,8 +387,8 @@ class ModuleCall(ShardableCall):
         first = next_node_number()
         with seeded_rng(self._device, number_of(seeds.seed, 0)):
             result = _call(self._module, self._given)
-        self.signature.recheck_policy.observe_values(
-            self.signature.costs.num_calls, {"nodes": next_node_number() - first}
+        self.signature.recheck_policy.observe_graph(
+            self.signature.costs.num_calls, next_node_number() - first, self.rows
         )
         self._record_rng_use(seeds)
         return result

@@ -8,7 +8,7 @@ also applies the overall time budget (budget.py).
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 #: Routine checks may take this fraction of the shards' compute time if a watched value changed since the last check, otherwise half.
@@ -73,6 +73,17 @@ class RecheckPolicy:
                 watched.value = value
                 watched.since = call
                 self._has_changed = True
+
+    def observe_graph(self, call: int, num_nodes: int, num_samples: int) -> None:
+        """Require a check if the size of the autograd graph changed.
+
+        With one sample, slices can be contiguous and need fewer nodes. Such passes are therefore compared with each other, and so are the
+        larger ones. The first pass of one kind is compared with the last of the other kind.
+        """
+        name, other = ("nodes", num_samples == 1), ("nodes", num_samples != 1)
+        if name not in self._watched and other in self._watched:
+            self._watched[name] = replace(self._watched[other])
+        self.observe_values(call, {name: num_nodes})
 
     def is_due(self, call: int, computed: float) -> bool:
         """Return whether this forward pass needs a check. `computed` is the total compute time of the shards so far, in seconds."""
