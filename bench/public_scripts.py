@@ -1,6 +1,6 @@
 """Measures the fixed cost and the steady step of three public scripts, with `python`, DDP and Grapevine's three engines.
 
-    python bench/public_scripts.py --scripts FOLDER            # about 50 minutes on two cores
+    python bench/public_scripts.py --scripts FOLDER            # 20 to 50 minutes on two cores
     python bench/public_scripts.py --insert                    # write the saved results into the docs
 
 support/public_cases.py has their arguments. FOLDER must contain:
@@ -9,7 +9,8 @@ support/public_cases.py has their arguments. FOLDER must contain:
     diffusers/               github.com/huggingface/diffusers at 58eb52c0803ea9af3abec60841c2a093bdf1f951
     distilgpt2/              the Hugging Face model distilbert/distilgpt2
 
-Make one edit: in timm's train.py, replace `device_ids=[device]` by `device_ids=None`, or its DDP fails on a CPU.
+Make two edits in timm's train.py. Replace `device_ids=[device]` by `device_ids=None`, or its DDP fails on a CPU. Add `time.sleep(0.1)`
+after `destroy_process_group()`, or DDP with gloo can hang at the exit.
 
 The third script is `trl/scripts/sft.py` of the installed TRL. The result file names the versions of the packages in `PACKAGES`. The
 benchmark also needs the Debian packages dataset-fashion-mnist and iproute2. It must run as root, because DDP listens on all addresses,
