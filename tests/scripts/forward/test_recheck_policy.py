@@ -97,6 +97,18 @@ def test_a_shard_that_changes_a_weight_ends_the_script() -> None:
             model(torch.randn(12, 4) + 100)
 
 
+def checked_calls(passes: list[tuple[int, int, int]], *, is_same: bool = True, num_values: int = 0) -> list[int]:
+    """Return the forward passes that need a check. Each pass is given as its number, its samples and the nodes of its graph."""
+    policy, found = recheck_policy.RecheckPolicy(), []
+    policy.observe_values(0, dict.fromkeys(range(num_values)))
+    for call, num_samples, num_nodes in passes:
+        policy.observe_graph(call, num_nodes, num_samples)
+        if policy.is_urgent:
+            found.append(call)
+            policy.record_check(call, 0.0, 0.0, 0, is_same=is_same)
+    return found
+
+
 @pytest.mark.parametrize(
     ("passes", "checked"),
     [
@@ -107,14 +119,22 @@ def test_a_shard_that_changes_a_weight_ends_the_script() -> None:
         pytest.param([(4, 421), (1, 402), (1, 411)], [1, 2], id="another branch with one sample"),
         pytest.param([(4, 421), (1, 402), (2, 430)], [1, 2], id="another branch when the shard grows"),
         pytest.param([(4, 421), (1, 402), (2, 402)], [1, 2], id="another branch with the nodes of one sample"),
+        pytest.param([(4, 421), (1, 421), (4, 430), (1, 421)], [2, 3], id="the old branch returns with one sample"),
     ],
 )
 def test_graph_is_compared_with_that_of_a_similar_shard(passes: list[tuple[int, int]], checked: list[int]) -> None:
-    policy, found = recheck_policy.RecheckPolicy(), []
-    for number, (num_samples, num_nodes) in enumerate(passes):
-        call = 100 * number + 1
-        policy.observe_graph(call, num_nodes, num_samples)
-        if policy.is_urgent:
-            found.append(number)
-            policy.record_check(call, 0.0, 0.0, 0, is_same=True)
-    assert found == checked
+    found = checked_calls([(100 * number + 1, *each) for number, each in enumerate(passes)])
+    assert found == [100 * number + 1 for number in checked]
+
+
+def test_a_graph_that_came_too_soon_for_a_check_gets_one_when_it_returns() -> None:
+    passes = [(1, 4, 421), (2, 1, 421), (100, 1, 430), (101, 1, 450), (102, 4, 421), (5000, 1, 450)]
+    assert checked_calls(passes) == [100, 5000]
+
+
+def test_graphs_that_shard_differently_are_checked_each_time() -> None:
+    assert checked_calls([(1, 4, 421), (100, 1, 430), (200, 4, 421), (300, 1, 430)], is_same=False) == [100, 200, 300]
+
+
+def test_graph_is_watched_beside_many_values() -> None:
+    assert checked_calls([(1, 4, 421), (100, 4, 430)], num_values=recheck_policy.MAX_WATCHED_VALUES) == [100]

@@ -8,7 +8,7 @@ also applies the overall time budget (budget.py).
 from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 #: Routine checks may take this fraction of the shards' compute time if a watched value changed since the last check, otherwise half.
@@ -48,6 +48,8 @@ class RecheckPolicy:
         self.is_urgent = False
         self._checked_options: set[int] = set()
         self._watched: dict[Hashable, _WatchedValue] = {}
+        self._graph: _WatchedValue | None = None
+        self._branch_sizes: dict[bool, int] = {}  # the nodes of the current branch, by whether the shard has one sample
         self._has_changed = False
         self._last_checked_call = 0
         self.last_check_seconds = 0.0
@@ -67,23 +69,30 @@ class RecheckPolicy:
                     room -= 1
                     self._watched[name] = _WatchedValue(value, call)
             elif (watched := self._watched[name]).value != value:
-                if call - watched.since >= watched.patience and call != self._last_checked_call:
-                    self.is_urgent = True
-                    watched.patience = 4 * watched.patience or 2
                 watched.value = value
-                watched.since = call
-                self._has_changed = True
+                self._record_change(call, watched)
 
     def observe_graph(self, call: int, num_nodes: int, num_samples: int) -> None:
         """Require a check if the size of the autograd graph changed.
 
-        With one sample, slices can be contiguous and need fewer nodes. Such passes are therefore compared with each other, and so are the
-        larger ones. The first pass of one kind is compared with the last of the other kind.
+        With one sample, slices can be contiguous and need fewer nodes. A branch of the model can therefore have two sizes. After a check
+        of the change from one to the other, they alternate freely until a third size appears.
         """
-        name, other = ("nodes", num_samples == 1), ("nodes", num_samples != 1)
-        if name not in self._watched and other in self._watched:
-            self._watched[name] = replace(self._watched[other])
-        self.observe_values(call, {name: num_nodes})
+        is_single, sizes = num_samples == 1, self._branch_sizes
+        self._graph = self._graph or _WatchedValue(num_nodes, call)
+        if num_nodes != sizes.get(is_single, self._graph.value):
+            self._record_change(call, self._graph)
+            is_checked = self.is_urgent or call == self._last_checked_call
+            if is_single in sizes or not is_checked:
+                sizes.clear()
+        sizes[is_single] = self._graph.value = num_nodes
+
+    def _record_change(self, call: int, watched: _WatchedValue) -> None:
+        if call - watched.since >= watched.patience and call != self._last_checked_call:
+            self.is_urgent = True
+            watched.patience = 4 * watched.patience or 2
+        watched.since = call
+        self._has_changed = True
 
     def is_due(self, call: int, computed: float) -> bool:
         """Return whether this forward pass needs a check. `computed` is the total compute time of the shards so far, in seconds."""
@@ -105,10 +114,11 @@ class RecheckPolicy:
             computed: The total compute time of the shards so far, in seconds.
             seconds: The duration of the check.
             switches: The hash of the options that passed, or None if the check failed.
-            is_same: Whether the model is sharded as after the previous check. Otherwise, earlier options must be checked again.
+            is_same: Whether the model is sharded as after the previous check. Otherwise, earlier options and graphs must be checked again.
         """
         if not is_same:
             self._checked_options.clear()
+            self._branch_sizes.clear()
         if switches is not None:
             self._checked_options.add(switches)
         self._last_checked_call = call
