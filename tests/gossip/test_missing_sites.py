@@ -107,6 +107,16 @@ def test_a_restarted_site_corrects_the_old_count_that_it_has_inherited(inherited
     assert missing.absences == [expected]
 
 
+def test_a_site_that_restarts_again_has_taken_part_only_since_then() -> None:
+    missing = MissingSites(0, range(2), 1, 5.0)
+    missing.inherit([Absence(0, 5, 50, "", 5, 50, 100)])
+    for now in range(30, 50):
+        missing.update({0: trains(now), 1: trains(now)}, now)
+        if now > 31:
+            missing.compare([Absence(0, 15, 150, "", 10, 100)])
+    assert missing.absences == [Absence(0, 15, 150, "", 10, 100, 190)]
+
+
 def test_a_paused_site_takes_the_seconds_of_the_same_absence_from_another_one() -> None:
     missing = MissingSites(0, range(2), 1, 5.0)
     missing.inherit([Absence(0, 4, 300, "", 4, 300)])
