@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -130,6 +131,23 @@ def test_graph_is_compared_with_that_of_a_similar_shard(passes: list[tuple[int, 
 def test_a_graph_that_came_too_soon_for_a_check_gets_one_when_it_returns() -> None:
     passes = [(1, 4, 421), (2, 1, 421), (100, 1, 430), (101, 1, 450), (102, 4, 421), (5000, 1, 450)]
     assert checked_calls(passes) == [100, 5000]
+
+
+def test_a_check_of_one_sample_does_not_cover_the_unchecked_graph_before_it() -> None:
+    passes = [(1, 4, 421), (100, 4, 430), (101, 4, 450), (200, 1, 402), (300, 4, 450), (5000, 1, 402), (9000, 4, 450)]
+    assert checked_calls(passes) == [100, 200, 300]
+
+
+def test_only_a_checked_graph_returns_without_a_check() -> None:
+    for graphs in itertools.product(itertools.product((1, 4), (402, 421, 430)), repeat=4):
+        passes = [
+            (10**number, *each) for number, each in enumerate(graphs)
+        ]  # far apart, so that no change comes too soon
+        found, checked = checked_calls(passes), {graphs[0]}
+        for (call, *_), (before, graph) in zip(passes[1:], itertools.pairwise(graphs), strict=True):
+            if call in found:
+                checked.add(graph)
+            assert graph in checked or graph[1] == before[1], graphs
 
 
 def test_graphs_that_shard_differently_are_checked_each_time() -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 
 #: Routine checks may take this fraction of the shards' compute time if a watched value changed since the last check, otherwise half.
 BUDGET: Final = 0.01
@@ -49,7 +49,11 @@ class RecheckPolicy:
         self._checked_options: set[int] = set()
         self._watched: dict[Hashable, _WatchedValue] = {}
         self._graph: _WatchedValue | None = None
-        self._branch_sizes: dict[bool, int] = {}  # the nodes of the current branch, by whether the shard has one sample
+        self._graph_call, self._was_single = (
+            0,
+            False,
+        )  # the forward pass of the last graph, and whether it had one sample
+        self._checked_sizes: dict[bool, int] = {}  # the nodes of the last checked graph, by whether it had one sample
         self._has_changed = False
         self._last_checked_call = 0
         self.last_check_seconds = 0.0
@@ -75,17 +79,17 @@ class RecheckPolicy:
     def observe_graph(self, call: int, num_nodes: int, num_samples: int) -> None:
         """Require a check if the size of the autograd graph changed.
 
-        With one sample, slices can be contiguous and need fewer nodes. A branch of the model can therefore have two sizes. After a check
-        of the change from one to the other, they alternate freely until a third size appears.
+        With one sample, slices can be contiguous and need fewer nodes. A branch of the model can therefore have two sizes. They alternate
+        without a check only if each of them occurred in a checked forward pass.
         """
-        is_single, sizes = num_samples == 1, self._branch_sizes
-        self._graph = self._graph or _WatchedValue(num_nodes, call)
-        if num_nodes != sizes.get(is_single, self._graph.value):
-            self._record_change(call, self._graph)
-            is_checked = self.is_urgent or call == self._last_checked_call
-            if is_single in sizes or not is_checked:
-                sizes.clear()
-        sizes[is_single] = self._graph.value = num_nodes
+        is_single, sizes = num_samples == 1, self._checked_sizes
+        if self._graph is None or call == self._last_checked_call:
+            sizes[is_single] = num_nodes
+        graph = self._graph = self._graph or _WatchedValue(num_nodes, call)
+        was_checked = sizes.get(self._was_single) == graph.value
+        if num_nodes != (sizes[is_single] if was_checked and is_single in sizes else graph.value):
+            self._record_change(call, graph)
+        graph.value, self._graph_call, self._was_single = num_nodes, call, is_single
 
     def _record_change(self, call: int, watched: _WatchedValue) -> None:
         if call - watched.since >= watched.patience and call != self._last_checked_call:
@@ -118,7 +122,9 @@ class RecheckPolicy:
         """
         if not is_same:
             self._checked_options.clear()
-            self._branch_sizes.clear()
+            self._checked_sizes.clear()
+        if self._graph is not None and self._graph_call == call:
+            self._checked_sizes[self._was_single] = cast(int, self._graph.value)
         if switches is not None:
             self._checked_options.add(switches)
         self._last_checked_call = call
