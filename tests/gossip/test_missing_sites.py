@@ -117,6 +117,17 @@ def test_a_site_that_restarts_again_has_taken_part_only_since_then() -> None:
     assert missing.absences == [Absence(0, 15, 150, "", 10, 100, 190)]
 
 
+def test_a_short_skip_at_the_end_does_not_move_an_old_absence_there() -> None:
+    missing = MissingSites(0, range(2), 1, 5.0)
+    missing.inherit([Absence(0, 15, 150, "", 15, 150)])
+    for now in range(30, 61):
+        missing.update({0: trains(now), 1: trains(now)}, now)
+    missing.update({0: LoopProgress(steps=trains(60).steps, is_skipping=True), 1: trains(60)}, 61)
+    missing.compare([Absence(0, 15, 151, "", 15, 151)])
+    missing.end_loop()
+    assert missing.absences == [Absence(0, 15, 151, "", 15, 151, 300)]
+
+
 def test_a_paused_site_takes_the_seconds_of_the_same_absence_from_another_one() -> None:
     missing = MissingSites(0, range(2), 1, 5.0)
     missing.inherit([Absence(0, 4, 300, "", 4, 300)])

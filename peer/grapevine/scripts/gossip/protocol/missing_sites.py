@@ -50,7 +50,7 @@ class MissingSites:
         self._position, self._was_training, self._is_minority = 0, False, False
         self._updated_at: float | None = None
         self._caught_up_at: float | None = None
-        self._caught_up_step, self._is_new = 0, False
+        self._caught_up_step, self._has_just_caught_up = 0, False
 
     @property
     def absences(self) -> list[Absence]:
@@ -71,8 +71,11 @@ class MissingSites:
         for each in (each for each in absences if each.site == self._peer):
             site = self._sites[each.site]
             own, more = site.counted, each.seconds - site.counted.seconds
-            if self._is_new and each.steps > own.steps:
-                steps_since = min(own.steps_since, self._position - self._caught_up_step)
+            if self._has_just_caught_up and each.steps > own.steps:
+                has_missed_more = each.steps - own.steps > self._slack  # otherwise the two only count differently
+                steps_since = own.steps_since
+                if has_missed_more:
+                    steps_since = min(steps_since, self._position - self._caught_up_step)
                 site.counted = each._replace(cause=own.cause, steps_since=steps_since)
             elif own.steps and more > 0 and abs(each.steps - own.steps) <= self._slack:
                 site.counted = own._replace(seconds=each.seconds, last_seconds=own.last_seconds + more)
@@ -89,7 +92,7 @@ class MissingSites:
             self._position, self._updated_at = max(each.steps for each in loops.values()), now
         if self._caught_up_at is None or loops[self._peer].is_skipping:
             self._caught_up_at, self._caught_up_step = now, self._position
-        self._is_new = now - self._caught_up_at <= self._stale_seconds
+        self._has_just_caught_up = now - self._caught_up_at <= self._stale_seconds
         steps = max([0, *(each.steps - self._position for each in stepping.values())])
         seconds = now - self._updated_at if self._was_training else 0.0
         self._position, self._updated_at = self._position + steps, now
