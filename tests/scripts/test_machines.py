@@ -308,9 +308,18 @@ def test_all_machines_list_a_folder_in_the_order_of_the_first(split: str, machin
     first.finish()
 
 
+#: Each training lasts until most of its steps were sharded, because the run does not wait for a peer that stalls.
 JOINING: Final = """
-import builtins
+import builtins, contextlib, posix
 import grapevine
+
+def end_if_mostly_sharded(step):
+    global rows_computed
+    is_sharded.append(0 < rows_computed < 16)
+    rows_computed = 0
+    if is_sharded[-1] and len(is_sharded) >= 30 and 2 * sum(is_sharded) > len(is_sharded):
+        with contextlib.suppress(FileExistsError):
+            posix.mkdir(os.environ["OPEN_END"] + "/enough")
 
 def functions():
     names = nn.Module.__call__, torch.autograd.backward, torch.save, torch.load, builtins.open, os.listdir, os.replace
@@ -318,10 +327,12 @@ def functions():
 
 before = functions()
 for address in sys.argv[1:]:
+    os.environ["OPEN_END"], is_sharded = os.path.abspath(address), []
+    os.makedirs(address, exist_ok=True)
     model, optimizer = make()
     with grapevine.join(model, optimizer, address, min_peers=2, metrics_port=-1) as cluster:
-        train(model, optimizer, steps=30)
-        assert cluster.is_connected and cluster.steps == 30
+        train(model, optimizer, steps=None, after_backward=end_if_mostly_sharded)
+        assert cluster.is_connected and cluster.steps == len(is_sharded)
     assert functions() == before
 """
 
@@ -333,11 +344,12 @@ def test_programs_with_unseeded_models_share_their_calls_and_can_join_again(mach
     first = machine(*words, PAUSE="0.012")
     first.wait_until_member()
     outputs = [each.finish() for each in (machine(*words, PAUSE="0.012"), first)]
+    both = "\n".join(outputs)
     for one, other in zip(*map(weights, outputs), strict=True):
-        assert one == pytest.approx(other, abs=1e-5), outputs
-    shares = [int(each) for each in re.findall(r"this peer computed (\d+)%", "".join(outputs))]
-    assert [share < 90 for share in shares] == [True] * 4, outputs
-    assert "speedup of the whole `with` block: " in outputs[1], outputs
+        assert one == pytest.approx(other, abs=1e-5), both
+    shares = [int(each) for each in re.findall(r"this peer computed (\d+)%", both)]
+    assert [share < 90 for share in shares] == [True] * 4, both
+    assert "speedup of the whole `with` block: " in outputs[1], both
 
 
 #: Saves its model after each step. The late machine begins when the first one is far ahead.
