@@ -140,9 +140,8 @@ def test_a_check_of_one_sample_does_not_cover_the_unchecked_graph_before_it() ->
 
 def test_only_a_checked_graph_returns_without_a_check() -> None:
     for graphs in itertools.product(itertools.product((1, 4), (402, 421, 430)), repeat=4):
-        passes = [
-            (10**number, *each) for number, each in enumerate(graphs)
-        ]  # far apart, so that no change comes too soon
+        # The passes are far apart, so that no change comes too soon for a check.
+        passes = [(10**number, *each) for number, each in enumerate(graphs)]
         found, checked = checked_calls(passes), {graphs[0]}
         for (call, *_), (before, graph) in zip(passes[1:], itertools.pairwise(graphs), strict=True):
             if call in found:

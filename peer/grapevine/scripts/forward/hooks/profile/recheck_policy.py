@@ -49,10 +49,8 @@ class RecheckPolicy:
         self._checked_options: set[int] = set()
         self._watched: dict[Hashable, _WatchedValue] = {}
         self._graph: _WatchedValue | None = None
-        self._graph_call, self._was_single = (
-            0,
-            False,
-        )  # the forward pass of the last graph, and whether it had one sample
+        self._graph_call = 0  # the forward pass of the last graph
+        self._was_single = False  # whether that graph had one sample
         self._checked_sizes: dict[bool, int] = {}  # the nodes of the last checked graph, by whether it had one sample
         self._has_changed = False
         self._last_checked_call = 0
