@@ -282,22 +282,44 @@ def sgd() -> optim.SGD:
 def test_the_forms_of_lightning_have_its_intervals(form: Any, interval: str) -> None:
     scheduler = lr_scheduler.StepLR(optimizer := sgd(), 1)
     found, (each,) = parse(form(optimizer, scheduler), "", MONITORS)
-    assert (found, each.scheduler, each.interval) == (optimizer, scheduler, interval)
+    assert (found, each.scheduler, each.interval) == ([optimizer], scheduler, interval)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "form", [lambda a, b: (a, b), lambda a, b: ([a, b], []), lambda a, b: [{"optimizer": a}, {"optimizer": b}]]
+    ("form", "intervals"),
+    [
+        (lambda a, b, s, t: (a, b), []),
+        (lambda a, b, s, t: ([a, b], []), []),
+        (lambda a, b, s, t: [{"optimizer": a}, {"optimizer": b}], []),
+        (lambda a, b, s, t: [(a, s), b], ["step"]),
+        (lambda a, b, s, t: [(a, s), (b, t)], ["step", "step"]),
+        (lambda a, b, s, t: ([a, b], [s, t]), ["epoch", "epoch"]),
+        (lambda a, b, s, t: ((a, b), (s, {"scheduler": t, "interval": "step"})), ["epoch", "step"]),
+        (lambda a, b, s, t: ({"optimizer": a, "lr_scheduler": s}, {"optimizer": b, "lr_scheduler": t}), ["epoch"] * 2),
+    ],
 )
-def test_several_optimizers_are_sent_to_a_script(form: Any) -> None:
-    with pytest.raises(TaskError, match="grapevine run"):
-        parse(form(sgd(), sgd()), "", MONITORS)
+def test_the_forms_with_several_optimizers(form: Any, intervals: list[str]) -> None:
+    optimizers = [sgd(), sgd()]
+    schedulers = [lr_scheduler.StepLR(each, 1) for each in optimizers]
+    found, returned = parse(form(*optimizers, *schedulers), "", MONITORS)
+    assert found == optimizers
+    assert [(each.scheduler, each.interval) for each in returned] == [*zip(schedulers, intervals, strict=False)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "form", [lambda o, s: [], lambda o, s: (s, o), lambda o, s: (o, sgd(), s), lambda o, s: {"optimizer": [o, sgd()]}]
+)
+def test_another_form_is_refused(form: Any) -> None:
+    with pytest.raises(TaskError, match="must return an optimizer"):
+        parse(form(optimizer := sgd(), lr_scheduler.StepLR(optimizer, 1)), "", MONITORS)
 
 
 @pytest.mark.slow
 def test_epochs_without_a_validation_count_for_the_patience_unless_it_improves() -> None:
     plateau = lr_scheduler.ReduceLROnPlateau(optimizer := sgd(), factor=0.5, patience=2)
-    schedulers, rates = Schedulers(optimizer, parse((optimizer, plateau), "", MONITORS)[1], []), []
+    schedulers, rates = Schedulers([optimizer], parse((optimizer, plateau), "", MONITORS)[1], []), []
     for epochs, loss in ((4, 2.0), (8, 1.0), (10, 1.0), (10, 1.0), (11, 1.0)):
         schedulers.validated({"loss": loss}, epochs)
         rates.append(optimizer.param_groups[0]["lr"])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from grapevine.assembly.parts import num_train_samples, planned_steps, samples_per_step
 from grapevine.gossip.core.run_length import RunLength
 from grapevine.options.config import Config
@@ -9,6 +11,7 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.training.events.delivery import Events
 from grapevine.training.model.replica import Replica
 from grapevine.training.step.optimizer import MasterOptimizer
+from grapevine.training.step.optimizer_forms import drives
 from grapevine.training.step.schedule_check import check_bare_scheduler
 from grapevine.training.step.update_rules import OwnRule
 
@@ -53,4 +56,5 @@ def check_events(config: Config, replica: Replica, rule: OwnRule | None, events:
         num_steps = planned_steps(config, epoch or length * config.peers)
         for each in rule.schedulers.returned:
             if each.is_bare:
-                check_bare_scheduler(replica.task, rule.optimizer, each.scheduler, num_steps, epoch_steps)
+                for optimizer in filter(partial(drives, each.scheduler), rule.optimizers):
+                    check_bare_scheduler(replica.task, optimizer, each.scheduler, num_steps, epoch_steps)

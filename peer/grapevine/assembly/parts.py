@@ -458,7 +458,12 @@ def make_state(
     Only a script needs `plan` and the last four. Those of a task follow from `optimizer` and `params`.
     """
     task = optimizer if isinstance(optimizer, MasterOptimizer) else None
-    plan = plan or plan_of(config, Workload(is_adam=bool(task and task.rule.is_adam), fits_device=not params.is_cpu))
+    workload = Workload(
+        is_adam=bool(task and task.rule.is_adam),
+        fits_device=not params.is_cpu,
+        normalizes_steps=bool(task and task.rule.normalizes_steps),
+    )
+    plan = plan or plan_of(config, workload)
     length = length or make_length(config)
     state = PeerState(
         peer=peer,

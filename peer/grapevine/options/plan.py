@@ -42,10 +42,11 @@ class Workload(NamedTuple):
 
     Attributes:
         is_sgd: Whether all optimizers of a script are SGD, with or without momentum.
-        is_adam: Whether there are adaptive optimizers, and all are Adam or AdamW.
+        is_adam: Whether there are adaptive optimizers, and all are Adam or AdamW. A task needs only one of these.
         shares_parameters: Whether a parameter has several of these Adams.
         is_opaque: Whether an optimizer must step with its local gradients, which must not leave the peer.
         fits_device: Whether an accelerator can hold the peer's model.
+        normalizes_steps: Whether all optimizers of a task are Adam, AdamW or Muon, whose steps do not grow with the gradient.
     """
 
     is_script: bool = False
@@ -54,6 +55,7 @@ class Workload(NamedTuple):
     shares_parameters: bool = False
     is_opaque: bool = False
     fits_device: bool = False
+    normalizes_steps: bool = False
 
 
 class Traits(NamedTuple):

@@ -330,8 +330,8 @@ class Evaluator:
 
 
 def _rates(replica: Replica) -> list[object]:
-    """Return the settings of the optimizer that a schedule changes."""
-    groups = [group for each in replica.model.optimizers[:1] for group in getattr(each, "param_groups", ())]
+    """Return the settings of the optimizers that a schedule changes."""
+    groups = [group for each in replica.model.optimizers for group in getattr(each, "param_groups", ())]
     rates: list[object] = [
         repr(group.get(key)) for group in groups for key in ("lr", "momentum", "betas", "weight_decay")
     ]

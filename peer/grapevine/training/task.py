@@ -270,21 +270,22 @@ class Task(ABC):
         return {}
 
     def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float) -> Optimizer | Any:
-        """Build the optimizer. Override this method for parameter groups, a scheduler or other settings.
+        """Build the optimizer. Override this method for parameter groups, a scheduler or several optimizers.
 
         Args:
             params: The trainable parameters by name. A task that keeps its model can also use the model's `parameters()`.
             name: The value of `--optimizer`.
             lr: The value of `--lr`. If no rate is given and the method passes this one on, it is called again with the default of the
-                optimizer's class, except for SGD.
+                optimizer's class (the lowest of several), except for SGD.
 
         If your method has a further parameter ``num_training_steps``, it gets the length of the run for its scheduler.
         Grapevine makes your `Adam` or `AdamW` fused, unless you set `fused` or `foreach`.
 
         Returns:
-            The optimizer, a pair of it and a scheduler, or any form of Lightning's `configure_optimizers` with one optimizer. A bare
-            scheduler in a pair counts steps; `{"scheduler": ..., "interval": "epoch"}` counts epochs. `ReduceLROnPlateau` gets the
-            validations. Grapevine multiplies the resulting rates by `learning_rate_factor`.
+            An optimizer, a pair of it and a scheduler, a list of these, or any form of Lightning's `configure_optimizers`. Several
+            optimizers need disjoint parameters, and all step after each backward pass. A bare scheduler in a pair counts steps;
+            `{"scheduler": ..., "interval": "epoch"}` counts epochs. `ReduceLROnPlateau` gets the validations. Grapevine multiplies
+            the resulting rates by `learning_rate_factor`.
 
         Raises:
             TaskError: If `name` is unknown. This is a subclass of `ValueError`.

@@ -92,7 +92,7 @@ def _plain_loop(settings: Config, rank: int) -> tuple[Task, nn.Module]:
         made: Any = UNFUSED[settings.optimizer]((params | masters).values(), settings.lr)
     else:
         made = task.optimizer(params | masters, settings.optimizer, settings.lr)
-    optimizer, scheduler = made if isinstance(made, tuple) else (made, None)
+    pairs = [each if isinstance(each, tuple) else (each, None) for each in (made if isinstance(made, list) else [made])]
     for step, batch in enumerate(batches, 1):
         model.zero_grad()
         torch.autograd.backward(task.loss_and_outputs(model, batch)[0])
@@ -101,15 +101,17 @@ def _plain_loop(settings: Config, rank: int) -> tuple[Task, nn.Module]:
         with torch.no_grad():
             task.before_optimizer_step(params | masters)
             before = {p: p.clone() for p in (params | masters).values()}
-            optimizer.step()
+            for optimizer, _ in pairs:
+                optimizer.step()
             # For the optimizers of these tasks, scaling the update equals scaling the rate.
             if (factor := task.learning_rate_factor(step * settings.batch_size)) != 1:
                 for param, old in before.items():
                     param.lerp_(old, 1 - factor)
             for name, master in masters.items():
                 params[name].copy_(master)
-        if scheduler is not None:
-            scheduler.step()
+        for _, scheduler in pairs:
+            if scheduler is not None:
+                scheduler.step()
     return task, module
 
 

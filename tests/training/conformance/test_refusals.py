@@ -91,7 +91,7 @@ async def test_a_teacher_that_a_parameter_server_would_not_share(task: type[Task
 OPTIMIZERS: dict[str, Callable[[list[Tensor]], object]] = {
     "LBFGS": optim.LBFGS,
     "SparseAdam": optim.SparseAdam,
-    "several optimizers": lambda params: [optim.SGD(params[:1]), optim.Adam(params[1:])],
+    "'0.bias' to both SGD and Adam": lambda params: [optim.SGD(params[:2]), optim.Adam(params[1:])],
     "not NoneType": lambda params: None,
     "unknown key 'scheduler'": lambda params: {"optimizer": optim.SGD(params), "scheduler": None},
     "scheduler that is never stepped": lambda params: optim.lr_scheduler.LinearLR(optim.SGD(params)).optimizer,

@@ -53,6 +53,13 @@ def tensors_in(roots: Iterable[object], *, without: Iterable[object] = ()) -> li
     return [each for each in reachable(roots, without=without) if isinstance(each, Tensor)]
 
 
+def kept_in(task: Task, names: Iterable[str] | None = None) -> list[object]:
+    """Return the values of a task's attributes, or of those with these names. A short list, tuple or dict counts with its items."""
+    values = [vars(task)[name] for name in (vars(task) if names is None else names)]
+    short = [each for each in values if isinstance(each, list | tuple | dict) and len(each) <= MAX_ITEMS]
+    return [*values, *(item for each in short for item in (each.values() if isinstance(each, dict) else each))]
+
+
 @cache
 def _has_state(kind: type) -> bool:
     if issubclass(kind, Task | nn.Parameter | SimpleNamespace | Namespace):

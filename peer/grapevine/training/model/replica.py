@@ -35,7 +35,7 @@ from grapevine.training.loading import Setup, create_task
 from grapevine.training.model.fair_lock import FairLock
 from grapevine.training.model.flat import FlatModel, check_tensors
 from grapevine.training.model.local_state import LocalState, digest_frozen
-from grapevine.training.model.references import is_held, tensors_in
+from grapevine.training.model.references import is_held, kept_in, tensors_in
 from grapevine.training.model.rollback import storage_of
 from grapevine.training.model.task_check import Findings, check_task, two_samples
 from grapevine.training.seeding import SetupRandomness, preserved_generators, seeded
@@ -343,10 +343,8 @@ class Replica:
 
     def _used_optimizers(self) -> list[torch.optim.Optimizer]:
         """Return the optimizers that `evaluate` or `saved_state` use, for example for their average of the weights."""
-        held = {name: each for name, each in vars(self.task).items() if isinstance(each, torch.optim.Optimizer)}
-        return [
-            each for name, each in held.items() if any(uses(self.task, m, name) for m in ("evaluate", "saved_state"))
-        ]
+        names = [name for name in vars(self.task) if any(uses(self.task, m, name) for m in ("evaluate", "saved_state"))]
+        return [each for each in kept_in(self.task, names) if isinstance(each, torch.optim.Optimizer)]
 
     def end_training(self) -> None:
         """Make the module available, even if a pass, a step or an evaluation hangs."""

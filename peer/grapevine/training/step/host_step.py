@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
@@ -22,6 +22,7 @@ from grapevine.system.torch_internals import TorchDispatchMode
 from grapevine.training.devices import CPU, free_bytes, is_out_of_memory
 from grapevine.training.model.references import tensors_in
 from grapevine.training.model.rollback import Rollback, storage_of
+from grapevine.training.step.optimizer_forms import groups_of
 from grapevine.training.task import Optimizer
 
 log = logging.getLogger("grapevine.peer")
@@ -33,10 +34,10 @@ TOLERANCE: Final = 1 / 16
 
 
 class HostFallback:
-    """Runs the steps of an optimizer whose parameters are views of a vector [d] on an accelerator.
+    """Runs the steps of optimizers whose parameters are views of a vector [d] on an accelerator. They move to the host together.
 
     Args:
-        others: Objects that the optimizer may refer to, but whose tensors are not its state.
+        others: Objects that the optimizers may refer to, but whose tensors are not their state.
 
     Attributes:
         is_on_host: Whether the state and the steps have moved to the host. They stay there.
@@ -47,19 +48,19 @@ class HostFallback:
         self._vector, self._others, self._is_builtin = vector, others, is_builtin
         self._enough_bytes = math.inf  # of free memory, for a step without a backup
 
-    def step(self, optimizer: Optimizer, step: Callable[[], object]) -> None:
-        """Call `step`, which steps the optimizer, on the device if possible."""
-        if self.is_on_host or not self._try_on_device(optimizer, step):
-            self.move_to_host(optimizer)
-            with self.placed(optimizer):
+    def step(self, optimizers: Sequence[Optimizer], step: Callable[[], object]) -> None:
+        """Call `step`, which steps all optimizers, on the device if possible."""
+        if self.is_on_host or not self._try_on_device(optimizers, step):
+            self.move_to_host(optimizers)
+            with self.placed(optimizers):
                 step()
 
-    def _try_on_device(self, optimizer: Optimizer, step: Callable[[], object]) -> bool:
-        """Return False, with the optimizer and its parameters unchanged, if the step can't run on the device."""
+    def _try_on_device(self, optimizers: Sequence[Optimizer], step: Callable[[], object]) -> bool:
+        """Return False, with all optimizers and parameters unchanged, if the step can't run on the device."""
         device, size = self._vector.device, self._vector.nbytes
         free = math.inf if self._is_builtin else free_bytes(device)
         needs_backup = free < self._enough_bytes
-        restore = self._back_up(optimizer) if needs_backup else None
+        restore = self._back_up(optimizers) if needs_backup else None
         try:
             step()
         except (RuntimeError, TypeError) as error:
@@ -67,7 +68,7 @@ class HostFallback:
             if restore is not None and (is_out_of_memory(error) or is_for_cpu):
                 restore()
             elif self._is_builtin and is_out_of_memory(error):
-                _drop_incomplete_state(optimizer)
+                _drop_incomplete_state(optimizers)
             else:
                 raise
             return False
@@ -76,18 +77,18 @@ class HostFallback:
             self._enough_bytes = min(free, left, AMPLE_VECTORS * size) - TOLERANCE * size
         return True
 
-    def making_room(self, optimizer: Optimizer) -> AbstractContextManager[object]:
+    def making_room(self, optimizers: Sequence[Optimizer]) -> AbstractContextManager[object]:
         """Return a context in which an operator that runs out of memory moves the optimizer to the host, and is repeated."""
         if self.is_on_host or not 0 < free_bytes(self._vector.device) < AMPLE_VECTORS * self._vector.nbytes:
             return nullcontext()
-        return _Retry(partial(self.move_to_host, optimizer))
+        return _Retry(partial(self.move_to_host, optimizers))
 
-    def _back_up(self, optimizer: Optimizer) -> Callable[[], None]:
+    def _back_up(self, optimizers: Sequence[Optimizer]) -> Callable[[], None]:
         """Copy all that a step may change to the host. Return a function that restores it."""
-        gradients = [(param, param.grad) for param in _parameters(optimizer)]
-        tensors = [*self._state(optimizer), *(each for pair in gradients for each in pair if each is not None)]
+        gradients = [(param, param.grad) for param in _parameters(optimizers)]
+        tensors = [*self._state(optimizers), *(each for pair in gradients for each in pair if each is not None)]
         copies = [(each.data, each.detach().to(CPU, copy=True)) for each in tensors]
-        rollback = Rollback([optimizer], shared={*map(storage_of, tensors)})
+        rollback = Rollback(optimizers, shared={*map(storage_of, tensors)})
 
         def restore() -> None:
             rollback.restore()
@@ -98,16 +99,16 @@ class HostFallback:
 
         return restore
 
-    def _state(self, optimizer: Optimizer) -> list[Tensor]:
-        tensors = tensors_in([optimizer], without=[*self._others, *_parameters(optimizer)])
+    def _state(self, optimizers: Sequence[Optimizer]) -> list[Tensor]:
+        tensors = tensors_in(optimizers, without=[*self._others, *_parameters(optimizers)])
         return [each for each in tensors if storage_of(each) not in (0, storage_of(self._vector))]
 
-    def move_to_host(self, optimizer: Optimizer) -> bool:
+    def move_to_host(self, optimizers: Sequence[Optimizer]) -> bool:
         """Free the optimizer's memory on the device. Return False if that has happened before."""
         if self.is_on_host:
             return False
         self.is_on_host = True
-        self._move_state(optimizer)
+        self._move_state(optimizers)
         log.warning(
             "the optimizer can't run on %s, usually for lack of memory, so it continues on the host. Each step now copies %s "
             "between them, and runs on the CPU, which takes some seconds per billion parameters; to avoid this, use activation "
@@ -117,18 +118,18 @@ class HostFallback:
         )
         return True
 
-    def _move_state(self, optimizer: Optimizer) -> None:
-        for each in self._state(optimizer):
+    def _move_state(self, optimizers: Sequence[Optimizer]) -> None:
+        for each in self._state(optimizers):
             if not each.is_cpu:
                 each.data = each.data.to(CPU)
 
     @contextmanager
-    def placed(self, optimizer: Optimizer) -> Iterator[None]:
+    def placed(self, optimizers: Sequence[Optimizer]) -> Iterator[None]:
         """Put the parameters and their gradients beside the state inside a `with` block, and keep the parameters' changes."""
-        places = [(param, param.data, param.grad) for param in _parameters(optimizer)] if self.is_on_host else []
+        places = [(param, param.data, param.grad) for param in _parameters(optimizers)] if self.is_on_host else []
         try:
             if places:
-                self._move_state(optimizer)  # the end of an evaluation may have restored it
+                self._move_state(optimizers)  # the end of an evaluation may have restored it
             for param, place, gradient in places:
                 param.grad, param.data = None, place.to(CPU)
                 param.grad = None if gradient is None else gradient.to(CPU)
@@ -163,13 +164,14 @@ class _Retry(TorchDispatchMode):
 _Retry.__torch_dispatch__ = _Retry._dispatch  # type: ignore[method-assign,assignment]
 
 
-def _parameters(optimizer: Optimizer) -> list[Tensor]:
+def _parameters(optimizers: Sequence[Optimizer]) -> list[Tensor]:
     """Return the parameters that a step can change."""
-    return [param for group in optimizer.param_groups for param in group["params"] if param.requires_grad]
+    return [param for group in groups_of(optimizers) for param in group["params"] if param.requires_grad]
 
 
-def _drop_incomplete_state(optimizer: Optimizer) -> None:
+def _drop_incomplete_state(optimizers: Sequence[Optimizer]) -> None:
     """Remove what Adam has begun to allocate for the first step of a parameter."""
-    for param, state in [*optimizer.state.items()]:
-        if not state.get("step", 1):
-            del optimizer.state[param]
+    for optimizer in optimizers:
+        for param, state in [*optimizer.state.items()]:
+            if not state.get("step", 1):
+                del optimizer.state[param]

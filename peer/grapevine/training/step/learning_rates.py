@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from grapevine.gossip.core.run_length import TICKS
 from grapevine.system.torch_internals import step_post_hooks
+from grapevine.training.step.optimizer_forms import groups_of
 from grapevine.training.step.own_optimizer import has_step_hooks, takes_num_steps
 from grapevine.training.task import Optimizer, Task, explained, overrides
 
@@ -85,8 +86,8 @@ class RateSchedule:
         return min(steps, self.num_steps - 1) if self.takes_steps else steps
 
 
-def rates_of(optimizer: Optimizer) -> list[float | None]:
-    return [None if group.get("lr") is None else float(group["lr"]) for group in optimizer.param_groups]
+def rates_of(*optimizers: Optimizer) -> list[float | None]:
+    return [None if group.get("lr") is None else float(group["lr"]) for group in groups_of(optimizers)]
 
 
 def scaled_step(optimizer: Optimizer, factor: float) -> None:

@@ -1,4 +1,4 @@
-"""Steps the schedulers of a task's optimizer with the steps, the epochs and the validations of the run."""
+"""Steps the schedulers of a task's optimizers with the steps, the epochs and the validations of the run."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from grapevine.checkpoints.encoding import TensorTable, Unsupported, decode, enc
 from grapevine.members.validation import metric_name
 from grapevine.training.devices import CPU
 from grapevine.training.step.learning_rates import SCHEDULED, rates_of
-from grapevine.training.step.optimizer_forms import Scheduled
+from grapevine.training.step.optimizer_forms import Scheduled, drives
 from grapevine.training.task import Optimizer, TaskError, suggest
 
 
 class Schedulers:
-    """Keeps the schedulers of a task's optimizer on the run's clock.
+    """Keeps the schedulers of a task's optimizers on the run's clock.
 
     Args:
         returned: Those that `Task.optimizer` has returned. They have no saved state, because a resume repeats their steps.
@@ -27,12 +27,12 @@ class Schedulers:
         plateaus: The returned ones that get a metric.
     """
 
-    def __init__(self, optimizer: Optimizer, returned: Sequence[Scheduled], own: Sequence[Any]) -> None:
+    def __init__(self, optimizers: Sequence[Optimizer], returned: Sequence[Scheduled], own: Sequence[Any]) -> None:
         self.returned, self.plateaus = returned, [each for each in returned if each.monitor]
-        self._optimizer, self._own = optimizer, own
-        self._initial = rates_of(optimizer)
+        self._own = own
+        self._initial = {id(each): rates_of(each) for each in optimizers}
         self._counts = dict.fromkeys(map(id, returned), 0)  # of the steps of each returned one
-        self._num_steps = 0  # of the optimizer, including those that it has skipped
+        self._num_steps = 0  # of the optimizers, including those that they have skipped
         self._num_validations = 0
         self._origins = [getattr(each, "last_epoch", 0) for each in own]
         if returned or own:  # they skip the steps that this peer has missed, also before the peer's first step
@@ -90,23 +90,30 @@ class Schedulers:
                 _advance(scheduler, missed)
         self._num_steps += missed + 1
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of the schedule that the task runs itself, or {} if it has none."""
-        if self.returned or not (self._own or rates_of(self._optimizer) != self._initial):
+    def state_dict(self, optimizer: Optimizer) -> dict[str, Any]:
+        """Return the state of the schedule that the task runs itself for an optimizer, or {} if it has none."""
+        own = self._own_of(optimizer)
+        if self._has_returned(optimizer) or not (own or rates_of(optimizer) != self._initial[id(optimizer)]):
             return {}
         table = TensorTable()
-        states = [encode(_storable(each.state_dict()), table.add) for each in self._own]
+        states = [encode(_storable(each.state_dict()), table.add) for each in own]
         return {"steps": self._num_steps, "states": json.dumps(states), "tensors": table.tensors}
 
-    def kept_settings(self, state: Mapping[str, Any]) -> tuple[str, ...]:
+    def kept_settings(self, optimizer: Optimizer, state: Mapping[str, Any]) -> tuple[str, ...]:
         """Return the settings of the parameter groups that a resume with this result of `state_dict` must not load."""
-        return SCHEDULED if self.returned else () if state else ("lr",)
+        return SCHEDULED if self._has_returned(optimizer) else () if state else ("lr",)
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, optimizer: Optimizer, state: Mapping[str, Any]) -> None:
         if state:
             self._num_steps = int(state["steps"])
-            for scheduler, saved in zip(self._own, json.loads(state["states"]), strict=False):
+            for scheduler, saved in zip(self._own_of(optimizer), json.loads(state["states"]), strict=False):
                 scheduler.load_state_dict(scheduler.state_dict() | decode(saved, state["tensors"], CPU))
+
+    def _has_returned(self, optimizer: Optimizer) -> bool:
+        return any(drives(each.scheduler, optimizer) for each in self.returned)
+
+    def _own_of(self, optimizer: Optimizer) -> list[Any]:
+        return [each for each in self._own if each.optimizer is optimizer]
 
 
 def monitored(plateau: Scheduled, metrics: Mapping[str, float]) -> float | None:

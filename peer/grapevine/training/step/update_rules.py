@@ -1,10 +1,11 @@
-"""The three kinds of optimizer that can update a peer's parameters: plain SGD, the other built-in ones, and a task's own."""
+"""The three kinds of optimizer that can update a peer's parameters: plain SGD, the other built-in ones, and one or more of a task's own."""
 
 from __future__ import annotations
 
 import copy
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
@@ -13,20 +14,31 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.gossip.core.algorithm import SecondMoment, blocks_beside
-from grapevine.gossip.core.descent import Descent, descent_of
+from grapevine.gossip.core.descent import Descent, descent_of, normalizes_steps
 from grapevine.system.torch_internals import tree_map_only
 from grapevine.training.devices import CPU, has_streams, is_out_of_memory
 from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.references import kept_in
 from grapevine.training.step.host_step import HostFallback
 from grapevine.training.step.learning_rates import RateSchedule, rates_of, scaled_step
+from grapevine.training.step.optimizer_forms import groups_of
 from grapevine.training.step.optimizer_reset import reset_state
-from grapevine.training.step.own_optimizer import OwnOptimizer, build_optimizer, is_plain_torch, replace_parameters
+from grapevine.training.step.own_optimizer import (
+    OwnOptimizers,
+    build_optimizers,
+    is_adam,
+    is_plain_torch,
+    replace_parameters,
+)
 from grapevine.training.step.schedulers import Schedulers
 from grapevine.training.step.step_view import StepView
 from grapevine.training.task import Optimizer, Task, TaskError, overrides
 
 #: The key of a task's own schedule in the state of its optimizer.
 SCHEDULE: Final = "grapevine schedule"
+#: The keys of the state of several optimizers: the list of their states, and the names of their classes.
+STATES: Final = "optimizers"
+CLASSES: Final = "classes"
 #: A larger model is given to the built-in optimizers as separate tensors, because some kernels count elements in 32 bits.
 MAX_WHOLE: Final = 1 << 30
 #: The settings that select the implementation of a step. torch would restore them with a state.
@@ -42,10 +54,13 @@ class UpdateRule:
         descent: The size of its steps.
         scheduled_rate: The largest one in the last step of a task's own optimizer; otherwise 1.
         scales_with_gradient: Whether the update is linear in the gradient, as with SGD with or without momentum.
-        is_adam: Whether it is Adam or AdamW, with its moments beside the peer's model.
+        is_adam: Whether one of its optimizers is Adam or AdamW, with its moments beside the peer's model.
+        normalizes_steps: Whether all are Adam, AdamW or Muon.
+        optimizers: Those of torch or of the task. They have disjoint parameters.
     """
 
-    scheduled_rate, scales_with_gradient, is_adam = 1.0, True, False
+    scheduled_rate, scales_with_gradient, is_adam, normalizes_steps = 1.0, True, False, False
+    optimizers: Sequence[Optimizer] = ()
 
     def __init__(self, view: StepView, lr: float) -> None:
         self._view, self._whole = view, nn.Parameter(view.vector[: view.num_params])
@@ -87,9 +102,7 @@ class UpdateRule:
 
 
 class _TorchRule(UpdateRule, ABC):
-    """Steps an optimizer of torch on the device of its parameters. `HostFallback` takes over if it does not fit there."""
-
-    _optimizer: Optimizer
+    """Steps optimizers of torch on the device of their parameters. `HostFallback` takes over if they do not fit there."""
 
     def __init__(self, task: Task, view: StepView, model: FlatModel | None, lr: float) -> None:
         super().__init__(view, lr)
@@ -99,10 +112,11 @@ class _TorchRule(UpdateRule, ABC):
             others = [task] if model is None else [task, *model.module.modules(), *model.module.parameters()]
             self._fallback = HostFallback(view.vector, others, is_builtin=not overrides(task, "optimizer"))
 
-    def _use(self, optimizer: Optimizer) -> None:
-        self._optimizer, self.scales_with_gradient = optimizer, isinstance(optimizer, torch.optim.SGD)
-        self.descent = descent_of(optimizer)
-        self.is_adam = not self._view.is_copy and type(optimizer) in (torch.optim.Adam, torch.optim.AdamW)
+    def _use(self, optimizers: Sequence[Optimizer]) -> None:
+        self.optimizers, self.descent = optimizers, descent_of(*optimizers)
+        self.scales_with_gradient = all(isinstance(each, torch.optim.SGD) for each in optimizers)
+        self.is_adam = not self._view.is_copy and any(map(is_adam, optimizers))
+        self.normalizes_steps = all(map(normalizes_steps, optimizers))
 
     def step(self, gradient: Tensor, unused: set[str], factor: float, scale: float) -> None:
         self._view.attach(gradient, unused)
@@ -112,7 +126,7 @@ class _TorchRule(UpdateRule, ABC):
 
     def _step(self, factor: float, scale: float) -> None:
         assert scale == 1.0
-        if factor == 1.0 or None not in rates_of(self._optimizer):
+        if factor == 1.0 or None not in rates_of(*self.optimizers):
             self._run(factor)
         else:  # without a rate, the factor applies to the change of the parameters
             before = self._whole.to(CPU, copy=True)
@@ -123,28 +137,30 @@ class _TorchRule(UpdateRule, ABC):
 
     def _run(self, factor: float) -> None:
         def work() -> None:
-            _start_momentum(self._optimizer)
-            scaled_step(self._optimizer, factor)
+            for optimizer in self.optimizers:
+                _start_momentum(optimizer)
+                scaled_step(optimizer, factor)
 
         if self._fallback is None:
             work()
         else:
-            self._fallback.step(self._optimizer, work)
+            self._fallback.step(self.optimizers, work)
 
     def make_room(self) -> bool:
-        return self._fallback is not None and self._fallback.move_to_host(self._optimizer)
+        return self._fallback is not None and self._fallback.move_to_host(self.optimizers)
 
     def making_room(self) -> AbstractContextManager[object]:
-        return nullcontext() if self._fallback is None else self._fallback.making_room(self._optimizer)
+        return nullcontext() if self._fallback is None else self._fallback.making_room(self.optimizers)
 
     def reset(self) -> None:
-        reset_state(self._optimizer)
+        for optimizer in self.optimizers:
+            reset_state(optimizer)
 
     def second_moments(self) -> Iterator[SecondMoment]:
         view = self._view
         starts = {id(param): view.slices[name].start for name, param in view.parameters.items()} | {id(self._whole): 0}
-        for group in self._optimizer.param_groups:
-            states = {each: state for each in group["params"] if (state := self._optimizer.state.get(each))}
+        for adam, group in ((each, group) for each in filter(is_adam, self.optimizers) for group in each.param_groups):
+            states = {each: state for each in group["params"] if (state := adam.state.get(each))}
             # A fused optimizer counts on the device, and each read of a count would synchronize.
             counts = torch.stack([each["step"] for each in states.values()]).tolist() if states else []
             for (param, state), count in zip(states.items(), counts, strict=True):
@@ -160,7 +176,7 @@ class _TorchRule(UpdateRule, ABC):
             return dict(tree_map_only(Tensor, Tensor.cpu, state))
 
     def _state(self) -> dict[str, Any]:
-        return self._optimizer.state_dict()
+        return self.optimizers[0].state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         with self._view.entered():  # torch casts the state to the dtype of the parameters
@@ -171,7 +187,7 @@ class _TorchRule(UpdateRule, ABC):
     def _try_to_load(self, state: dict[str, Any]) -> bool:
         """Load a state. Return False if it does not fit on the device."""
         try:
-            self._load({**state} | {key: copy.deepcopy(state[key]) for key in state.keys() & {"param_groups"}})
+            self._load(state)
         except Exception as error:  # the optimizer of a task may raise any error
             if self._fallback is not None and not self._fallback.is_on_host and is_out_of_memory(error):
                 return False
@@ -180,13 +196,14 @@ class _TorchRule(UpdateRule, ABC):
 
     @abstractmethod
     def _load(self, state: dict[str, Any]) -> None:
-        """Load a state, which this may change. After an error, the current state is unchanged."""
+        """Load a state. After an error, the current state is unchanged."""
 
     def _load_into(self, optimizer: Optimizer, state: dict[str, Any], kept: tuple[str, ...] = ()) -> None:
         """Load a state into an optimizer, but not these settings of its parameter groups."""
+        state = {**state} | {key: copy.deepcopy(state[key]) for key in state.keys() & {"param_groups"}}
         for saved, group in zip(state.get("param_groups", ()), optimizer.param_groups, strict=False):
             saved.update({key: group[key] for key in kept if key in group})
-        with nullcontext() if self._fallback is None else self._fallback.placed(optimizer):
+        with nullcontext() if self._fallback is None else self._fallback.placed([optimizer]):
             optimizer.load_state_dict(state)
 
 
@@ -197,13 +214,13 @@ class BuiltInRule(_TorchRule):
     def __init__(self, task: Task, view: StepView, model: FlatModel | None, name: str, lr: float) -> None:
         super().__init__(task, view, model, lr)
         self._task, self._name = task, name
-        self._use(self._build(is_whole=view.num_params <= MAX_WHOLE))
+        self._use([self._build(is_whole=view.num_params <= MAX_WHOLE)])
 
     def _build(self, *, is_whole: bool) -> Optimizer:
         return self._task.optimizer({"": self._whole} if is_whole else dict(self._view.parameters), self._name, self.lr)
 
     def step(self, gradient: Tensor, unused: set[str], factor: float, scale: float) -> None:
-        if self._optimizer.param_groups[0]["params"][0] is not self._whole:
+        if self.optimizers[0].param_groups[0]["params"][0] is not self._whole:
             super().step(gradient, unused, factor, scale)
         elif not unused:
             self._whole.grad = gradient
@@ -215,10 +232,10 @@ class BuiltInRule(_TorchRule):
 
     def _separate(self) -> None:
         """Replace the optimizer of one tensor by one of separate parameters, with the same state."""
-        state = self._optimizer.state[self._whole]
-        self._optimizer = self._build(is_whole=False)
+        state, optimizer = self.optimizers[0].state[self._whole], self._build(is_whole=False)
+        self.optimizers = [optimizer]
         for name, param in self._view.parameters.items() if state else ():
-            self._optimizer.state[param] = {
+            optimizer.state[param] = {
                 key: value.clone() if key == "step" else self._view.part(value, name) for key, value in state.items()
             }
 
@@ -226,11 +243,13 @@ class BuiltInRule(_TorchRule):
         optimizer = self._build(is_whole=len(state["param_groups"][0]["params"]) == 1)
         self._load_into(optimizer, state, (*IMPLEMENTATION, "lr"))
         _check_fused_state(optimizer)
-        self._optimizer = optimizer
+        self.optimizers = [optimizer]
 
 
 class OwnRule(_TorchRule):
     """The result of `Task.optimizer`, which gets each parameter with its name. Its schedulers follow the run.
+
+    Several optimizers step one after the other, with the same gradient. The state of a single one is its own `state_dict`.
 
     Attributes:
         has_events: Whether training/events/ tells it about the epochs and about a new length, in one order with the task's hooks.
@@ -250,22 +269,21 @@ class OwnRule(_TorchRule):
         is_lr_given: bool,
     ) -> None:
         self._task, self._model, self._schedule, self._is_reset = task, model, schedule, False
-        self._build_for = partial(build_optimizer, task, view.parameters, name)
-        self._keys_of_events: set[str] = set()
+        self._build_for = partial(build_optimizers, task, view.parameters, name)
+        self._keys_of_events = defaultdict[int, set[str]](set)  # by the index of the optimizer
         self._replacements: dict[Tensor, Tensor] = {}
         with view.entered():
             made = self._build(lr, is_lr_given=is_lr_given)
         # A task that keeps its optimizer may look up the state of a parameter.
-        is_kept = any(each is made.optimizer for each in vars(task).values())
-        if not (is_kept or overrides(task, "before_optimizer_step")) and is_plain_torch(made.optimizer):
+        is_kept = any(value is each for value in kept_in(task) for each in made.optimizers)
+        if not (is_kept or overrides(task, "before_optimizer_step")) and all(map(is_plain_torch, made.optimizers)):
             self._replacements = view.leave_module()
-            replace_parameters(made.optimizer, self._replacements)
         super().__init__(task, view, model, made.lr)  # after `leave_module`, which may change the vector
-        self._use(made.optimizer)
-        peaks = [group.get(key) for group in made.optimizer.param_groups for key in ("lr", "initial_lr", "max_lr")]
+        self._use(made.optimizers)
+        peaks = [group.get(key) for group in groups_of(made.optimizers) for key in ("lr", "initial_lr", "max_lr")]
         self.peak_rate = max((float(each) for each in peaks if each is not None), default=0.0) or self.lr
 
-    def _build(self, lr: float, *, is_lr_given: bool = True) -> OwnOptimizer:
+    def _build(self, lr: float, *, is_lr_given: bool = True) -> OwnOptimizers:
         self._num_steps = self._schedule.num_steps
         made = self._build_for(lr, self._num_steps, self._schedule.clock.monitors, is_lr_given=is_lr_given)
         if self._schedule.steps_in_ticks and not made.returned:
@@ -273,14 +291,19 @@ class OwnRule(_TorchRule):
                 f"optimizer() of task {self._task.name!r} takes num_training_steps, but the number of steps is not known in advance; "
                 "return the pair (optimizer, scheduler), so that Grapevine can step the scheduler."
             )
-        self.schedulers = Schedulers(made.optimizer, made.returned, made.schedulers)
+        self.schedulers = Schedulers(made.optimizers, made.returned, made.schedulers)
         if self._model is not None:
-            self._model.optimizers[:] = [made.optimizer, *(each.scheduler for each in made.returned), *made.schedulers]
+            self._model.optimizers[:] = [
+                *made.optimizers,
+                *(each.scheduler for each in made.returned),
+                *made.schedulers,
+            ]
         return made
 
-    @property
-    def optimizer(self) -> Optimizer:
-        return self._optimizer
+    def _use(self, optimizers: Sequence[Optimizer]) -> None:
+        for optimizer in optimizers if self._replacements else ():
+            replace_parameters(optimizer, self._replacements)
+        super()._use(optimizers)
 
     @property
     def follows_length(self) -> bool:
@@ -292,34 +315,37 @@ class OwnRule(_TorchRule):
         return self.follows_length and self._num_steps != self._schedule.num_steps
 
     def rebuild(self, replay: Callable[[], None] | None = None) -> None:
-        """Build the optimizer again, and load the state of the old one, as a resume does. `replay` repeats the events in between."""
-        state = self._state() if self.schedulers.has_stepped or self._optimizer.state else None
+        """Build the optimizers again, and load the state of the old ones, as a resume does. `replay` repeats the events in between."""
+        has_state = self.schedulers.has_stepped or any(each.state for each in self.optimizers)
+        states = self._states() if has_state else []
+        classes = _classes(self.optimizers)
         with self._view.entered() if replay else nullcontext():
-            optimizer = self._build(self.lr).optimizer
-        if self._replacements:
-            replace_parameters(optimizer, self._replacements)
-        self._use(optimizer)
+            optimizers = self._build(self.lr).optimizers
+        self._use(optimizers)
         if replay is not None:
             replay()
-            if state is not None:
+            for index, (optimizer, state) in enumerate(zip(optimizers, states, strict=False)):
                 groups = zip(optimizer.state_dict()["param_groups"], state["param_groups"], strict=False)
                 state["param_groups"] = [
-                    old | {key: new[key] for key in self._keys_of_events & new.keys()} for new, old in groups
+                    old | {key: new[key] for key in self._keys_of_events[index] & new.keys()} for new, old in groups
                 ]
                 if not overrides(self._task, "before_optimizer_step"):  # only hooks step the task's own schedulers
                     state.pop(SCHEDULE, None)
         with self._view.entered() if replay else nullcontext():
-            if state is not None and not self._try_to_load(state):
+            if states and not self._try_to_load(state := _joined(states, classes)):
                 self.make_room()
                 self._try_to_load(state)
 
     @contextmanager
     def changed_by_events(self) -> Iterator[None]:
         """Note which settings of the parameter groups a `with` block changes. `rebuild` takes these from its replay."""
-        before = [{**group} for group in self._optimizer.param_groups]
+        before = [[{**group} for group in each.param_groups] for each in self.optimizers]
         yield
-        for old, new in zip(before, self._optimizer.param_groups, strict=False):
-            self._keys_of_events.update(key for key in new if key != "params" and new[key] is not old.get(key))
+        for index, optimizer in enumerate(self.optimizers):
+            for old, new in zip(before[index], optimizer.param_groups, strict=False):
+                self._keys_of_events[index].update(
+                    key for key in new if key != "params" and new[key] is not old.get(key)
+                )
 
     def follow_steps(self, steps: int) -> None:
         """Bring the schedulers that count steps to the place of an event, which may change the rate too."""
@@ -328,7 +354,7 @@ class OwnRule(_TorchRule):
 
     def begin_step(self) -> None:
         if self._is_reset:
-            reset_state(self._optimizer)
+            super().reset()
             self._is_reset = False
         if not self.has_events:
             if self.is_outdated:
@@ -336,29 +362,59 @@ class OwnRule(_TorchRule):
             self.schedulers.follow_epochs(self._schedule.clock.epochs())
         steps = self._schedule.run_steps()
         self.schedulers.advance_to(min(steps, self._num_steps - 1) if self.follows_length else steps)
-        self.scheduled_rate = max((each for each in rates_of(self._optimizer) if each is not None), default=1.0)
+        self.scheduled_rate = max((each for each in rates_of(*self.optimizers) if each is not None), default=1.0)
 
     def reset(self) -> None:
         super().reset()
         self._is_reset = True  # the end of an evaluation may restore the state, so the next step repeats this
 
     def _state(self) -> dict[str, Any]:
-        schedule = self.schedulers.state_dict()
-        return {**self._optimizer.state_dict(), **({SCHEDULE: schedule} if schedule else {})}
+        return _joined(self._states(), _classes(self.optimizers))
+
+    def _states(self) -> list[dict[str, Any]]:
+        pairs = ((each.state_dict(), self.schedulers.state_dict(each)) for each in self.optimizers)
+        return [{**state, **({SCHEDULE: schedule} if schedule else {})} for state, schedule in pairs]
 
     def _load(self, state: dict[str, Any]) -> None:
-        optimizer, schedule = self._optimizer, state.pop(SCHEDULE, {})
-        before = optimizer.state_dict()
-        if not is_plain_torch(optimizer):  # it may load in place
-            before = copy.deepcopy(before)
+        states = [{**each} for each in _split(state, _classes(self.optimizers))]
+        schedules = [each.pop(SCHEDULE, {}) for each in states]
+        # An optimizer of the task may load in place.
+        before = [
+            each.state_dict() if is_plain_torch(each) else copy.deepcopy(each.state_dict()) for each in self.optimizers
+        ]
         try:
-            self._load_into(optimizer, state, (*IMPLEMENTATION, *self.schedulers.kept_settings(schedule)))
-            _check_fused_state(optimizer)
-            self.schedulers.load_state_dict(schedule)
+            for optimizer, saved, schedule in zip(self.optimizers, states, schedules, strict=True):
+                self._load_into(
+                    optimizer, saved, (*IMPLEMENTATION, *self.schedulers.kept_settings(optimizer, schedule))
+                )
+                _check_fused_state(optimizer)
+            for optimizer, schedule in zip(self.optimizers, schedules, strict=True):
+                self.schedulers.load_state_dict(optimizer, schedule)
         except Exception:
-            self._load_into(optimizer, before)
+            for optimizer, saved in zip(self.optimizers, before, strict=True):
+                self._load_into(optimizer, saved)
             raise
         self._is_reset = False
+
+
+def _classes(optimizers: Sequence[Optimizer]) -> list[str]:
+    return [type(each).__name__ for each in optimizers]
+
+
+def _joined(states: list[dict[str, Any]], classes: list[str]) -> dict[str, Any]:
+    return states[0] if len(states) == 1 else {STATES: states, CLASSES: classes}
+
+
+def _split(state: dict[str, Any], classes: list[str]) -> list[dict[str, Any]]:
+    """Undo `_joined`. Raise ValueError if the state belongs to other optimizers, because torch would load it without an error."""
+    saved = [*state[CLASSES]] if state.keys() == {STATES, CLASSES} else None
+    if saved is None and len(classes) == 1:
+        return [state]
+    if saved != classes:
+        raise ValueError(
+            f"it belongs to {' and '.join(saved or ['one optimizer'])}, but the task has {' and '.join(classes)}"
+        )
+    return [*state[STATES]]
 
 
 def _start_momentum(optimizer: Optimizer) -> None:
