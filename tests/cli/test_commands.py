@@ -106,7 +106,7 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
     [
         (["up", "--algorithm", "dspgd"], 2, "--algorithm: unknown algorithm 'dspgd'; did you mean dpsgd?"),
         (["up", "--topology", "rign"], 2, "did you mean ring?"),
-        (["up", "--chunks", "3"], 2, "a batch of 16 samples can't be divided into 3 equal chunks; use "),
+        (["up", "--chunks", "-1"], 2, "--chunks: input should be greater than or equal to 0"),
         (
             ["up", "--algorithm", "matcha", "--budget", "1.5"],
             2,
@@ -188,11 +188,6 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
         ),
         (["up", "--open", "--metrics-port", "-1"], 2, "--open: with --metrics-port -1 there is no page"),
         (["up", "--task", "digits-cnn", "--batch-size", "36", "--lr", "0"], 2, "--lr: input should be greater than 0"),
-        (
-            ["up", "--task", "digits-cnn", "--batch-size", "30"],
-            2,
-            "a batch of 30 samples can't be divided into 4 equal chunks",
-        ),
         (["plan", "--topology", "missing.json"], 2, "No such file"),
         (
             ["up", "--closing", "barrier", "--algorithm", "shared-batch"],

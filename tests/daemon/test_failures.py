@@ -350,7 +350,7 @@ async def test_every_round_has_a_time_out_even_with_barrier() -> None:
 
 def test_invalid_options_are_refused() -> None:
     for values, sentence in (
-        ({"chunks": 3}, "a batch of 8 samples can't be divided into 3 equal chunks; use 2"),
+        ({"chunks": -1}, "--chunks: input should be greater than or equal to 0"),
         ({"algorithm": "matcha", "budget": 0.0}, "--budget: input should be greater than 0, not 0.0"),
         ({"algorithm": "dspgd"}, "unknown algorithm 'dspgd'; did you mean dpsgd?"),
         ({"closing": "frist"}, "did you mean first?"),

@@ -40,8 +40,12 @@ def test_the_priority_of_the_sources(tmp_path: Path) -> None:
 
 def test_a_shared_batch_can_have_any_size() -> None:
     assert [load({"batch_size": size}, {}, None).chunks for size in (4, "50", 64)] == [1, 1, 8]
-    with pytest.raises(ConfigError, match="a batch of 4 samples can't be divided into 8 equal chunks; use 4"):
-        load({"batch_size": 4, "algorithm": "dpsgd"}, {}, None)
+
+
+def test_a_batch_of_any_size_has_chunks() -> None:
+    sizes = {(4, 8): 4, (50, 8): 8, (1, 0): 1, (7, 0): 7, (13, 0): 13, (50, 0): 10, (101, 0): 8}
+    for (size, chunks), expected in sizes.items():
+        assert load({"batch_size": size, "chunks": chunks, "algorithm": "dpsgd"}, {}, None).batch_chunks == expected
 
 
 def test_the_defaults_of_the_task_are_applied_before_the_checks(tmp_path: Path) -> None:

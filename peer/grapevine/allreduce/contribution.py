@@ -30,6 +30,7 @@ class Contribution(NamedTuple):
             training state can be copied only after that one.
         batch_size: The global batch size, or 0 if it is unknown or batches are not sharded.
         shapes: With `--compress`, the shapes of the gradients in the vector.
+        loss_count: The number by which the loss of a task's shard divides, such as that of its tokens. None if it is unknown.
     """
 
     kind: str
@@ -43,6 +44,12 @@ class Contribution(NamedTuple):
     last_kind: str = ""
     batch_size: Number = 0
     shapes: Shapes = ()
+    loss_count: Amount | None = None
+
+    @property
+    def counted_weight(self) -> float:
+        """The weight by the loss's count. A shard of pure padding keeps a tiny one, because 0 would mean that it has no samples."""
+        return self.weight and max(self.loss_count or 0.0, 1e-30)
 
 
 def optimizer_of(kind: str) -> str:

@@ -1,10 +1,13 @@
-"""Derives from the options when a peer splits its batch, and warns if they force a split that changes the gradient."""
+"""Derives from the options when a peer splits its batch, runs the split check, and reports its result."""
 
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
 
+from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.options.config import Config
+from grapevine.options.plan import Choice, TrainingPlan
 from grapevine.system.logs import event
 from grapevine.training.chunks.passes import PassPlanner, Splitting
 from grapevine.training.chunks.split_check import QUICK_SECONDS, quick_check
@@ -19,29 +22,44 @@ def make_planner(config: Config, *, is_emulated: bool) -> PassPlanner:
     Args:
         is_emulated: Whether the options set the time of a chunk, or draw it at random.
     """
+    extra_samples = 0 if config.method.shares_batches else config.batch_size % config.batch_chunks
+    return PassPlanner(_splitting(config, is_emulated=is_emulated), config.batch_chunks, extra_samples)
+
+
+def _splitting(config: Config, *, is_emulated: bool) -> Splitting:
     if config.chunks or config.method.shares_batches:
-        splitting = Splitting.ALWAYS
-    elif config.closing in ("barrier", "none"):  # no round uses a partial batch
-        splitting = Splitting.NEVER
-    elif is_emulated or config.in_flight != "carry":  # `redo` and `drain` would discard or await a whole batch
-        splitting = Splitting.IF_EQUAL
-    else:
-        splitting = Splitting.IF_EQUAL_AND_SLOW
-    return PassPlanner(splitting, config.batch_chunks)
+        return Splitting.ALWAYS
+    if config.closing in ("barrier", "none"):  # no round uses a partial batch
+        return Splitting.NEVER
+    if is_emulated or config.in_flight != "carry":  # `redo` and `drain` would discard or await a whole batch
+        return Splitting.IF_EQUAL
+    return Splitting.IF_EQUAL_AND_SLOW
 
 
-def warn_about_split(config: Config, worker: GradientWorker, seconds: float = QUICK_SECONDS) -> bool:
-    """Log a warning if the options force a split that changes the gradient. Return whether they force one that is shown to be harmless."""
+def check_split(config: Config, worker: GradientWorker, seconds: float = QUICK_SECONDS) -> SplitChecked | None:
+    """Run the split check, which also shows the worker how to weight its chunks. Return None if the options never split a batch."""
+    num_parts = max(config.peers, 2) if config.method.shares_batches else config.batch_chunks  # peers may join
+    if num_parts < 2 or config.step_samples < 2 or _splitting(config, is_emulated=False) is Splitting.NEVER:
+        return None
+    return worker.check_split(quick_check(max(config.step_samples // num_parts, 1), seconds))
+
+
+def warn_about_split(config: Config, result: SplitChecked | None) -> None:
+    """Log a warning if the options force a split that changes the gradient."""
     if config.method.shares_batches:
         num_parts, split = config.peers, f"shared-batch divides each batch among {config.peers} peers"
         remedy = "With --algorithm ring-all-reduce or dpsgd, each peer computes whole batches"
     else:
         num_parts, split = config.chunks, f"--chunks {config.chunks} splits each batch"
         remedy = "Use --chunks 0 to compute whole batches"
-    if num_parts < 2 or config.step_samples < 2:
-        return False
-    result = worker.check_split(quick_check(max(config.step_samples // num_parts, 1), seconds))
-    if result.warning:
+    if num_parts > 1 and result is not None and result.warning:
         fields = event("split-changes-gradient", reason=result.cause or result.suspicion)
         log.warning("%s, which %s. %s", split, result.warning, remedy, extra=fields)
-    return result.is_equal
+
+
+def with_chunks(plan: TrainingPlan, config: Config, result: SplitChecked | None) -> TrainingPlan:
+    """Return a plan that states whether a straggler contributes chunks, if the split check decides that."""
+    if result is None or config.chunks or config.method.shares_batches:
+        return plan
+    warning = result.warning or f"may change the gradient: {result.doubt or 'the split check has no result'}"
+    return replace(plan, chunks=Choice(result.is_equal, "" if result.is_equal else f"a split {warning}"))

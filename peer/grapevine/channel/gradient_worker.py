@@ -31,11 +31,13 @@ class GradientComputed(NamedTuple):
         loss_sum: The sum of the samples' losses.
         is_finite: Whether all gradients and losses are finite.
         error: The task's error message, or "".
+        loss_count: See `Chunk`.
     """
 
     loss_sum: float
     is_finite: bool
     error: str = ""
+    loss_count: float | None = None
 
 
 class CheckSplit(NamedTuple):
@@ -57,11 +59,13 @@ class SplitChecked(NamedTuple):
         is_equal: Whether the gradients add up.
         cause: Why they do not.
         suspicion: Why they probably do not, although the check could not show it.
+        doubt: Why the check can't rule out that they differ.
     """
 
     is_equal: bool
     cause: str = ""
     suspicion: str = ""
+    doubt: str = ""
 
     @property
     def warning(self) -> str:

@@ -41,7 +41,7 @@ def theory(config: Config, report: Mapping[str, Any], default_chunk_seconds: flo
     wall = report.get("wall_seconds") or 0.0
     known = wall > 0 and all(nominal > 0 or slow.trace is not None for slow in peers)
     alive = {crash.peer: min(crash.at / wall, 1.0) for crash in scenario.crash} if known else {}
-    rates = [own_rate(slow, nominal, config.chunk_samples, wall) for slow in peers] if known else []
+    rates = [own_rate(slow, nominal, config.batch_size / config.batch_chunks, wall) for slow in peers] if known else []
     ceiling: float | None = sum(rate * alive.get(peer, 1.0) for peer, rate in enumerate(rates))
     if not ceiling or not math.isfinite(ceiling):
         ceiling = None
@@ -56,7 +56,7 @@ def theory(config: Config, report: Mapping[str, Any], default_chunk_seconds: flo
     }
 
 
-def own_rate(slow: Slowness, nominal: float, chunk_samples: int, wall_seconds: float) -> float:
+def own_rate(slow: Slowness, nominal: float, chunk_samples: float, wall_seconds: float) -> float:
     """Return the samples per second of a peer that never waits, if a micro-batch takes `nominal` seconds at normal speed."""
     if slow.trace is not None:
         nominal = sum(slow.trace.seconds) / len(slow.trace.seconds)

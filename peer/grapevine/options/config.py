@@ -485,12 +485,6 @@ class Config(BaseModel):
 
     @model_validator(mode="after")
     def _together(self) -> Config:
-        if self.batch_size % self.batch_chunks:
-            divisors = [c for c in range(1, self.batch_size + 1) if self.batch_size % c == 0]
-            near = min(divisors, key=lambda c: abs(c - self.chunks))
-            raise ValueError(
-                f"chunks: a batch of {self.batch_size} samples can't be divided into {self.chunks} equal chunks; use {near}"
-            )
         if self.task_options and not is_own_task(self.task):
             raise ValueError(
                 f"task_options: {self.task} is built in, and has no options; add --task with your own task"
@@ -600,11 +594,13 @@ class Config(BaseModel):
     @property
     def batch_chunks(self) -> int:
         """The number of chunks in a batch. Without --chunks, one pass usually computes all of them."""
-        size = self.batch_size  # with fewer than CHUNKS chunks, a straggler could not contribute to every round
-        return self.chunks or next((count for count in range(CHUNKS, size) if size % count == 0), size)
+        # With fewer than CHUNKS chunks, a straggler could not contribute to every round. Equal chunks need only one shape.
+        usual = next((count for count in range(CHUNKS, 2 * CHUNKS) if self.batch_size % count == 0), CHUNKS)
+        return min(self.chunks or usual, self.batch_size)
 
     @property
     def chunk_samples(self) -> int:
+        """The samples in a chunk. If the batch does not divide evenly, some chunks have one more."""
         return self.batch_size // self.batch_chunks
 
     @property

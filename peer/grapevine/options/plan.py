@@ -378,6 +378,7 @@ class TrainingPlan:
         sources: The pairs of `Origins.sources`.
         warnings: A message for each typed option that has no effect.
         chosen_graph: The graph of dpsgd, if Grapevine has chosen it.
+        chunks: Whether a straggler contributes chunks. None unless the split check of a task has decided that.
     """
 
     algorithm: Choice
@@ -397,6 +398,7 @@ class TrainingPlan:
     sources: tuple[tuple[str, str], ...]
     warnings: tuple[str, ...]
     chosen_graph: str = ""
+    chunks: Choice | None = None
 
     def describe(self) -> str:
         """Return one line with the algorithm, the features that are on, and those that another option than --algorithm has turned off."""
@@ -412,6 +414,9 @@ class TrainingPlan:
         if everywhere := [feature.title for feature in on if not feature.edges]:
             parts.append(f"enabled: {', '.join(everywhere)}")
         parts += [f"only on {feature.edges}: {feature.title}" for feature in on if feature.edges]
+        if self.chunks is not None:
+            whole = f"a straggler contributes only whole batches, because {self.chunks.reason}"
+            parts.append("a straggler contributes chunks" if self.chunks else whole)
         off: dict[str, list[str]] = {}
         for title, choice in choices.items():
             if not choice and choice.source != DEFAULT and choice.reason != stated("algorithm", self.algorithm.value):
@@ -423,6 +428,7 @@ class TrainingPlan:
         names = ("algorithm", "mixing_order", *FEATURES)
         return {
             **{name: getattr(self, name)._asdict() for name in names},
+            **({} if self.chunks is None else {"chunks": self.chunks._asdict()}),
             "sources": [{"option": option, "source": source} for option, source in self.sources],
             "warnings": list(self.warnings),
         }

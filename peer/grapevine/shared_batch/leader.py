@@ -447,7 +447,7 @@ class Leader:
         step = self._open
         # Another leader may have begun the same step, so each has its own range of attempt numbers.
         attempt = step.next_attempt(first=ATTEMPTS_OF_LEADER * (8 * self.history.term + self.slot % 8))
-        weights = {slot: step.gradients[slot].about.weight for slot in sorted(step.gradients)}
+        weights = dict.fromkeys(sorted(step.gradients), 0.0) | step.weights
         receivers = tuple(slot for slot in self.roster.peers if slot not in weights)
         first = next(iter(step.gradients.values()))
         size, about = (first.num_elements, first.about.num_exact), first.about

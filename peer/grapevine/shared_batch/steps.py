@@ -146,10 +146,18 @@ class Steps:
         return self._loop.take_rows(self.share.part, num_samples, is_late=self.num_behind > 0 or self.has_ended)
 
     def task_gradient(
-        self, weight: float, samples: int, seconds: float, size: int, num_exact: int = 0, *, ticks: int = 0
+        self,
+        weight: float,
+        samples: int,
+        seconds: float,
+        size: int,
+        num_exact: int = 0,
+        *,
+        ticks: int = 0,
+        loss_count: float | None = None,
     ) -> Gradient:
         """Return the next gradient of a task, without its vector. Each peer sets its own bit of `present`, for `has_used`."""
-        about = Contribution("task", weight, 1 << self.slot, True, str(ticks or ""), num_exact)
+        about = Contribution("task", weight, 1 << self.slot, True, str(ticks or ""), num_exact, loss_count=loss_count)
         return self._loop.task_gradient(about, samples, seconds, size)
 
     @staticmethod

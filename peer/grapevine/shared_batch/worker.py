@@ -125,7 +125,8 @@ class Worker:
         """Return whether an all-reduce plan refers to an outdated local gradient, to which this peer has since added samples."""
         if self._rules.stragglers != "redo" or self._mailbox.slot not in close.owners:
             return False
-        return self._loop.gradient is None or self._loop.gradient.about.weight != close.weights[self._mailbox.slot]
+        own, planned = self._loop.gradient, close.weights[self._mailbox.slot]
+        return own is None or planned not in (own.about.weight, own.about.counted_weight)
 
     def _redo(self, redo: Redo) -> None:
         """Let the loop compute additional samples. An all-reduce of this step has failed, if there was one."""

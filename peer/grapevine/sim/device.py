@@ -17,13 +17,13 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterable
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.training.chunks.accumulator import Accumulator
 from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
+from grapevine.training.chunks.passes import PassPlanner
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.stragglers import Slowness, TraceEnded
 
@@ -36,7 +36,10 @@ class TaskGradients:
             gradients add up. If False, the gradient is bitwise identical to that of a real run.
     """
 
-    def __init__(self, gradient_worker: LocalGradientWorker, stream: SampleStream, *, fuse: bool) -> None:
+    def __init__(
+        self, gradient_worker: LocalGradientWorker, stream: SampleStream, planner: PassPlanner, *, fuse: bool
+    ) -> None:
+        self._planner = planner
         self._gradient_worker = gradient_worker
         self._stream = stream
         self._fuse = fuse
@@ -57,35 +60,35 @@ class TaskGradients:
         chunk = self._compute_next(num_chunks)
         return chunk._replace(gradient=chunk.gradient.clone())
 
-    @property
-    def chunk_samples(self) -> int:
-        return self._stream.chunk_samples
+    def next_samples(self, num_chunks: int) -> int:
+        """Return the number of samples in the next chunks."""
+        return self._planner.samples(num_chunks, self._stream.chunk_samples, self._stream.position)
 
     def _compute_next(self, num_chunks: int) -> Chunk:
         seed = self._stream.seed
-        return self._gradient_worker.compute(np.concatenate([self._stream.next() for _ in range(num_chunks)]), seed)
+        return self._gradient_worker.compute(self._stream.take(self.next_samples(num_chunks)), seed)
 
 
 class NoGradients:
     """Replaces `TaskGradients` in simulations without a model, which only measure time."""
 
-    def __init__(self, chunk_samples: int) -> None:
-        self.chunk_samples = chunk_samples
+    def __init__(self, chunk_samples: int, planner: PassPlanner) -> None:
+        self._chunk_samples, self._planner, self._position = chunk_samples, planner, 0
         self._empty = torch.zeros(0)
-        self._cached: dict[int, list[tuple[int, Chunk]]] = {0: []}
 
     def chunks(self, params: Tensor, num_chunks: int, pass_chunks: int) -> Iterable[tuple[int, Chunk]]:
-        cached = self._cached.get(num_chunks)
-        if cached is None:
-            chunk = Chunk(self._empty, num_chunks * self.chunk_samples, 0.0, True)
-            cached = self._cached[num_chunks] = [(num_chunks, chunk)]
-        return cached
+        return [(num_chunks, self.next_pass(params, num_chunks))]
 
     def take_part(self, position: int, num_samples: int) -> None:
-        self.chunk_samples = num_samples
+        self._chunk_samples = num_samples
 
     def next_pass(self, params: Tensor, num_chunks: int = 1) -> Chunk:
-        return Chunk(self._empty, num_chunks * self.chunk_samples, 0.0, True)
+        num_samples = self.next_samples(num_chunks)
+        self._position += num_samples
+        return Chunk(self._empty, num_samples, 0.0, True)
+
+    def next_samples(self, num_chunks: int) -> int:
+        return self._planner.samples(num_chunks, self._chunk_samples, self._position)
 
 
 class Device:
@@ -253,7 +256,7 @@ class Device:
     def _leave_in_flight(self, finished: int, params: Tensor) -> None:
         self._num_started += 1
         if self.accumulator.drops_in_flight:  # so its samples are neither computed nor used up
-            self.accumulator.start_chunk(self._pass_chunks * self._gradients.chunk_samples, self._pass_chunks)
+            self.accumulator.start_chunk(self._gradients.next_samples(self._pass_chunks), self._pass_chunks)
             return
         self._carried = self._gradients.next_pass(params, self._pass_chunks)
         self._carried_end = self._end_of(finished + 1)

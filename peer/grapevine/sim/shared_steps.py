@@ -171,7 +171,12 @@ class SharedSteps:
         self._effect, vector = effect, effect.gradient
         num_bytes = self._environment.vector_bytes(vector)
         gradient = self.steps.task_gradient(
-            effect.weight, self._computed, self._seconds, num_bytes // 4, ticks=effect.ticks
+            effect.weight,
+            self._computed,
+            self._seconds,
+            num_bytes // 4,
+            ticks=effect.ticks,
+            loss_count=effect.loss_count,
         )
         self.steps.add(gradient._replace(vector=vector if num_bytes <= SMALL_BYTES else None), self._events.now)
         self._handle()

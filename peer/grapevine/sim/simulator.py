@@ -35,9 +35,9 @@ from grapevine.assembly.parts import (
     num_train_samples,
     parameter_server_of,
 )
-from grapevine.assembly.splitting import make_planner, warn_about_split
+from grapevine.assembly.splitting import check_split, make_planner, warn_about_split, with_chunks
 from grapevine.assembly.training import MakeOptimizer, initialize, load_replica, make_training, optimizer_of
-from grapevine.channel.gradient_worker import CheckSplit
+from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.core.algorithm import RoundBroken
 from grapevine.gossip.core.round import RoundReport
@@ -150,6 +150,7 @@ class Simulation:
         self._num_shards = cache(partial(kind.num_shards, num_elements=num_parameters, wire=wire))
         self._sized = config.task != TIMING
         self._planner = make_planner(config, is_emulated=True)
+        self._checked: SplitChecked | None = None
         self.crashed: set[int] = set()
         # For each pair of peers: how many interruptions of the network separate them now. Several can overlap.
         self._num_cuts: Counter[tuple[int, int]] = Counter()
@@ -194,6 +195,7 @@ class Simulation:
             if self._sized:
                 self._add_events(i, accumulator.local_optimizer or algorithm.state.optimizer, algorithm.state.length)
             device = kind(gradients, accumulator, stragglers[i], chunk_seconds, self._planner.chunks)
+            algorithm.state.plan = with_chunks(algorithm.state.plan, config, self._checked)
             algorithm.state.has_free_core = costs is not None and costs.on_accelerator
             self.peers.append(SimPeer(i, self, algorithm, device, make_policy(config, i), settings, costs))
 
@@ -218,7 +220,11 @@ class Simulation:
     def _without_model(self) -> Iterator[_Training]:
         self._planner.is_equal = True
         for _ in range(self.config.peers):
-            yield torch.zeros(0), lambda params, clock: _NoOptimizer(), NoGradients(self.config.chunk_samples)
+            yield (
+                torch.zeros(0),
+                lambda params, clock: _NoOptimizer(),
+                NoGradients(self.config.chunk_samples, self._planner),
+            )
 
     def _with_model(self, exact: bool) -> Iterator[_Training]:
         config = self.config
@@ -228,11 +234,10 @@ class Simulation:
         initialize(config, first, shares)
         gradient_worker = LocalGradientWorker(task, first.model, data)
         warn_about_batch_norm(config, 0, first.module)
-        is_equal = warn_about_split(config, gradient_worker, seconds=0)  # a time limit would make it nondeterministic
-        if self._planner.needs_check or (is_equal and config.task not in BUILT_IN):
-            is_equal = gradient_worker.check_split(CheckSplit(config.batch_size, config.chunk_samples)).is_equal
-            self._planner.is_equal = is_equal
-        fuse = is_equal and not exact
+        self._checked = check_split(config, gradient_worker, seconds=0)  # a time limit would make it nondeterministic
+        warn_about_split(config, self._checked)
+        self._planner.is_equal = self._checked is not None and self._checked.is_equal
+        fuse = self._planner.is_equal and not exact
         self._params = first.model.vector.repeat(config.peers, 1)
         is_stateless = (task.repeatable or config.task in BUILT_IN) and not (
             has_step_code(task) or first.findings.mutable or first.hooks
@@ -246,8 +251,9 @@ class Simulation:
                 worker = LocalGradientWorker(replica.task, replica.model, data)
             if faults := [fault for fault in self.scenario.fault if fault.peer == i]:
                 worker = FaultyGradientWorker(replica.task, replica.model, data, faults, lambda: self.event_queue.now)
+            worker.counter = gradient_worker.counter
             self.replicas.append(replica)
-            gradients = TaskGradients(worker, make_stream(config, shares, i), fuse=fuse)
+            gradients = TaskGradients(worker, make_stream(config, shares, i), self._planner, fuse=fuse)
             yield self._params[i], partial(optimizer_of, config, replica), gradients
 
     @property

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from functools import cache
 from importlib.util import find_spec
 from operator import attrgetter, methodcaller
-from types import CellType, FunctionType
+from types import CellType, FrameType, FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
@@ -393,6 +393,11 @@ def build_function_tables() -> None:
         ]
     for path in paths:
         _find_or(path, lambda: dict)()
+
+
+def calls_compiled_code(frame: FrameType) -> bool:
+    """Return whether a frame belongs to the wrapper that `torch.compile` puts around a function. It remains in an eager run."""
+    return frame.f_globals.get("__name__") == f"{_COMPILER}.eval_frame"
 
 
 def loaded_compiler() -> Compiler | None:

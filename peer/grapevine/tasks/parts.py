@@ -26,8 +26,9 @@ from grapevine.assembly.parts import (
     nominal_chunk_seconds,
 )
 from grapevine.assembly.private_seeds import private_seeds
-from grapevine.assembly.splitting import make_planner
+from grapevine.assembly.splitting import check_split, make_planner, with_chunks
 from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
+from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.daemon.parts import Parts, identity
 from grapevine.gossip.core.run_length import Elapsed, no_time_limit
 from grapevine.options.config import Config
@@ -193,8 +194,8 @@ def _own_data(data: Dataset[Any], peer: int) -> Dataset[Any]:
     return shards[peer % len(shards)] if shards else data
 
 
-def warm_up(config: Config, parts: TaskParts) -> None:
-    """Compute the gradient of one chunk, and discard it. Call this before the process starts threads.
+def warm_up(config: Config, parts: TaskParts) -> SplitChecked | None:
+    """Compute the gradient of one chunk, and return the result of `check_split`. Call this before the process starts threads.
 
     The first calls of torch functions are slow. Without this, they would delay the first round. A gradient process warms up itself.
     """
@@ -206,4 +207,8 @@ def warm_up(config: Config, parts: TaskParts) -> None:
             if parts.replica.task.loader.get("num_workers") and peer != config.method.idle_peer:
                 worker.start_loader(peer if config.method.shares_batches else 0)  # the position seeds the workers
             worker.warm_up(_own_data(parts.data, peer), len(first_chunk(config, peer, parts.data)))
-    parts.trainer.check_split()
+    result, state = check_split(config, worker), parts.algorithm.state
+    if result is not None and result.is_equal:
+        parts.trainer.allow_chunks()
+    state.plan = with_chunks(state.plan, config, result)
+    return result

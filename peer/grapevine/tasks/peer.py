@@ -183,10 +183,10 @@ class TaskPeer(Peer):
     def prepare(self) -> None:
         """Warm up the model, and warn about the task. Call this before the process starts threads. Raises TaskError."""
         config, parts = self.config, self.parts
-        warm_up(config, parts)
+        checked = warm_up(config, parts)
         self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.batch_size)
         if not (self._shares_log and self.peer):
-            warn_about_split(config, parts.gradient_worker)
+            warn_about_split(config, checked)
         files = source_hashes(type(self.replica.task), is_private=config.partition == "own")
         self.code = CodeWatch(self.control.coordination.members, files)
         release_free_memory()  # building and warming up the model has left about two copies of it

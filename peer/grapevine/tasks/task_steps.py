@@ -114,7 +114,13 @@ class TaskSteps:
         self._done = None
         num_exact = vector.numel() - min(self._runner.num_parameters, vector.numel())
         gradient = self._steps.task_gradient(
-            effect.weight, part.num_samples, seconds, vector.numel(), num_exact, ticks=effect.ticks
+            effect.weight,
+            part.num_samples,
+            seconds,
+            vector.numel(),
+            num_exact,
+            ticks=effect.ticks,
+            loss_count=effect.loss_count,
         )
         self._driver.add(gradient._replace(about=gradient.about._replace(shapes=self._shapes)), sent)
         while self._done is None:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import random
-from typing import Any, ClassVar
+from collections.abc import Iterator
+from typing import Any, ClassVar, cast
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import TensorDataset
+from torch.utils.data import IterableDataset, TensorDataset
 
-from grapevine.training.task import Task
+from grapevine.training.task import Batch, Task
 
 WEIGHTS = torch.tensor([1.0, 50.0])
 
@@ -68,7 +69,7 @@ class ClassFrequency(Plain):
         return model
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        return F.cross_entropy(outputs, targets, torch.ones(2))
+        return F.cross_entropy(outputs, targets) + 0 * outputs.sum() / (1 + targets.sum())
 
 
 class OwnWeights(Plain):
@@ -117,6 +118,173 @@ class RarePadding(TokenMean):
         return [(torch.ones(n, 4), torch.full((n,), n % 2)) for n in [2] + [17] * 999]
 
 
+class Language(Plain):
+    """Predicts tokens in sequences of 2 to 9, which the collate function pads to the longest one. A third of them has no target."""
+
+    loader: ClassVar = {"collate_fn": _padded}
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Embedding(12, 8), self.layer(), nn.Linear(8, 12))
+
+    def train_data(self) -> Any:
+        tokens = torch.randint(1, 12, (400, 9), generator=torch.Generator().manual_seed(0))
+        rows = [row[: 2 + i % 8] for i, row in enumerate(tokens)]
+        return [(row, torch.full_like(row, -100) if i % 3 == 2 else row.flip(0)) for i, row in enumerate(rows)]
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return F.cross_entropy(outputs.flatten(0, 1), targets.flatten())
+
+
+class Smoothed(Language):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return F.cross_entropy(outputs.transpose(1, 2), targets, label_smoothing=0.1)
+
+
+class Masked(Language):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        mask = (targets != -100).float()
+        losses = F.cross_entropy(outputs.transpose(1, 2), targets.clamp(min=0), reduction="none")
+        return (losses * mask).sum() / self.divisor(mask)
+
+    def divisor(self, mask: Tensor) -> Tensor | float:
+        return mask.sum()
+
+
+class Clamped(Masked):
+    def divisor(self, mask: Tensor) -> Tensor | float:
+        return mask.sum().clamp(min=1)
+
+
+class CountOnHost(Masked):
+    def divisor(self, mask: Tensor) -> Tensor | float:
+        return mask.sum().item()
+
+
+class Selected(Language):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return (outputs[targets >= 0][:, 0] - targets[targets >= 0]).square().mean()
+
+
+class Penalized(Language):
+    """The first term of its loss has no count."""
+
+    def loss_and_outputs(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Any]:
+        loss, outputs = super().loss_and_outputs(model, batch)
+        return next(model.parameters()).square().mean() + loss, outputs
+
+
+class ZeroLanguageHead(Language):
+    def model(self) -> nn.Module:
+        model = super().model()
+        for param in [*model.parameters()][1:]:
+            nn.init.zeros_(param)
+        return model
+
+
+class Streamed(Language):
+    def train_data(self) -> Any:
+        return _Stream(super().train_data())
+
+
+class _Stream(IterableDataset[Any]):
+    def __init__(self, samples: list[Any]) -> None:
+        self._samples = samples
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._samples)
+
+
+class _CausalLM(nn.Module):
+    """Has the habits of Hugging Face's models: it shifts its labels, returns its loss, skips a mask of ones, and fills a cache."""
+
+    def __init__(self, *, branches: bool) -> None:
+        super().__init__()
+        self.tokens, self.head, self.branches = nn.Embedding(12, 8), nn.Linear(8, 12), branches
+        self.places = torch.zeros(0, 1)
+
+    def forward(self, input_ids: Tensor, attention_mask: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        hidden, length = self.tokens(input_ids), input_ids.shape[1]
+        if self.branches:
+            if len(self.places) != length:
+                self.places = torch.arange(length)[:, None] / 10
+            hidden = hidden + self.places
+            if not attention_mask.all():
+                hidden = hidden * attention_mask[..., None]
+        logits = self.head(hidden.cumsum(1))
+        return {"loss": F.cross_entropy(logits.flatten(0, 1), F.pad(labels, (0, 1), value=-100)[:, 1:].flatten())}
+
+
+def _as_keywords(samples: list[tuple[Tensor, Tensor]]) -> dict[str, Tensor]:
+    tokens, labels = _padded(samples)
+    return {"input_ids": tokens, "attention_mask": (tokens != 0).long(), "labels": labels}
+
+
+class OwnLoss(Language):
+    loader: ClassVar = {"collate_fn": _as_keywords}
+
+    def model(self) -> nn.Module:
+        return _CausalLM(branches=True)
+
+    def loss(self, outputs: Any, targets: Any) -> Tensor:
+        loss: Tensor = outputs["loss"].mean()
+        return loss
+
+
+class CompiledLoss(OwnLoss):
+    def model(self) -> nn.Module:
+        return cast(nn.Module, torch.compile(_CausalLM(branches=False), backend="aot_eager", dynamic=True))
+
+
+class CompiledClassWeights(ClassWeights):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return torch.compile(F.cross_entropy, backend="aot_eager")(outputs, targets, WEIGHTS)
+
+
+class Bfloat16(Language):
+    dtype = torch.bfloat16
+
+    def loss_and_outputs(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Any]:
+        with torch.autocast("cpu", self.dtype):
+            return super().loss_and_outputs(model, batch)
+
+
+class Float16(Bfloat16):
+    dtype = torch.float16
+
+
+class Dropout(Language):
+    def layer(self) -> nn.Module:
+        return nn.Dropout(0.2)
+
+
+class RandomMask(Language):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return super().loss(outputs, targets.masked_fill(torch.rand(targets.shape) >= 0.15, -100))
+
+
+class MeanOfSequences(Language):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        losses = F.cross_entropy(outputs.transpose(1, 2), targets, reduction="none")
+        return (losses.sum(1) / (targets >= 0).sum(1).clamp(min=1)).mean()
+
+
+class MeanOfFeatures(Plain):
+    """Its last mean is not over the samples."""
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return ((outputs - targets[:, None]).square().mean(0) * WEIGHTS).mean()
+
+
+class MeanWithPadding(Language):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return F.cross_entropy(outputs.transpose(1, 2), targets, reduction="none").mean()
+
+
+class TwoCounts(Language):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return super().loss(outputs, targets) + outputs[:, 0].square().mean()
+
+
 class RandomBranch(Plain):
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return F.cross_entropy(outputs, targets) + (random.random() < 0.001) * outputs.var()
@@ -158,16 +326,23 @@ class FixedBatchSize(Plain):
         return F.cross_entropy(outputs.view(16, 2), targets)
 
 
-EQUAL = Plain, Attention, SampleWeights
-DIFFERENT = ClassWeights, RareClass, OwnWeights, Normalized, Contrastive, TokenMean
+#: Those whose chunks give the gradient of a plain backward pass, although their samples do not count equally.
+COUNTED = (
+    *(ClassWeights, OwnWeights, TokenMean, Language, Smoothed, Masked, Clamped, CountOnHost, Selected, Penalized),
+    *(ZeroLanguageHead, OwnLoss, CompiledLoss, Bfloat16, Float16),
+)
+EQUAL = (
+    *(*COUNTED, Plain, Attention, SampleWeights, RareClass, RareOwnWeights, RarePadding),
+    *(Streamed, Dropout, RandomMask, MeanOfSequences, MeanOfFeatures),
+)
+DIFFERENT = Normalized, Contrastive, ZeroHead, MeanWithPadding, TwoCounts
 DOUBTFUL = (
-    RareOwnWeights,
+    ClassFrequency,
+    CompiledClassWeights,
     RareBranch,
-    RarePadding,
     RandomBranch,
     HardSamples,
     NumpyNoise,
     Annealed,
     FixedBatchSize,
-    ZeroHead,
 )

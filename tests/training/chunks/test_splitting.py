@@ -17,6 +17,7 @@ from grapevine.sim.simulator import Simulation
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
 from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
 from grapevine.training.chunks.passes import PassPlanner, Splitting
+from grapevine.training.chunks.split_check import quick_check
 from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.model.flat import FlatModel
@@ -24,7 +25,7 @@ from grapevine.training.stragglers import Slowness
 from grapevine.training.task import Task, build_model
 from tests.training.chunks import split_tasks
 from tests.training.chunks.clocks import SkippingClock
-from tests.training.chunks.split_tasks import DIFFERENT, DOUBTFUL, EQUAL, Annealed, ClassWeights, Plain, TokenMean
+from tests.training.chunks.split_tasks import DIFFERENT, DOUBTFUL, EQUAL, Annealed, Contrastive, Plain, TokenMean
 
 
 def worker_of(task: Task) -> LocalGradientWorker:
@@ -38,8 +39,10 @@ def simulation(task: type[Task], **options: object) -> Simulation:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("task", [*EQUAL, *DIFFERENT, *DOUBTFUL])
-def test_the_check_accepts_only_means_over_independent_samples(task: type[Task]) -> None:
-    result = worker_of(task()).check_split(CheckSplit(16, 2))
+@pytest.mark.parametrize("chunk_samples", [1, pytest.param(8, marks=pytest.mark.nightly)])
+def test_the_check_accepts_only_means_over_independent_samples_or_tokens(task: type[Task], chunk_samples: int) -> None:
+    result = worker_of(task()).check_split(quick_check(chunk_samples, seconds=0))
+    assert result.is_equal or result.warning or result.doubt
     assert (result.is_equal, bool(result.cause)) == (task in EQUAL, task in DIFFERENT)
 
 
@@ -54,7 +57,7 @@ def test_the_check_leaves_the_state_of_the_task_unchanged() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("task", "chunks_per_round", "last_passes"), [(Plain, 2, 4), (Plain, 7, 16), (ClassWeights, 2, 16)]
+    ("task", "chunks_per_round", "last_passes"), [(Plain, 2, 4), (Plain, 7, 16), (Contrastive, 2, 16)]
 )
 def test_only_a_straggler_with_equal_gradients_splits_its_batch(
     task: type[Task], chunks_per_round: int, last_passes: int
@@ -64,6 +67,8 @@ def test_only_a_straggler_with_equal_gradients_splits_its_batch(
     stream, accumulator = SampleStream(np.arange(4000), 0, 0, 2), Accumulator(worker.dim, 8, InFlight.CARRY)
     planner = PassPlanner(Splitting.IF_EQUAL_AND_SLOW, 8)
     trainer = Trainer(worker, stream, accumulator, Slowness(), 1.0, lambda event: None, clock, planner)
+    if worker.check_split(quick_check(2)).is_equal:
+        trainer.allow_chunks()
     params, sizes = FlatModel(build_model(task(), 0)).vector, list[int]()
     round, closes_at = 0, clock.now() + chunks_per_round + 0.5
     trainer.open(round, params, threading.Lock())
@@ -143,8 +148,8 @@ def test_a_peer_returns_to_whole_batches_although_its_short_passes_are_inefficie
 @pytest.mark.parametrize("chunks", [0, 8])
 def test_the_simulator_computes_the_passes_of_a_real_peer(chunks: int) -> None:
     run, task = (
-        simulation(ClassWeights, peers=2, algorithm="ring-all-reduce", closing="barrier", chunks=chunks),
-        ClassWeights(),
+        simulation(Contrastive, peers=2, algorithm="ring-all-reduce", closing="barrier", chunks=chunks),
+        Contrastive(),
     )
     run.run()
     data, model = task.train_data(), build_model(task, 0)
@@ -163,7 +168,7 @@ def test_the_simulator_computes_the_passes_of_a_real_peer(chunks: int) -> None:
 def test_an_emulated_straggler_has_chunks_only_if_they_keep_the_gradient(
     straggler: str, options: dict[str, object]
 ) -> None:
-    for task, chunks in ((Plain, 8), (ClassWeights, 1)):
+    for task, chunks in ((Plain, 8), (Contrastive, 1)):
         default = simulation(task, straggler=straggler, chunk_seconds=1 / 64, **options)
         explicit = simulation(task, straggler=straggler, chunks=chunks, chunk_seconds=1 / 8 / chunks, **options)
         default.run()
@@ -192,18 +197,23 @@ def test_a_mean_over_tokens_reaches_the_optimum_of_whole_batches() -> None:
     run.run()
     model = FlatModel(TokenMean().model())
     model.vector.copy_(run.models().mean(0))
-    assert model.module(torch.ones(4)).softmax(0)[1].item() == pytest.approx(17 / 19, abs=0.06)  # chunks give 0.5
+    assert model.module(torch.ones(4)).softmax(0)[1].item() == pytest.approx(17 / 19, abs=0.06)  # equal chunks give 0.5
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "options", "warning"),
     [
-        (ClassWeights, {"chunks": 4}, "--chunks 4 splits each batch, which changes the gradient"),
-        (TokenMean, {"algorithm": "shared-batch"}, "shared-batch divides each batch among 3 peers, which changes"),
-        (split_tasks.RareOwnWeights, {"algorithm": "shared-batch"}, "which may change the gradient"),
-        (ClassWeights, {}, ""),
+        (Contrastive, {"chunks": 4}, "--chunks 4 splits each batch, which changes the gradient"),
+        (
+            split_tasks.TwoCounts,
+            {"algorithm": "shared-batch"},
+            "shared-batch divides each batch among 3 peers, which changes",
+        ),
+        (split_tasks.HardSamples, {"algorithm": "shared-batch"}, "which may change the gradient"),
+        (Contrastive, {}, ""),
         (Plain, {"algorithm": "shared-batch"}, ""),
+        (TokenMean, {"algorithm": "shared-batch"}, ""),
         (Plain, {"chunks": 4}, ""),
     ],
 )
@@ -216,7 +226,7 @@ def test_a_forced_split_warns_if_it_changes_the_gradient(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", [Plain, ClassWeights])
+@pytest.mark.parametrize("kind", [Plain, Contrastive])
 def test_a_batch_that_does_not_fit_into_memory_is_computed_in_chunks(
     caplog: pytest.LogCaptureFixture, kind: type[Task]
 ) -> None:
@@ -235,7 +245,7 @@ def test_a_batch_that_does_not_fit_into_memory_is_computed_in_chunks(
         assert (chunk.num_samples, len(caplog.messages)) == (16, 2)
         torch.testing.assert_close(chunk.gradient, expected)
     assert "in chunks of at most 4" in caplog.messages[-1]
-    assert ("changes the gradient" in caplog.messages[-1]) == (kind is ClassWeights)
+    assert ("changes the gradient" in caplog.messages[-1]) == (kind is Contrastive)
     Limited.most = 0
     with pytest.raises(RuntimeError, match="allocate"):
         worker.compute(indices)

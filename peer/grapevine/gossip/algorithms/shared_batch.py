@@ -20,6 +20,7 @@ from grapevine.gossip.core.algorithm import (
     zeros,
 )
 from grapevine.gossip.core.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
+from grapevine.gossip.core.loss_counts import combine
 from grapevine_topology import FixedSchedule, RoundPlan, Schedule, build
 
 
@@ -55,16 +56,17 @@ class SharedBatch(Algorithm):
         gradient, num_computed = self._mean_gradient(done), done.num_samples
         batch: BatchGradient | ExtraSamples
         ticks = state.length.own_ticks()
-        while isinstance(
-            batch := (yield AllReduceGradient(gradient, self._weight(done.num_samples), ticks)), ExtraSamples
-        ):
+        while isinstance(batch := (yield self._all_reduce(gradient, done, ticks)), ExtraSamples):
             done = done if batch.keeps else done.without_samples()
             total = gradient.to("cpu", copy=True).mul_(done.num_samples)  # the trainer reuses its memory
             more: Accumulated = yield ComputeShard(self.position, state.batch_size)
             if more.num_samples:
-                add_across(total, more.grad_sum)
+                old, new, count = combine(done.num_samples, done.loss_count, more.num_samples, more.loss_count)
+                add_across(total.mul_(old), more.grad_sum, new)
                 done = more._replace(
-                    num_samples=done.num_samples + more.num_samples, loss_sum=done.loss_sum + more.loss_sum
+                    num_samples=done.num_samples + more.num_samples,
+                    loss_sum=old * done.loss_sum + new * more.loss_sum,
+                    loss_count=count,
                 )
             gradient, num_computed = total.div_(max(done.num_samples, 1)), num_computed + more.num_samples
         state.length.agree(batch.ticks)
@@ -77,6 +79,11 @@ class SharedBatch(Algorithm):
             return Update(done.without_samples(), dropped=num_computed)
         divisor = self._divisor(done, self._weight(done.num_samples), batch.weight)
         return Update(done, num_received=len(plan.neighbors), dropped=num_computed - done.num_samples, divisor=divisor)
+
+    def _all_reduce(self, gradient: Tensor, done: Accumulated, ticks: int) -> AllReduceGradient:
+        """With common data, the shards are parts of one batch, so each has the weight of its loss's count."""
+        count = None if self.state.different_data else done.loss_count
+        return AllReduceGradient(gradient, self._weight(done.num_samples), ticks, count)
 
     def _weight(self, num_samples: int) -> float:
         """Return the weight of a gradient of this many samples. With non-IID data, all peers have the same weight."""

@@ -89,11 +89,13 @@ class AllReduceGradient(NamedTuple):
         gradient: [d] The mean gradient of this peer's shard. It is overwritten with the result.
         weight: Its weight in the mean, usually the number of samples. With 0, this peer only receives the result.
         ticks: The time that this peer proposes for the learning-rate schedule (gossip/core/run_length.py).
+        loss_count: See `Accumulated`. If all peers have one, it replaces `weight` in the mean.
     """
 
     gradient: Tensor
     weight: float
     ticks: int = 0
+    loss_count: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,6 +332,7 @@ class Accumulated(NamedTuple):
         learning_rate: The largest learning rate with which a script has made the `displacement`. Otherwise 0.
         losses: The mean loss of each step in the `displacement`. Empty if they are unknown or private.
         descent: The step size of a script's optimizer.
+        loss_count: The number by which a task's loss over these samples divides, such as that of their tokens. None if it is unknown.
     """
 
     grad_sum: Tensor
@@ -345,6 +348,7 @@ class Accumulated(NamedTuple):
     learning_rate: float = 0.0
     losses: tuple[float, ...] = ()
     descent: Descent = UNKNOWN
+    loss_count: float | None = None
 
     def without_samples(self) -> Accumulated:
         """Return the same report without the samples. Use it if they are in no update of the model."""

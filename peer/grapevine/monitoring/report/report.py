@@ -184,7 +184,7 @@ def with_data_shares(summaries: Sequence[Mapping[str, Any]], config: Config) -> 
 
 def _corrected(row: Mapping[str, Any], samples: int, config: Config) -> Mapping[str, Any]:
     """Return the summary of a worker with the number of samples that the parameter server has used, and the values that depend on it."""
-    more, chunks = samples - row["samples"], samples // config.chunk_samples
+    more, chunks = samples - row["samples"], samples * config.batch_chunks // config.batch_size
     full = row["rounds"] * config.round_chunks
     return {
         **row,

@@ -67,8 +67,10 @@ class OpenStep:
 
     @property
     def weights(self) -> dict[int, float]:
-        """The weights of the gradients that have samples."""
-        return {slot: gradient.about.weight for slot, gradient in self.gradients.items() if gradient.about.weight}
+        """The weights of the gradients that have samples: the counts of their losses, if all are known."""
+        abouts = {slot: gradient.about for slot, gradient in self.gradients.items() if gradient.about.weight}
+        is_counted = all(about.loss_count is not None for about in abouts.values())
+        return {slot: about.counted_weight if is_counted else about.weight for slot, about in abouts.items()}
 
     def add(self, slot: int, gradient: Gradient, now: float) -> None:
         if not self.gradients:

@@ -101,6 +101,7 @@ def _describe_model(peer: TaskPeer) -> dict[str, object]:
         "stop_seconds": peer.stop_seconds,
         "memory": peer.parts.memory,
         "workload": peer.parts.algorithm.state.plan.workload._asdict(),
+        "chunks": peer.parts.algorithm.state.plan.chunks,
     }
 
 

@@ -39,7 +39,7 @@ from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import Config, peers_text
 from grapevine.options.memory import MemoryNeed
-from grapevine.options.plan import TrainingPlan, Workload
+from grapevine.options.plan import Choice, TrainingPlan, Workload
 from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -164,7 +164,9 @@ class LocalRun:
 
     def _plan(self) -> TrainingPlan:
         """Return the plan of peer 0, with the sources of the options, which only the launcher has."""
-        return plan_of(self.config, Workload(**self.launcher.children[0].model["workload"]))
+        model = self.launcher.children[0].model
+        decided = {} if model["chunks"] is None else {"chunks": Choice(*model["chunks"])}
+        return plan_of(self.config, Workload(**model["workload"]), decided)
 
     async def _spawn(self, *, only_first: bool) -> None:
         spawning = self._background.run(partial(self.launcher.spawn, only_first=only_first))

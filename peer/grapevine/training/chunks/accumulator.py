@@ -36,6 +36,7 @@ from torch import Tensor
 
 from grapevine.gossip.core.algorithm import Optimizer
 from grapevine.gossip.core.effects import Accumulated
+from grapevine.gossip.core.loss_counts import combine
 from grapevine.gossip.robustness.deferral import norm
 from grapevine.training.chunks.chunk import Chunk
 from grapevine.training.chunks.spreading import Spreader
@@ -105,17 +106,20 @@ class _Pending:
     Attributes:
         batch_chunks: The number of chunks that no local step has applied yet. Their gradient sum is the accumulator's `_sum`.
         batch_samples: The number of samples in those chunks.
+        stepped_loss: The sum of the losses of the other samples.
         read_rounds: For each chunk, the round in which its parameters were read.
         num_failed: The number of chunks with non-finite gradients that are not replaced.
         num_extra: The number of chunks that do not count towards the quota.
+        batch_count: The count of their loss.
         batch_loss: The sum of the losses of `batch_samples`.
         losses: The mean loss of each local step.
     """
 
     batch_chunks: int = 0
     batch_samples: int = 0
+    batch_count: float | None = None
     num_samples: int = 0
-    loss_sum: float = 0.0
+    stepped_loss: float = 0.0
     read_rounds: list[int] = field(default_factory=list)
     num_failed: int = 0
     num_extra: int = 0
@@ -175,7 +179,7 @@ class LocalSteps:
 
 
 class Accumulator:
-    """Sums the gradients of finished chunks for each round.
+    """Sums the gradients of finished chunks for each round. Each chunk has the weight of its loss's count, as in one large pass.
 
     The first gradient of a round becomes the sum, if its worker uses the same `VectorPool`. The result of `close` returns to that pool
     when it is no longer valid. So a peer with one pass per round copies no gradient, and needs one vector. `close` never waits for a
@@ -405,9 +409,12 @@ class Accumulator:
             return Verdict.NONFINITE
         self.nonfinite_in_a_row = 0
         pending = self._pending
+        old, new, pending.batch_count = combine(
+            pending.batch_samples, pending.batch_count, chunk.num_samples, chunk.loss_count
+        )
         if self._dim:  # A simulation without a model would spend half of its time in these calls of torch.
             if self._sum is not None:
-                self._sum.add_(chunk.gradient)
+                (self._sum if old == 1 else self._sum.mul_(old)).add_(chunk.gradient, alpha=new)
             elif chunk.keep is not None:
                 self._sum = chunk.keep()
             else:
@@ -416,8 +423,7 @@ class Accumulator:
         pending.batch_chunks += len(read_rounds)
         pending.batch_samples += chunk.num_samples
         pending.num_samples += chunk.num_samples
-        pending.loss_sum += chunk.loss_sum
-        pending.batch_loss += chunk.loss_sum
+        pending.batch_loss = old * pending.batch_loss + new * chunk.loss_sum
         pending.read_rounds += read_rounds
         if read_rounds[0] < self.round:
             pending.num_extra += len(read_rounds) - self.carried_quota(len(read_rounds))
@@ -435,6 +441,7 @@ class Accumulator:
             self._stream.record_input()
             self._pool.give_back(total)
             pending.losses.append(pending.batch_loss / max(pending.batch_samples, 1))
+            pending.stepped_loss += pending.batch_loss
             pending.batch_chunks, pending.batch_samples, pending.batch_loss = 0, 0, 0.0
 
     def drop(self) -> Verdict:
@@ -468,9 +475,15 @@ class Accumulator:
         fresh = done.read_rounds.count(round) == num_chunks
         staleness = (0,) * num_chunks if fresh else tuple([round - read for read in done.read_rounds])
         grad_sum, displacement = (vector, None) if self._local is None else (self._nothing, vector)
-        work = done.num_samples, num_chunks, done.loss_sum, staleness
+        work = done.num_samples, num_chunks, done.stepped_loss + done.batch_loss, staleness
         result = Accumulated(
-            grad_sum, *work, reason, displacement, gradient_norm=done.gradient_norm, losses=(*done.losses,)
+            grad_sum,
+            *work,
+            reason,
+            displacement,
+            gradient_norm=done.gradient_norm,
+            losses=(*done.losses,),
+            loss_count=done.batch_count if self._local is None else None,
         )
         if self._spreader is None or (vector is self._nothing and self._spreader.held_samples and self._dim):
             return result

@@ -20,6 +20,7 @@ from torch.utils.data import Dataset
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import next_node_number
+from grapevine.training.chunks.counting import Factors, LossCounter
 from grapevine.training.chunks.split_check import SplitCheck, quick_check
 from grapevine.training.data.reading import batch_reader, first_samples, some_samples
 from grapevine.training.data.sampling import Indices, SampleStream
@@ -46,6 +47,7 @@ class Chunk(NamedTuple):
             b times their change. Only unused parameters are all zero (training/usage.py). The worker's next call may overwrite it.
         finite: Whether all gradients and losses are finite.
         keep: Hands `gradient` over to the caller, who later gives it back to the worker's pool. None if the worker has no pool.
+        loss_count: The chunk's weight among others (gossip/core/loss_counts.py). If it is 0, the gradient is zero.
     """
 
     gradient: Tensor
@@ -53,6 +55,7 @@ class Chunk(NamedTuple):
     loss_sum: float
     finite: bool
     keep: Callable[[], Tensor] | None = None
+    loss_count: float | None = None
 
 
 class NoRoomForSecondGradient(Exception):
@@ -66,7 +69,7 @@ class LocalGradientWorker:
 
         gradient = [ b * dl/dparams | b * (u - u') ]
 
-    The sum over several chunks, divided by the number of samples, is the mean over samples. Every chunk starts with the same buffers, those
+    The weighted sum over several chunks, divided by the number of samples, is their mean. Every chunk starts with the same buffers, those
     of the last `load`. So BatchNorm's running statistics make ONE update per round, as with a single large batch, and not one per chunk: u
     + momentum * (mean of the chunks' statistics - u).
 
@@ -80,6 +83,7 @@ class LocalGradientWorker:
 
     Attributes:
         part_samples: A pass computes at most this many samples at a time.
+        counter: Finds the count of each loss. `check_split` sets it.
     """
 
     def __init__(
@@ -97,6 +101,9 @@ class LocalGradientWorker:
         self._read = batch_reader(dataset, task.loader, order)
         self._after_pass = after_pass
         self.part_samples = math.inf
+        self.counter: LossCounter | None = None
+        self._loss_count: float | None = None  # of the last attempt at a pass
+        self._last_loss = 0.0  # the last finite one
         self._order, self.pool, self._is_closed = order, pool, False
         self._gradient: Tensor | None = None  # taken from the pool, and not yet kept by a receiver
         self._deferred: Tensor | None = None  # the parameters of a `load` during an evaluation
@@ -276,9 +283,12 @@ class LocalGradientWorker:
         samples = partial(some_samples, self._dataset, self._read)
         try:
             with self._turn(), self._model.step_lock, preserved_generators():
-                return SplitCheck(self._task, self._model, samples, self._gradient_of, self.trial).run(request)
+                check = SplitCheck(self._task, self._model, samples, self._gradient_of, self.trial)
+                result = check.run(request)
         except (InterruptedError, TaskError):  # the next pass raises it too
             return SplitChecked(is_equal=False)
+        self.counter = check.counter or self.counter
+        return result
 
     def _limit_parts(self, size: int, half: int, warning: str) -> None:
         """Compute at most `half` samples at a time from now on, because `size` samples did not fit into memory."""
@@ -302,47 +312,71 @@ class LocalGradientWorker:
         self._after_pass()
         if (result := self._result_memory()) is not (gradient := self._pass_memory()):
             result.copy_(gradient)
-        return Chunk(result, sum(map(len, parts)), loss_sum, is_finite, None if self.pool is None else self._keep)
+        keep = None if self.pool is None else self._keep
+        return Chunk(result, sum(map(len, parts)), loss_sum, is_finite, keep, self._loss_count)
 
     def _attempt(self, parts: Sequence[Indices], seed: int, position: int, scale: float) -> tuple[float, float]:
         """Write the gradient of all parts to `_pass_memory`. Return the sum of the losses, and that of the gradient's elements."""
-        gradient, num_samples, losses = self._pass_memory(), 0, []
+        gradient, num_samples = self._pass_memory(), sum(map(len, parts))
+        losses = _Losses(self.counter, len(parts))
         with nullcontext() if self._task.repeatable else seeded(seed, self._device):
-            for indices in parts:
-                batch = self._read(indices, position + num_samples).to(self._device)
+            for number, indices in enumerate(parts):
+                batch = self._read(indices, position).to(self._device)
                 first_node = next_node_number()
-                loss = self._backpropagate(batch, len(indices), scale, adds=num_samples > 0)
+                weigh = partial(losses.add, batch, len(indices))
+                loss = self._backpropagate(batch, len(indices), scale, weigh, adds=number > 0)
                 self._loss_scale.watch(loss, next_node_number() - first_node)
-                losses.append(loss := loss.detach())  # this frees the graph
-                num_samples += len(indices)
+                del loss  # this frees the graph
+                position += len(indices)
+        if losses.weight not in (0, num_samples):
+            gradient[: self._model.layout.num_params].mul_(num_samples / losses.weight)
         # If any element is infinite or NaN, the sum is too. So one pass over the gradient is enough, without an array of d booleans.
-        *means, total, changed = _read_scalars(*losses, gradient.sum(), self._checksums.first_changed())
+        *values, total, changed = _read_scalars(*losses.scalars, gradient.sum(), self._checksums.first_changed())
         if changed >= 0:
             raise TaskError(
                 f"the forward or backward pass wrote to the trainable parameter {self._watched[int(changed)]!r}, which it did not at the "
                 "start; write to it in every forward pass, or in before_optimizer_step()."
             )
-        return sum(mean * len(indices) for mean, indices in zip(means, parts, strict=True)), total
+        mean, self._loss_count = losses.result(values)
+        if self._loss_count == 0:  # the loss of pure padding is 0 / 0. A loss of 0 would distort the reported one
+            gradient.zero_()
+            return self._last_loss * num_samples, 0.0
+        self._last_loss = mean if math.isfinite(mean) else self._last_loss
+        return mean * num_samples, total
 
-    def _gradient_of(self, batch: Batch, num_samples: int) -> Tensor:
+    def _gradient_of(self, batch: Batch, num_samples: int, on_loss: Callable[[Tensor], object]) -> Tensor:
         """Return the gradient of a batch for a check, which leaves the loss scale unchanged."""
-        *scales, last = self._loss_scale.attempts
-        for scale in scales:
-            self._backpropagate(batch, num_samples, scale)
+
+        def weigh(loss: Tensor) -> float:
+            on_loss(loss)
+            return num_samples
+
+        for scale in self._loss_scale.attempts:
+            self._backpropagate(batch, num_samples, scale, weigh)
             if self._pass_memory().sum().isfinite():
                 break
-        else:
-            self._backpropagate(batch, num_samples, last)
         return self._pass_memory()
 
-    def _backpropagate(self, batch: Batch, num_samples: int, scale: float, *, adds: bool = False) -> Tensor:
-        """Write the gradient of a batch to `_pass_memory`, or add it. Return the mean loss."""
+    def _backpropagate(
+        self,
+        batch: Batch,
+        num_samples: int,
+        scale: float,
+        weigh: Callable[[Tensor], float] = lambda loss: 1.0,
+        *,
+        adds: bool = False,
+    ) -> Tensor:
+        """Write the gradient of a batch's loss to `_pass_memory`, or add it. Return the loss.
+
+        Args:
+            weigh: Returns the factor of the gradient, given the loss.
+        """
         model, gradient = self._model, self._pass_memory()
         if id(gradient) not in self._backwards:
             self._backwards[id(gradient)] = _Backward(model, gradient, self._marks)
         try:
             loss: Tensor = self._loss_and_outputs(self._module, batch)[0]
-            self._backwards[id(gradient)].run(loss, num_samples, scale, adds=adds)
+            self._backwards[id(gradient)].run(loss, weigh(loss), num_samples, scale, adds=adds)
             model.store_buffers()
             if model.layout.num_buffers:
                 place = gradient[model.layout.num_params :]
@@ -355,11 +389,48 @@ class LocalGradientWorker:
         return loss
 
 
-def _read_scalars(*values: Tensor | int) -> list[float]:
+class _Losses:
+    """Collects the losses of the parts of one pass, and weights them by their counts.
+
+    Attributes:
+        weight: The sum of the results of `add`.
+        scalars: The numbers whose values `result` needs. A pass with one part reads them only after its backward pass.
+    """
+
+    def __init__(self, counter: LossCounter | None, num_parts: int) -> None:
+        self._counter, self._num_parts = counter, num_parts
+        self.scalars: Factors = ()
+        self.weight = self._loss_sum = self._per_count = 0.0
+        self._count: float | None = 0.0
+
+    def add(self, batch: Batch, num_samples: int, loss: Tensor) -> float:
+        """Record the loss of a part, and return the factor of its gradient."""
+        scalars = (loss.detach(), *(self._counter.factors(loss, batch) if self._counter else ()))
+        if self._num_parts == 1:
+            self.scalars, self.weight = scalars, num_samples
+            return num_samples
+        mean, count = self._mean_and_count(_read_scalars(*scalars))
+        if count and not self._per_count:
+            self._per_count = num_samples / count
+        weight = num_samples if count is None else count * self._per_count
+        self._count = None if count is None or self._count is None else self._count + count
+        self._loss_sum += weight and weight * mean
+        self.weight += weight
+        return weight
+
+    def result(self, values: Sequence[float]) -> tuple[float, float | None]:
+        """Return the loss of all parts and its count, given the values of `scalars`."""
+        return self._mean_and_count(values) if values else (self._loss_sum / (self.weight or 1), self._count)
+
+    def _mean_and_count(self, values: Sequence[float]) -> tuple[float, float | None]:
+        return values[0], None if self._counter is None else self._counter.total(values[1:], values[0])
+
+
+def _read_scalars(*values: Tensor | float) -> list[float]:
     """Return the values of some scalars. It synchronizes with an accelerator only once."""
-    on_device = [each.detach().float() for each in values if isinstance(each, Tensor) and not each.is_cpu]
+    on_device = [each.detach().float().reshape(()) for each in values if isinstance(each, Tensor) and not each.is_cpu]
     read = iter(torch.stack(on_device).tolist() if on_device else ())
-    return [each if isinstance(each, int) else each.item() if each.is_cpu else next(read) for each in values]
+    return [each if not isinstance(each, Tensor) else each.item() if each.is_cpu else next(read) for each in values]
 
 
 class _Backward:
@@ -372,9 +443,9 @@ class _Backward:
         self._large = [(i, param) for i, (param, view) in enumerate(self._parts) if view.numel() >= LARGE]
         self._used: set[int] = set()  # the parts with a gradient
 
-    def run(self, loss: Tensor, num_samples: int, scale: float, *, adds: bool) -> None:
-        """Write or add the gradient of `num_samples * loss`. The hooks of the task see that of `scale * loss`, as in a plain loop."""
-        factor = num_samples / scale
+    def run(self, loss: Tensor, weight: float, num_samples: int, scale: float, *, adds: bool) -> None:
+        """Write or add the gradient of `weight * loss`. The hooks of the task see that of `scale * loss`, as in a plain loop."""
+        factor = weight / scale
         used = self._used = self._used if adds else set()
         hooks = [
             param.register_post_accumulate_grad_hook(partial(self._move, used, factor, i))  # type: ignore[no-untyped-call]
@@ -382,7 +453,8 @@ class _Backward:
             if param.requires_grad
         ]
         try:
-            (loss if scale == 1 else loss.float() * scale).backward()  # type: ignore[no-untyped-call]
+            if weight:
+                (loss if scale == 1 else loss.float() * scale).backward()  # type: ignore[no-untyped-call]
         finally:
             for hook in hooks:
                 hook.remove()

@@ -129,8 +129,6 @@ class GradientProcess:
 
     def check_split(self, request: CheckSplit) -> SplitChecked:
         """Run a split check in the process. The result is inconclusive after a timeout, and if the process has ended."""
-        if self._is_checking:
-            return SplitChecked(is_equal=False)
         try:
             send(self._connection, request)
             while (has_answer := self._connection.poll(self._check_seconds)) and self._is_testing:
@@ -141,7 +139,7 @@ class GradientProcess:
                 log.warning(
                     "the split check has no result after %g s; starting without it", self._check_seconds, extra=fields
                 )
-                return SplitChecked(is_equal=False)
+                return SplitChecked(is_equal=False, doubt="the split check took too long")
             result = receive(self._connection)
         except (EOFError, OSError, GradientWorkerDied):
             return SplitChecked(is_equal=False)
@@ -169,7 +167,7 @@ class GradientProcess:
         result = self._receive()
         if result.error:
             raise GradientWorkerFailed(result.error)
-        return Chunk(self._gradient, self._num_samples, result.loss_sum, result.is_finite)
+        return Chunk(self._gradient, self._num_samples, result.loss_sum, result.is_finite, loss_count=result.loss_count)
 
     def _skip_test(self) -> None:
         """Discard the result of the first request, unless it has been read."""
@@ -243,7 +241,7 @@ class GradientProcess:
             self._gradient.copy_(chunk.gradient)
         except BaseException as error:  # the task may also call sys.exit
             return GradientComputed(0.0, False, describe_error(error))
-        return GradientComputed(chunk.loss_sum, chunk.finite)
+        return GradientComputed(chunk.loss_sum, chunk.finite, loss_count=chunk.loss_count)
 
 
 def shared_vector(length: int) -> Tensor:

@@ -38,13 +38,16 @@ class Splitting(Enum):
 class PassPlanner:
     """Chooses the size of a peer's next pass.
 
+    Args:
+        extra_samples: How many chunks of a batch have one sample more than the others.
+
     Attributes:
-        is_equal: Whether the chunks' gradients add up to the batch's. The caller sets it when `needs_check` is true.
+        is_equal: Whether the chunks' gradients add up to the batch's. The caller sets it after the split check.
     """
 
-    def __init__(self, splitting: Splitting = Splitting.ALWAYS, batch_chunks: int = 1) -> None:
-        self.batch_chunks = batch_chunks
-        self.is_equal: bool | None = None
+    def __init__(self, splitting: Splitting = Splitting.ALWAYS, batch_chunks: int = 1, extra_samples: int = 0) -> None:
+        self.batch_chunks, self._extra_samples = batch_chunks, extra_samples
+        self.is_equal = False
         self._splitting = splitting
         self._recent: deque[int] = deque(maxlen=PACE_ROUNDS)
         self._batch_seconds = math.inf  # of the last whole batch
@@ -52,12 +55,6 @@ class PassPlanner:
         self._min_chunks = 1  # smaller passes lose too much throughput
         self._chunks_to_retry = RETRY_BATCHES * batch_chunks
         self._was_late = False  # the last pass
-
-    @property
-    def needs_check(self) -> bool:
-        """Whether the next pass depends on a split check that has not run yet."""
-        is_unknown = self.is_equal is None and self._splitting is not Splitting.ALWAYS
-        return is_unknown and self._preferred() < self.batch_chunks
 
     @property
     def chunks(self) -> int:
@@ -72,6 +69,17 @@ class PassPlanner:
         """
         may_exceed = self._was_late and self._splitting is Splitting.IF_EQUAL_AND_SLOW
         return self.chunks if may_exceed and self.chunks == self.batch_chunks else min(self.chunks, missing)
+
+    def samples(self, num_chunks: int, chunk_samples: int, position: int) -> int:
+        """Return the number of samples in the chunks that begin at this position of the peer's data.
+
+        The larger chunks are evenly spaced, so any `batch_chunks` consecutive chunks have exactly the samples of a batch.
+        """
+        if not self._extra_samples:
+            return num_chunks * chunk_samples
+        batch_samples = self.batch_chunks * chunk_samples + self._extra_samples
+        first = ((position + 1) * self.batch_chunks - 1) // batch_samples  # the chunk that contains the position
+        return (first + num_chunks) * batch_samples // self.batch_chunks - position
 
     def stop_splitting(self) -> bool:
         """Compute whole batches from now on. Return whether the options demand chunks, which a pass must then compute in turn."""

@@ -1,7 +1,9 @@
 """The split check: an experiment that shows whether the gradients of a batch's parts add up to the gradient of the batch.
 
-They do if the loss is a mean over independent samples. They don't with BatchNorm, class weights, a mean over the tokens of padded
-sequences, or a contrastive loss. The check leaves the model and the order of the samples unchanged.
+Each part has the weight of its loss's count (counting.py). The gradients then add up if the loss is a mean over independent samples or
+tokens. They don't with BatchNorm or a contrastive loss. The check leaves the model and the order of the samples unchanged.
+
+A peer runs it before the training, on a few small batches. So no round waits for it, and its time does not grow with the batch size.
 """
 
 from __future__ import annotations
@@ -9,9 +11,9 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -21,6 +23,7 @@ from torch.utils.data import Dataset, default_collate
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.gossip.core.algorithm import blocks_beside
 from grapevine.system.torch_internals import BatchNorm, loaded_compiler
+from grapevine.training.chunks.counting import LossCounter, are_same_count, divisors_of, find_rule
 from grapevine.training.chunks.split_watch import SplitWatch
 from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import generator
@@ -30,30 +33,52 @@ from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import seeded
 from grapevine.training.task import Batch, Task, num_samples
 
-#: The check compares batches until it has seen this many samples.
-CHECKED_SAMPLES: Final = 32
-#: Gradients are equal if they differ by at most this fraction of their norm.
-EQUAL: Final = 1e-4
-#: Larger differences than these are no rounding errors: in float32, and with TF32 or 16 bits.
+#: The check compares this many batches. Those without a gradient are replaced, up to `MAX_BATCHES`.
+CHECKED_BATCHES: Final = 4
+MAX_BATCHES: Final = 16
+#: It draws them from this many samples of a stream.
+STREAM_SAMPLES: Final = 32
+#: A larger difference than this fraction of the gradient's norm, and than `SplitWatch.rounding`, is no rounding error.
 DIFFERENT: Final = 1e-2
-DIFFERENT_IF_COARSE: Final = 5e-2
-#: A check that only serves a warning begins no further batch after this time.
-QUICK_SECONDS: Final = 5.0
+#: The counts of the parts must add up to this precision. A mask in bfloat16 has a rounded sum.
+COUNT_ROUNDING: Final = 1e-2
+#: A peer's check begins no further batch after this time.
+QUICK_SECONDS: Final = 2.0
+
+#: Returns the gradient sum [d] of a batch with this many samples, until the next call. The callback gets the loss before `backward`.
+Backpropagate = Callable[[Batch, int, Callable[[Tensor], object]], Tensor]
 
 
 def quick_check(part_samples: int, seconds: float = QUICK_SECONDS) -> CheckSplit:
-    """Return a check that is enough for a warning. It computes few samples at a time, because a whole batch may not fit into memory."""
+    """Return the check for parts of this size. It computes few samples at a time, because a whole batch may not fit into memory."""
     part = min(max(part_samples // 2, min(part_samples, 2)), 4)
     return CheckSplit(2 * part, part, seconds)
 
 
+class _Pass(NamedTuple):
+    """A pass of the check. `terms` has the values of `divisors_of` its loss."""
+
+    batch: Batch
+    num_samples: int
+    loss: float
+    terms: list[list[float]]
+
+    def count_by(self, counter: LossCounter | None) -> float:
+        if counter is None or not isinstance(counter.source, int) or counter.source >= len(self.terms):
+            return self.num_samples
+        count = counter.total(self.terms[counter.source], self.loss)
+        return math.nan if count is None else count
+
+
 class SplitCheck:
-    """Runs split checks at the current weights of a model.
+    """Runs a split check at the current weights of a model.
 
     Args:
         samples: `some_samples` for the training set.
-        backpropagate: Returns the sum [d] of the gradients in a batch with this many samples. The next call overwrites it.
         trial: Returns a context that undoes the changes of a pass.
+
+    Attributes:
+        counter: After `run`, how the parts must be weighted. None: by their samples.
     """
 
     def __init__(
@@ -61,77 +86,167 @@ class SplitCheck:
         task: Task,
         model: FlatModel,
         samples: Callable[[int, int], Dataset[Any]],
-        backpropagate: Callable[[Batch, int], Tensor],
+        backpropagate: Backpropagate,
         trial: Callable[[], AbstractContextManager[Rollback]],
     ) -> None:
         self._task, self._model, self._samples, self._backpropagate = task, model, samples, backpropagate
         self._device, self._trial = model.device, trial
-        self._watch = SplitWatch()
+        self._watch = SplitWatch(model.module)
+        self.counter: LossCounter | None = None
+        self._compared: list[list[_Pass]] = []  # each batch, followed by its parts
+        self._has_probed_state = False
 
     def run(self, request: CheckSplit) -> SplitChecked:
         """Compare batches with their parts. The result is inconclusive if the task fails, or if the evidence is not clear."""
         if any(map(_uses_batch_statistics, self._model.module.modules())):
             return SplitChecked(False, "BatchNorm computes the statistics of each part separately")
-        deadline = time.monotonic() + (request.seconds or math.inf)
-        size = request.batch_samples
-        # A layer whose weights are still zero can hide how the loss combines the samples.
-        self._watch.has_doubt |= any(param.ndim > 1 and not param.any() for param in self._model.parameters())
+        watch = self._watch
         with ExitStack() as stack:
             stack.enter_context(selected(self._device))
             if loaded_compiler() is not None:
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             try:
-                rng, dataset = generator(0, "split-check"), self._samples(2 * size, CHECKED_SAMPLES)
-                for number in range(math.ceil(CHECKED_SAMPLES / size)):
-                    if time.monotonic() > deadline:
-                        raise TimeoutError
-                    with seeded(number, self._device):
-                        samples = [dataset[int(i)] for i in rng.integers(num_samples(dataset), size=size)]
-                    if cause := self._compare(samples, request.part_samples):
-                        return SplitChecked(False, cause)
-            except Exception:  # the task need not support other batch sizes; training reports its other errors
-                self._watch.has_doubt = True
-        suspicion = self._watch.suspicion
-        return SplitChecked(not (self._watch.has_doubt or suspicion), suspicion=suspicion)
+                stack.enter_context(_without_zero_weights(self._model))
+                cause = self._compare_batches(request)
+                if self.counter is not None and watch.is_loss_compiled:
+                    self.counter = self._batch_counter(self.counter)
+            except Exception as error:  # the task need not support other batch sizes; training reports its other errors
+                self.counter = None
+                return SplitChecked(False, doubt=f"a batch of another size fails with {type(error).__name__}")
+        if cause:
+            return SplitChecked(False, cause)
+        return SplitChecked(not (watch.doubt or watch.suspicion), suspicion=watch.suspicion, doubt=watch.doubt)
+
+    def _compare_batches(self, request: CheckSplit) -> str:
+        """Return why the parts of a batch have another gradient, or "" if no batch has shown that."""
+        deadline, size = time.monotonic() + (request.seconds or math.inf), request.batch_samples
+        rng, dataset = generator(0, "split-check"), self._samples(2 * size, STREAM_SAMPLES)
+        for number in range(MAX_BATCHES):
+            with seeded(number, self._device):
+                samples = [dataset[int(i)] for i in rng.integers(num_samples(dataset), size=size)]
+            if cause := self._compare(samples, request.part_samples):
+                return cause
+            if len(self._compared) == CHECKED_BATCHES or (self._compared and time.monotonic() > deadline):
+                break
+        if not self._compared:
+            self.counter, self._watch.doubt = None, "no batch of a test had a gradient"
+        return ""
 
     def _compare(self, samples: Sequence[Any], part_samples: int) -> str:
-        """Return why the parts of this batch have another gradient, or "" if they have not shown that."""
         watch = self._watch
-        difference = self._gradient_of(samples, seed=0).to(CPU, copy=True)
-        if watch.cause:
-            return watch.cause
-        norm = float(difference.norm())
-        for number, start in enumerate(range(0, len(samples), part_samples), 1):
-            _subtract_(difference, self._gradient_of(samples[start : start + part_samples], seed=number))
-        error = float(difference.norm()) / norm if norm else math.nan
-        watch.has_doubt |= not error <= EQUAL
-        if not error > (DIFFERENT_IF_COARSE if watch.rounds_coarsely else DIFFERENT):
+        gradient, whole = self._gradient_of(samples, seed=0)
+        if not self._compared:
+            self.counter = _counter_of(whole, 0) if whole.terms else None
+        norm = float(gradient.norm())
+        if not (norm and whole.count_by(self.counter)):
+            watch.draws_low = True  # a random mask, as in `rand() < 0.15`, may have selected nothing
             return ""
-        difference.copy_(self._gradient_of(samples, seed=0))
-        _subtract_(difference, self._gradient_of(samples, seed=1))
+        difference = gradient.to(CPU, copy=True)
+        passes = [whole, *self._subtract_parts(difference, samples, part_samples, whole)]
+        self._compared.append(passes)
+        if self.counter is not None and not self._is_additive(self.counter):
+            others = (_counter_of(whole, term) for term in range(len(whole.terms)))
+            self.counter = next(filter(self._is_additive, others), None)
+            difference.copy_(self._gradient_of(samples, seed=0)[0])
+            self._subtract_parts(difference, samples, part_samples, whole)
+        error = float(difference.norm()) / norm
+        if not error <= watch.rounding:
+            watch.doubt = "the gradient of a test differed slightly, or was not usable"
+        if not error > max(DIFFERENT, watch.rounding):
+            return watch.cause
+        difference.copy_(self._gradient_of(samples, seed=0)[0])
+        _subtract_(difference, self._gradient_of(samples, seed=1)[0])
         if float(difference.norm()) > 0.1 * error * norm:
             watch.suspicion = "it differed in a test, but random numbers from outside torch could explain that"
             return ""
-        return f"it differed by {100 * error:.0f} % in a test, so the loss is not a mean over independent samples"
+        return f"it differed by {100 * error:.0f} % in a test, so the loss is not a mean over independent samples or tokens"
 
-    def _gradient_of(self, samples: Sequence[Any], seed: int) -> Tensor:
-        collate = self._task.loader.get("collate_fn", default_collate)
-        with self._trial() as rollback, seeded(seed, self._device), self._watch:
+    def _subtract_parts(self, target: Tensor, samples: Sequence[Any], size: int, whole: _Pass) -> list[_Pass]:
+        """Subtract the weighted gradients of a batch's parts from `target` [d], and return their passes."""
+        passes, per_count = [], whole.num_samples / whole.count_by(self.counter)
+        for number, start in enumerate(range(0, len(samples), size), 1):
+            gradient, part = self._gradient_of(samples[start : start + size], seed=number)
+            if count := part.count_by(self.counter):
+                _subtract_(target, gradient, per_count * count / part.num_samples)
+            passes.append(part)
+        return passes
+
+    def _is_additive(self, counter: LossCounter) -> bool:
+        """Return whether a term divides by a count: in each batch so far, it was the sum of those of the parts."""
+        return all(
+            all(len(part.terms) == len(whole.terms) for part in parts)
+            and math.isclose(
+                sum(part.count_by(counter) for part in parts), whole.count_by(counter), rel_tol=COUNT_ROUNDING
+            )
+            for whole, *parts in self._compared
+        )
+
+    def _batch_counter(self, counter: LossCounter) -> LossCounter | None:
+        """Return a counter that needs no autograd graph. If there is none, the samples must count equally."""
+        watch, passes = self._watch, [each for batch in self._compared for each in batch]
+        counts = [(each.batch, each.count_by(counter)) for each in passes]
+        if counts and (rule := find_rule(counts, sorted(watch.counted_tensors), watch.special_values)):
+            return counter._replace(source=rule)
+        densities = [each.count_by(counter) / each.num_samples for each in passes]
+        if watch.counted_tensors or not all(are_same_count(each, densities[0]) for each in densities):
+            watch.suspicion = "torch.compile hides the number by which the loss divides; compute the loss outside of it"
+        return None
+
+    def _gradient_of(self, samples: Sequence[Any], seed: int) -> tuple[Tensor, _Pass]:
+        watch, layout = self._watch, self._model.layout
+        with self._trial() as rollback:
+            total, done = self._pass(samples, seed)
+        if rollback.has_changed and not self._has_probed_state:
+            self._has_probed_state = True
+            with self._trial():  # a cache, as that of rotary embeddings, changes only in the first pass
+                self._pass(samples, seed)
+                with self._trial() as rollback:
+                    total, done = self._pass(samples, seed)
+        elif self._has_probed_state:
+            rollback.has_changed = False
+        gradient, buffer_change = torch.split(total, [layout.num_params, layout.num_buffers])
+        if rollback.has_changed or buffer_change.any() or self._model.mutable:
+            watch.doubt = "each pass changes the state of the task or the model"
+        term = self.counter.source if self.counter else 0
+        assert isinstance(term, int)
+        watch.end_pass(done.loss, done.terms[term] if term < len(done.terms) else (), len(done.terms))
+        return gradient, done
+
+    def _pass(self, samples: Sequence[Any], seed: int) -> tuple[Tensor, _Pass]:
+        collate, seen = self._task.loader.get("collate_fn", default_collate), []
+        with seeded(seed, self._device), self._watch:
             generators = _generator_states()
             batch = Batch.of(collate(copied(samples))).to(self._device)
             self._watch.begin_pass(batch, len(samples))
-            total = self._backpropagate(batch, len(samples))
-            self._watch.has_doubt |= generators != _generator_states()  # they may choose another branch later
-        layout = self._model.layout
-        gradient, buffer_change = torch.split(total, [layout.num_params, layout.num_buffers])
-        # With state, the result may depend on the number of passes.
-        self._watch.has_doubt |= rollback.has_changed or bool(buffer_change.any()) or bool(self._model.mutable)
-        return gradient
+            total = self._backpropagate(batch, len(samples), lambda loss: seen.append((loss, divisors_of(loss))))
+            if generators != _generator_states():  # they may choose another branch later
+                self._watch.doubt = "a pass draws random numbers outside torch"
+        loss, terms = seen[-1]
+        return total, _Pass(batch, len(samples), loss.item(), [[*map(float, factors)] for factors in terms])
 
 
-def _subtract_(target: Tensor, source: Tensor) -> None:
+def _counter_of(whole: _Pass, term: int) -> LossCounter:
+    return LossCounter(term, counts_samples=math.prod(whole.terms[term]) == whole.num_samples)
+
+
+@contextmanager
+def _without_zero_weights(model: FlatModel) -> Iterator[None]:
+    """Give random values to the parameters that are still zero, because they hide what the layers before and after them compute."""
+    zero = [param.data for param in model.parameters() if param.numel() and not param.any()]
+    rng = torch.Generator().manual_seed(0)
+    try:
+        for each in zero:
+            scale = math.prod(each.shape[1:]) ** -0.5 if each.dim() > 1 else 0.1
+            each.copy_(torch.randn(each.shape, generator=rng, device=CPU).mul_(scale))
+        yield
+    finally:
+        for each in zero:
+            each.zero_()
+
+
+def _subtract_(target: Tensor, source: Tensor, factor: float = 1.0) -> None:
     for mine, theirs in blocks_beside(target, source):
-        mine.sub_(theirs)
+        mine.sub_(theirs, alpha=factor)
 
 
 def _generator_states() -> object:

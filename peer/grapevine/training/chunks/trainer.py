@@ -214,6 +214,11 @@ class Trainer:
             extra=event("one-gradient"),
         )
 
+    def allow_chunks(self) -> None:
+        """Let the planner split batches, because the split check has passed. Call this before `start`."""
+        self._planner.is_equal = True
+        self._pass_chunks = self._planner.chunks
+
     def start(self) -> None:
         """Start the thread. It computes nothing before the first call of `open`."""
         self._thread.start()
@@ -276,7 +281,7 @@ class Trainer:
             if not self._has_opened and not self._stopping:
                 self._has_opened = True
                 # A peer that joins late or restarts must not use the same samples and random numbers again.
-                full_rounds = round * self._accumulator.quota_chunks * self._stream.chunk_samples
+                full_rounds = self._planner.samples(round * self.quota_chunks, self._stream.chunk_samples, 0)
                 self._stream.seek(full_rounds if self._position is None else self._stream.aligned(self._position))
                 if self._began_at is None:
                     self.begin()
@@ -379,7 +384,6 @@ class Trainer:
         while (begin := self._wait_for_work()) is not None:
             if isinstance(self._gradient_worker, GradientProcess):
                 self._gradient_worker.finish_start()
-            self.check_split()
             with self._condition:
                 published, self._published = self._published, None
             if published is not None:
@@ -391,19 +395,12 @@ class Trainer:
                     return self._start_pass(begin)
         return None
 
-    def check_split(self) -> None:
-        """Run the split check, if the planner needs its result now. After `start`, only the trainer's thread may call this."""
-        with self._condition:
-            if not self._planner.needs_check:
-                return
-        request = CheckSplit(self._planner.batch_chunks * self._chunk_samples, self._chunk_samples)
-        self._planner.is_equal = self._gradient_worker.check_split(request).is_equal
-
     def _start_pass(self, begin: float) -> _Work:
         accumulator, number = self._accumulator, self._num_started
         missing = min(accumulator.chunks_to_step, accumulator.missing_chunks)
         self._pass_chunks = num_chunks = self._planner.chunks_within(missing)
-        seed, position, indices = self._stream.seed, self._stream.position, self._stream.next(num_chunks)
+        seed, position = self._stream.seed, self._stream.position
+        indices = self._stream.take(self._planner.samples(num_chunks, self._stream.chunk_samples, position))
         accumulator.start_chunk(len(indices), num_chunks)
         self._num_started += num_chunks
         self._condition.notify_all()
@@ -493,7 +490,7 @@ class Trainer:
         Raises:
             TraceEnded: If the trace has no entry for this chunk.
         """
-        size = len(work.indices) / (work.num_chunks * self._chunk_samples)
+        size = 1.0 if self._part is None else len(work.indices) / self._chunk_samples
         nominal = size * self._chunk_seconds or (computed - work.started) / work.num_chunks
         return self._slowness.pass_seconds(nominal, work.batch, work.number, work.num_chunks, size)
 

@@ -320,19 +320,28 @@ class SampleStream:
         """Return the samples of the next chunks, as indices [b] of the data set."""
         if num_chunks > 1:
             return np.concatenate([self.next() for _ in range(num_chunks)])
+        return self.take(self.chunk_samples)
+
+    def take(self, num_samples: int) -> Indices:
+        """Return the next samples, as indices [num_samples] of the data set."""
         if self._returned:
-            return self._returned.pop()
+            indices = self._returned.pop()
+            if len(indices) < num_samples:
+                return np.concatenate([indices, self.take(num_samples - len(indices))])
+            if len(indices) > num_samples:
+                self._returned.append(indices[num_samples:])
+            return indices[:num_samples]
         begin = self.position
-        indices = self._next()
+        indices = self._next(num_samples)
         if self.stride is not None:
             self.seek(begin + self.stride)
         return indices
 
-    def _next(self) -> Indices:
-        begin, self._num_read = self._num_read, self._num_read + self.chunk_samples
+    def _next(self, num_samples: int) -> Indices:
+        begin, self._num_read = self._num_read, self._num_read + num_samples
         if self.every is not None:
             return self.every.first + self.every.step * np.arange(begin, self._num_read)
-        parts, missing = [], self.chunk_samples
+        parts, missing = [], num_samples
         while missing:
             if self._order is not None and self._offset == len(self._order):
                 self._pass, self._offset, self._order = self._pass + 1, 0, None
@@ -345,7 +354,7 @@ class SampleStream:
 
     def push_back(self, indices: Indices) -> None:
         """Put back the samples that `next` has returned last. The next call of `next` returns them again."""
-        self._returned += reversed(np.split(indices, range(self.chunk_samples, len(indices), self.chunk_samples)))
+        self._returned.append(indices)
 
     def _shuffled(self) -> Indices:
         if self._sampled is not None:  # `seek` needs epochs of one length
