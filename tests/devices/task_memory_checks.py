@@ -114,6 +114,15 @@ class HeldAdam(Held):
     kind = torch.optim.AdamW
 
 
+class MuonAndAdamW(Own):
+    """AdamW comes first, so it has already changed its parameters when Muon runs out of memory."""
+
+    def optimizer(self, parameters: Mapping[str, nn.Parameter], name: str, lr: float) -> Any:
+        hidden = [each for each in parameters.values() if each.shape == (WIDTH, WIDTH)]
+        others = [each for each in parameters.values() if each.shape != (WIDTH, WIDTH)]
+        return torch.optim.AdamW(others, lr), getattr(torch.optim, "Muon", Greedy)(hidden, lr)
+
+
 class Activations(Deep):
     """From its third pass on, each sample needs 2 bytes per parameter, and a pass needs `fixed` more."""
 
@@ -221,6 +230,13 @@ def check_an_optimizer_that_does_not_fit_loses_no_step() -> None:
         run = train(task, memory=memory, restarts=task == "Deep")
         assert (run.place, run.events) == (DEVICE.type, ["optimizer-on-host"]), (task, run)
         assert_equal(run, task)
+
+
+def check_several_optimizers_step_on_the_device_or_move_together() -> None:
+    for memory, events in ((math.inf, []), (15, ["optimizer-on-host"])):
+        run = train("MuonAndAdamW", memory=memory, restarts=True)
+        assert (run.place, run.events) == (DEVICE.type, events), run
+        assert_equal(run, "MuonAndAdamW")
 
 
 def check_chunks_need_no_second_gradient_if_memory_is_short() -> None:

@@ -64,6 +64,9 @@ def test_only_torchs_own_update_rules_are_known() -> None:
     assert descent_of(torch.optim.SGD(params, 0.1, momentum=0.9)) == pytest.approx((0.1, 10, False))
     assert descent_of(torch.optim.AdamW(params, 0.1)) == (0.1, 1, True)
     assert descent_of(Own(params, 0.1)) == descent_of(torch.optim.Adadelta(params)) == UNKNOWN
+    sgd, adam = torch.optim.SGD(params, 0.1), torch.optim.Adam(params, 0.2)
+    assert descent_of(adam, torch.optim.AdamW(params, 0.1)) == (0.2, 1, True)
+    assert descent_of(adam, sgd) == descent_of(sgd, Own(params, 0.1)) == UNKNOWN
 
 
 def test_local_steps_are_justified_by_a_hard_batch_but_not_by_their_own_damage() -> None:

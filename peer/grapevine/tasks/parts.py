@@ -160,7 +160,9 @@ def assemble(
             data=data,
             model_bytes=sum(each.numel() * each.element_size() for each in module.parameters()),
             step_lock=None if master is None else master.lock,
-            memory=task_memory(config, peer, replica, schedule, algorithm.state.plan, device),
+            memory=task_memory(
+                config, peer, replica, schedule, algorithm.state.plan, device, rule.optimizers if rule else ()
+            ),
             min_samples=min_samples,
             events=events,
             rule=rule,

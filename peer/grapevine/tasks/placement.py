@@ -13,7 +13,7 @@ import math
 import os
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -35,11 +35,11 @@ from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.gradient_process import GradientProcess, shared_vector
 from grapevine.training.data.sampling import Indices, SampleStream, ShardedStream
 from grapevine.training.devices import CPU, device_of_peer, free_bytes, has_streams, is_accelerator, is_out_of_memory
-from grapevine.training.footprint import footprint_of, total_bytes
+from grapevine.training.footprint import footprint_of, state_size, total_bytes
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.local_state import UnchangedEntries
 from grapevine.training.model.replica import Replica
-from grapevine.training.task import has_step_code, num_samples, overrides
+from grapevine.training.task import Optimizer, has_step_code, num_samples, overrides
 from grapevine.training.vector_pool import VectorPool
 from grapevine_topology import Schedule
 
@@ -189,9 +189,15 @@ def _fits(model: FlatModel, num_vectors: int, try_pass: Callable[[], None]) -> b
 
 
 def task_memory(
-    config: Config, peer: int, replica: Replica, schedule: Schedule, plan: TrainingPlan, device: torch.device
+    config: Config,
+    peer: int,
+    replica: Replica,
+    schedule: Schedule,
+    plan: TrainingPlan,
+    device: torch.device,
+    optimizers: Sequence[Optimizer] = (),
 ) -> MemoryNeed:
-    """Return the estimate for a peer whose passes run on `device`."""
+    """Return the estimate for a peer whose passes run on `device`. `optimizers` are the task's own, once they exist."""
     module = replica.module
     trained = [each for each in module.parameters() if each.requires_grad]
     frozen = [*(each for each in module.parameters() if not each.requires_grad), *module.buffers()]
@@ -201,6 +207,9 @@ def task_memory(
     model = model._replace(largest_bytes=max([model.largest_bytes, *tied]))
     count = OPTIMIZER_STATES["adam"] if is_own else OPTIMIZER_STATES.get(config.optimizer, 0)
     model = model._replace(state_bytes=4 * count * model.trained, is_state_assumed=is_own)
+    if optimizers:
+        state_bytes, is_assumed = state_size(optimizers, element_size=4)
+        model = model._replace(state_bytes=state_bytes, is_state_assumed=is_assumed)
     return memory_of(config, model, plan, schedule, peer)
 
 

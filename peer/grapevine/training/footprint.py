@@ -27,14 +27,22 @@ def footprint_of(trained: Sequence[Tensor], frozen: Iterable[Tensor], device: to
 def script_footprint(trained: Sequence[Tensor], optimizers: Iterable[Optimizer]) -> Footprint:
     """Return the sizes of a script's trained parameters and optimizers. Their state may not exist yet, and has the same dtypes."""
     device = max(trained, key=Tensor.numel).device if trained else torch.device("cpu")
-    state_bytes, is_assumed = 0, False
-    for optimizer in optimizers:
-        is_assumed |= not isinstance(optimizer, SGD | Adam | AdamW)
-        for group in optimizer.param_groups:
-            count = bool(group.get("momentum")) if isinstance(optimizer, SGD) else 2 + bool(group.get("amsgrad"))
-            state_bytes += count * sum(p.numel() * p.element_size() for p in group["params"] if p.requires_grad)
+    state_bytes, is_assumed = state_size(optimizers)
     found = footprint_of(trained, (), device)
     return found._replace(state_bytes=state_bytes, is_state_assumed=is_assumed, device_bytes=total_bytes(device))
+
+
+def state_size(optimizers: Iterable[Optimizer], element_size: int = 0) -> tuple[int, bool]:
+    """Return the bytes of the optimizers' state, and whether that is assumed. The default `element_size` is that of each parameter."""
+    total, is_assumed = 0, False
+    for optimizer in optimizers:
+        is_muon = type(optimizer) is getattr(torch.optim, "Muon", None)
+        is_assumed |= not (is_muon or isinstance(optimizer, SGD | Adam | AdamW))
+        for group in optimizer.param_groups:
+            count = bool(group.get("momentum")) if isinstance(optimizer, SGD) else 2 + bool(group.get("amsgrad"))
+            sizes = (p.numel() * (element_size or p.element_size()) for p in group["params"] if p.requires_grad)
+            total += (1 if is_muon else count) * sum(sizes)
+    return total, is_assumed
 
 
 def total_bytes(device: torch.device) -> int:
