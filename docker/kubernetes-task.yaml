@@ -77,7 +77,7 @@ spec:
           readinessProbe: {httpGet: *health, timeoutSeconds: 5}
           livenessProbe: {httpGet: *health, timeoutSeconds: 5, periodSeconds: 30, failureThreshold: 10}
           resources:
-            # For a GPU, add `nvidia.com/gpu: 1` here and `--device=cuda` to `args`, and use the image grapevine:cuda.
+            # For a GPU, add `nvidia.com/gpu: 1` here, and use the image grapevine:cuda.
             limits: {cpu: 2, memory: 4Gi} # the plan in the log shows the needed memory
           securityContext:
             allowPrivilegeEscalation: false

@@ -44,7 +44,7 @@ class CompressedSteps(SharedSteps):
         self.steps = Steps(
             self._sim_peer.peer,
             len(self._environment.peers),
-            stragglers="redo" if is_common else "drop",
+            stragglers="redo" if is_common else "sites",
             can_rest=is_common,
             ratio=COMPRESS_RATIO,
         )

@@ -19,8 +19,8 @@ from torch.utils.data import Subset, TensorDataset
 from grapevine.compare.baseline import train_alone
 from grapevine.launch.slots.start import local_slot
 from grapevine.options.config import validated
+from grapevine.tasks.device_choice import warn_about_unused_device
 from grapevine.tasks.launch.single_machine import SingleMachine
-from grapevine.tasks.unused_device import warn_about_unused_device
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.host_calls import accepting_host_inputs

@@ -17,7 +17,7 @@ from tests.scripts.machines import Start
         "task_forward_checks.py",
         *(["fake_checks.py", "rounding_checks.py", "task_pass_checks.py"] if IS_FAKE else []),
         *(["task_round_checks.py", "task_gossip_checks.py", "task_memory_checks.py"] if IS_FAKE else []),
-        *(["task_algorithm_checks.py", "mixing_checks.py"] if IS_FAKE else []),
+        *(["task_algorithm_checks.py", "mixing_checks.py", "choice_checks.py"] if IS_FAKE else []),
     ],
 )
 def test_all_checks_pass(name: str, machine: Start) -> None:

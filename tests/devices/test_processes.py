@@ -140,11 +140,12 @@ def test_local_steps_work_with_a_default_device(machine: Start, tmp_path: Path) 
 
 
 def test_peers_train_and_evaluate_a_task_on_the_device(machine: Start) -> None:
-    words = [TASK, "peer", "--task", "tests.devices.task:Signs", "--device", str(device_type()), "--peers", "2"]
+    words = [TASK, "peer", "--task", "tests.devices.task:Signs", "--peers", "2"]
     words += ["--address", free_address(), "--address", free_address(), "--metrics-port", "-1", "--lr", "0.5"]
     words += ["--target-loss", "0.3", "--eval-every", "0.1", "--max-seconds", "60", "--checkpoint", "checkpoints"]
     peers = [machine(*words, "--peer", str(peer), "--save", f"{peer}.safetensors") for peer in range(2)]
     outputs = [peer.finish() for peer in peers]
+    assert all(f"computes on {device_type()}:" in output for output in outputs), outputs
     assert any("target loss 0.3 reached" in output for output in outputs), outputs
     assert all(re.search(f"memory per peer: .* on {device_type()}", output) for output in outputs), outputs
 

@@ -179,7 +179,10 @@ def test_a_full_gossip_run_grows(tmp_path: Path) -> None:
 
         running = [start("peer", "--config", str(config), "--peer", str(peer)) for peer in (0, 1)]
         wait_for(running[0], "training")
-        running.append(start("join", first, "--save", "none", "--checkpoint", str(tmp_path / "saved")))
+        running.append(
+            start("join", first, "--save", "none", "--checkpoint", str(tmp_path / "saved"), "--batch-size", "5")
+        )
+        assert "passes of at most 5" in wait_for(running[2], "the run has batches of 16")
         assert "peer 2: all 3 peers are ready" in wait_for(running[2], "training")
         exported, error = start("export", first, "--save", str(tmp_path / "model.safetensors")).communicate(DONE_WITHIN)
         assert "the mean of 3 of 3 peers" in exported, error

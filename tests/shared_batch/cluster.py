@@ -195,7 +195,7 @@ class Cluster:
         together: bool = True,
         exchange_seconds: float = 0.0,
         num_elements: int = 0,
-        stragglers: Stragglers = "drop",
+        stragglers: Stragglers = "redo",
         **rules: Any,
     ) -> None:
         self.rules = rules  # further arguments of `Steps`

@@ -51,7 +51,7 @@ def test_a_step_waits_for_a_copy_only_as_long_as_it_goes_on() -> None:
 
 
 def test_a_peer_whose_copy_holds_a_step_sends_heartbeats() -> None:
-    steps = Steps(1)
+    steps = Steps(1, stragglers="redo")
     steps.link_up(0, 0.0)
     steps.receive(0, Hello(1, 0, 5), 0.0)
     steps.begin(0.0)

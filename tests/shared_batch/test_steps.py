@@ -340,7 +340,7 @@ def test_the_training_ends_while_a_machine_copies_the_model() -> None:
 
 def follower() -> Steps:
     """Return machine 1 before its first step. Machine 0 is its leader."""
-    machine = Steps(1, min_peers=2)
+    machine = Steps(1, min_peers=2, stragglers="redo")
     machine.link_up(0, 0.0)
     machine.receive(0, Hello(1, 0, 0), 0.0)
     machine.begin(0.0, origin=Origin())
@@ -499,7 +499,8 @@ def test_a_machine_that_was_paused_for_a_few_long_steps_takes_part_again_at_once
         cluster.check()
         return cluster.now
 
-    assert duration(3.0) - duration(0.0) < 3.0 / num_machines + 0.7
+    recomputing = 0.005 * BATCH  # the leader first waits as long as the missing shard would take
+    assert duration(3.0) - duration(0.0) < 3.0 / num_machines + recomputing + 0.7
 
 
 def short_join(seconds: float, *, is_secondary: bool, size: int = 3) -> Join:
@@ -525,7 +526,7 @@ def test_further_processes_rest_from_the_start_if_the_steps_are_short(seconds: f
 )
 def test_a_machine_that_is_too_slow_for_one_sample_does_not_stop_the_others_again_and_again(slow: float) -> None:
     cluster = Cluster([0.001] * 3 + [slow], num_steps=1500)
-    cluster.copy_seconds = 0.5
+    cluster.copy_seconds, cluster.min_samples = 0.5, 0  # an empty shard of a task takes no time
     cluster.run(until=200)
     cluster.check()
     assert cluster.is_over
@@ -562,7 +563,7 @@ def test_a_machine_that_becomes_slower_soon_gets_a_smaller_part(factor: int) -> 
 
 @pytest.mark.slow
 def test_a_script_that_is_too_slow_for_one_sample_loses_no_samples_and_returns_when_it_is_faster() -> None:
-    cluster = Cluster([SECONDS, 100 * SECONDS], num_steps=1200)
+    cluster = Cluster([SECONDS, 100 * SECONDS], num_steps=1200, stragglers="wait")
     cluster.run(until=70)
     slow = cluster.machines[1]
     before, slow.seconds = slow.samples, SECONDS

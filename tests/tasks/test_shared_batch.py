@@ -99,12 +99,6 @@ def test_the_other_peers_compute_the_rows_of_a_straggler(
 
 
 @pytest.mark.slow
-def test_with_their_own_data_the_peers_leave_a_straggler_out() -> None:
-    rig = run(shared(peers=3, batch_size=24, max_rounds=60, partition="own", straggler=("2=pause:5s@1s",)))
-    assert sum(peer.runner.totals.samples for peer in rig.peers) < 60 * 24
-
-
-@pytest.mark.slow
 def test_a_peer_joins_late_and_continues_after_the_first_peer_has_left() -> None:
     """The first peer decides which gradients a step contains. Another one must replace it."""
 

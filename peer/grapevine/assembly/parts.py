@@ -33,7 +33,7 @@ from grapevine.gossip.core.spare_memory import SpareMemory
 from grapevine.gossip.interpreter import RoundSettings
 from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.mixing.gradient_mixing import TaskGradientMixing
-from grapevine.gossip.round_closing.policies import Backups, ClosingPolicy, make_closing
+from grapevine.gossip.round_closing.policies import AllSites, Backups, ClosingPolicy, make_closing
 from grapevine.members.deadlines import PRESETS
 from grapevine.members.limits import LENGTHS
 from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
@@ -275,6 +275,9 @@ def handshake_options(config: Config) -> dict[str, object]:
         values["consensus_step"] = None  # this default follows from wire_dtype, which is compared too
     if algorithm_class(config.algorithm).shares_batches:  # the leader alone decides whether to quantize
         values["wire_dtype"] = config.wire_dtype
+        values["batch_size"] = config.batch_size
+    if config.waits_for_sites:
+        values["closing"] = None
     values["task"] = portable_name(config.task)
     for choice in ("algorithm", "task"):
         values |= {f"{choice}_option {name}": text for name, text in plug_in_options(config, choice).items()}
@@ -398,6 +401,8 @@ def make_policy(config: Config, peer: int) -> ClosingPolicy:
     method, own = config.method, config.options_of("closing")
     if isinstance(method, SyncSGDOptions) and method.backup_workers:
         return Backups(config.num_computing - method.backup_workers, peer == method.head)
+    if config.waits_for_sites:
+        return AllSites()
     return make_closing(config.closing, quorum=own.get("quorum", 0.5), seconds=own.get("round_deadline"))
 
 
@@ -471,6 +476,7 @@ def make_state(
         params=params,
         optimizer=optimizer,
         batch_size=config.step_samples,
+        own_batch_size=config.own_batch_size,
         weighting=config.weighting,
         different_data=not config.is_iid,
         local_steps=config.local_steps,
@@ -559,7 +565,12 @@ def make_stream(
     if _has_common_order(config):
         return SampleStream(shares[peer], config.seed, 0, config.chunk_samples, config.step_samples, config.batch_size)
     return SampleStream(
-        shares[peer], config.seed, peer, config.chunk_samples, batch_samples=config.batch_size, private=private
+        shares[peer],
+        config.seed,
+        peer,
+        config.chunk_samples,
+        batch_samples=max(config.batch_size, config.own_batch_size),
+        private=private,
     )
 
 

@@ -9,6 +9,7 @@ from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.options.config import Config
 from grapevine.options.plan import Choice, TrainingPlan
 from grapevine.system.logs import event
+from grapevine.training.chunks.own_batch import OwnBatchPlanner
 from grapevine.training.chunks.passes import PassPlanner, Splitting
 from grapevine.training.chunks.split_check import QUICK_SECONDS, quick_check
 from grapevine.training.chunks.trainer import GradientWorker
@@ -23,13 +24,16 @@ def make_planner(config: Config, *, is_emulated: bool) -> PassPlanner:
         is_emulated: Whether the options set the time of a chunk, or draw it at random.
     """
     extra_samples = 0 if config.method.shares_batches else config.batch_size % config.batch_chunks
-    return PassPlanner(_splitting(config, is_emulated=is_emulated), config.batch_chunks, extra_samples)
+    splitting = _splitting(config, is_emulated=is_emulated)
+    if config.own_batch_size:
+        return OwnBatchPlanner(splitting, config.batch_chunks, config.own_chunks, extra_samples)
+    return PassPlanner(splitting, config.batch_chunks, extra_samples)
 
 
 def _splitting(config: Config, *, is_emulated: bool) -> Splitting:
     if config.chunks or config.method.shares_batches:
         return Splitting.ALWAYS
-    if config.closing in ("barrier", "none"):  # no round uses a partial batch
+    if config.closing in ("barrier", "none") or config.waits_for_sites:  # no round uses a partial batch
         return Splitting.NEVER
     if is_emulated or config.in_flight != "carry":  # `redo` and `drain` would discard or await a whole batch
         return Splitting.IF_EQUAL
@@ -39,6 +43,10 @@ def _splitting(config: Config, *, is_emulated: bool) -> Splitting:
 def check_split(config: Config, worker: GradientWorker, seconds: float = QUICK_SECONDS) -> SplitChecked | None:
     """Run the split check, which also shows the worker how to weight its chunks. Return None if the options never split a batch."""
     num_parts = max(config.peers, 2) if config.method.shares_batches else config.batch_chunks  # peers may join
+    if config.pass_samples < config.batch_size:  # the check computes two parts in one pass
+        return worker.check_split(
+            quick_check(max(min(config.step_samples // num_parts, config.pass_samples // 2), 1), seconds)
+        )
     if num_parts < 2 or config.step_samples < 2 or _splitting(config, is_emulated=False) is Splitting.NEVER:
         return None
     return worker.check_split(quick_check(max(config.step_samples // num_parts, 1), seconds))
@@ -52,6 +60,9 @@ def warn_about_split(config: Config, result: SplitChecked | None) -> None:
     else:
         num_parts, split = config.chunks, f"--chunks {config.chunks} splits each batch"
         remedy = "Use --chunks 0 to compute whole batches"
+    if config.pass_samples < config.batch_size:
+        num_parts, split = 2, f"--batch-size {config.pass_samples} splits the run's batch"
+        remedy = "Leave the option out, if the memory allows it"
     if num_parts > 1 and result is not None and result.warning:
         fields = event("split-changes-gradient", reason=result.cause or result.suspicion)
         log.warning("%s, which %s. %s", split, result.warning, remedy, extra=fields)

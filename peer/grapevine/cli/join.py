@@ -21,6 +21,7 @@ from grapevine.launch.slots.tickets import Ticket, TicketFile
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import HOST_OPTIONS, SCRIPT, Config, validated
+from grapevine.options.plan import DEFAULT
 from grapevine.options.plug_ins import PLUG_IN_OPTIONS, names_class
 from grapevine.options.run_names import name_of
 from grapevine.options.task_names import file_of, is_own_task
@@ -72,7 +73,7 @@ def join(
         from grapevine.cli.standalone import run_peer
 
         _check_task(slot.config.task)
-        slot = slot._replace(config=_for_this_host(slot.config, own))
+        slot = slot._replace(config=_with_own_batch(_for_this_host(slot.config, own), own, reporter))
 
         def remember(addresses: Mapping[int, str]) -> None:
             file.store(Ticket(slot=slot.number, addresses=dict(addresses), limits=limits_of(slot.config)))
@@ -120,6 +121,7 @@ def _own_options(own: Config, task: str | None, algorithm: str | None, topology:
     of_run = {name for name, source in own.origins.sources.items() if source == "task"}
     of_run -= {*HOST_OPTIONS, *PLUG_IN_OPTIONS}
     of_run |= {"task_options", "task"} if own.task == task else {"task_options"}
+    of_run.add("batch_size")  # `_with_own_batch` adds that of this host
     options = {name: value for name, value in own.model_dump(exclude_unset=True).items() if name not in of_run}
     for name, value in (("algorithm", algorithm), ("topology", topology)):
         if names_class(name, value):
@@ -182,10 +184,23 @@ def _for_this_host(config: Config, own: Config) -> Config:
         defaults = task_defaults(config.task, options)
     except TaskError as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
-    unset = defaults.keys() & {*JOIN_OPTIONS} - config.model_fields_set
+    unset = defaults.keys() & {*JOIN_OPTIONS} - {"batch_size", *config.model_fields_set}
     changed = {name: defaults[name] for name in unset} | {"task_options": options}
     parsed = validated(config.model_dump(exclude_unset=True) | changed)
     return config.model_copy(update={name: getattr(parsed, name) for name in changed})
+
+
+def _with_own_batch(config: Config, own: Config, reporter: Reporter) -> Config:
+    """Return the run's config with the batch size that the user has set for this host, and print its effect. Raise ConfigError."""
+    if own.origins.of("batch_size") in (DEFAULT, "task") or own.batch_size == config.batch_size:
+        return config
+    config = config.with_own_batch_size(own.batch_size)
+    if own.batch_size < config.batch_size:
+        effect = f"accumulates passes of at most {own.batch_size}"
+    else:
+        effect = f"computes up to {config.own_chunks * config.batch_size // config.batch_chunks} in a round"
+    reporter.emit(f"the run has batches of {config.batch_size} samples; this host {effect}", "said", style="dim")
+    return config
 
 
 def _check_task(task: str) -> None:

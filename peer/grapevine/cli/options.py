@@ -258,7 +258,9 @@ def all_but(*names: str) -> list[str]:
 
 #: The options of `grapevine join`. The new peer gets all other options from the cluster.
 JOIN_OPTIONS = [
-    name for name in OPTIONS if name in {*HOST_OPTIONS, "task_options"} - {"peer", "addresses", "min_peers", "resume"}
+    name
+    for name in OPTIONS
+    if name in {*HOST_OPTIONS, "task_options", "batch_size"} - {"peer", "addresses", "min_peers", "resume"}
 ]
 
 

@@ -42,7 +42,7 @@ Training:
   --lr RATE                 Learning rate
   --optimizer NAME          sgd, momentum, adam or adamw
   --algorithm NAME          dpsgd, matcha, ring-all-reduce, shared-batch, ...
-  --device NAME             cpu, cuda, mps or xpu
+  --device NAME             cpu, cuda, mps or xpu (default: a GPU, if any)
 
 End and results:
   --max-epochs N            Stop after N passes over the data, by all peers

@@ -29,7 +29,7 @@ from grapevine.monitoring.report.trackers import check_tracker
 from grapevine.monitoring.terminal.console import Reporter, results_text
 from grapevine.monitoring.terminal.progress import BestProgress, RunProgress
 from grapevine.monitoring.tracing import check_tracing
-from grapevine.options.config import Config
+from grapevine.options.config import AUTO, Config
 from grapevine.security.keyring import shared_with_user
 from grapevine.system.event_loop import Background, Signals, run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -37,6 +37,7 @@ from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
 from grapevine.system.user_errors import describe_error
+from grapevine.tasks.device_choice import with_default_device
 from grapevine.tasks.launch.results import Results, loss_of, make_evaluator
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.validation.evaluation import pause_after
@@ -92,7 +93,7 @@ async def run_peer(
         advice = f"to continue it, set {limit}{without}; for a new run, add --run with a new name"
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")
         return
-    with Results(restarts.config(), reporter) as results:
+    with Results(with_default_device(restarts.config()), reporter) as results:
         report, has_resumed = await _run(
             slot._replace(config=results.peer_config), reporter, results, restarts, on_listening, hosted
         )
@@ -153,6 +154,8 @@ async def _run(
             peer.validator.listeners.append(results.add_validation)
             peer.on_start.append(restarts.note_start)
             plan = peer.parts.algorithm.state.plan
+            if slot.config.device == AUTO:
+                _announce_device(peer, reporter)
             reporter.show_memory(peer.parts.memory)  # before a join, which can take long
             peer.on_start.append(lambda: reporter.show_plan(plan))
             peer.on_start.append(lambda: _announce_training(peer, reporter))
@@ -188,6 +191,12 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
     )
     if page is not None and not reporter.as_json:
         reporter.console.print(f"page of peer {slot.number}: {page}", style="dim")
+
+
+def _announce_device(peer: TaskPeer, reporter: Reporter) -> None:
+    device = peer.replica.device
+    where = "the CPU" if device.type == "cpu" else f"{device}; --device chooses another device, such as cpu"
+    reporter.emit(f"peer {peer.peer} computes on {where}", "said", style="dim")
 
 
 def _announce_training(peer: TaskPeer, reporter: Reporter) -> None:

@@ -15,7 +15,7 @@ from grapevine.system.exit_codes import ConfigError
 
 #: Options for which a task, a script or an algorithm may have other defaults. The template does not set them.
 VARIABLE_DEFAULTS = {
-    *("batch_size", "chunks", "lr", "optimizer", "listen", "weighting", "preset", "start_timeout"),
+    *("batch_size", "chunks", "lr", "optimizer", "listen", "weighting", "preset", "start_timeout", "device"),
     "seed",  # with private data, even `seed = 0` makes the random numbers predictable
     *OPTION_TABLES,  # TOML does not allow a table of the same name as an earlier key
     *itertools.chain(*(kind.shared_defaults({"backup_workers": 1}) for kind in METHODS.values())),

@@ -42,7 +42,9 @@ from grapevine.gossip.core.effects import (
     Publish,
 )
 from grapevine.gossip.core.round import RoundReport, advance
+from grapevine.gossip.ending import is_hung
 from grapevine.gossip.interpreter import RoundInterpreter, RoundSettings
+from grapevine.gossip.round_closing.policies import AllSites
 from grapevine.members.digest import MAX_SHARES
 from grapevine.monitoring.report.totals import Totals
 from grapevine.system.logs import event
@@ -120,6 +122,7 @@ class RoundRunner:
         self._num_advances = 0  # of the algorithm in the current round
         self._versions_before: list[int] = []
         self._is_batch_cut = False
+        self._excuses_hung = isinstance(parts.closing, AllSites)
         self._has_span = False  # whether the span of the current round has begun
 
     @property
@@ -273,7 +276,9 @@ class RoundRunner:
             self._has_span = True
 
     def is_batch_done(self) -> bool:
-        return self._trainer.quota_done or self._is_batch_cut
+        coordination = self._control.coordination
+        is_excused = self._excuses_hung and coordination.ahead >= 0 and is_hung(coordination.members.own)
+        return self._trainer.quota_done or self._is_batch_cut or is_excused
 
     def num_started(self) -> int:
         return self._trainer.samples.started

@@ -199,7 +199,9 @@ class RoundInterpreter:
         self.clock: SampleClock | None = None
         state = algorithm.state
         if algorithm.has_rounds and state.knows_batch_size and not (self.views or algorithm.has_parameter_server):
-            self.clock = SampleClock(coordination, state.num_peers, state.batch_size * state.local_steps)
+            self.clock = SampleClock(
+                coordination, state.num_peers, state.batch_size * state.local_steps, state.own_batch_size
+            )
         self.catching_up = coordination.catching_up = CatchingUp(
             coordination.members,
             coordination.connected,

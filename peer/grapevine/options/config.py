@@ -62,7 +62,13 @@ TIMING = "timing"
 #: The value of the option `task` if the user's own script trains the model (`grapevine run`, `grapevine.join`), so that there is no task.
 SCRIPT = "script"
 
+#: The value of `--device` that means an accelerator if the task can use one, and otherwise the CPU.
+AUTO = "auto"
+
 MAX_PEERS = 100_000
+
+#: The default of `--start-timeout` with private data. A site that is still loading its data does not answer yet.
+SITES_START_SECONDS = 600.0
 
 #: torch's default learning rates of the built-in optimizers for which SGD's rate is far too large.
 ADAPTIVE_RATES = {"adam": 1e-3, "adamw": 1e-3}
@@ -162,7 +168,7 @@ class Config(BaseModel):
         "first",
         description="When a round ends. first: when the first peer finishes its batch; barrier: when all peers do; quorum: when a "
         "fraction of the neighbours do; deadline: after a time limit; none: rounds are asynchronous "
-        "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first)",
+        "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first; with --partition own, all sites finish their batches)",
     )
     round_timeout: float = Field(
         300.0,
@@ -199,7 +205,7 @@ class Config(BaseModel):
         16,
         ge=1,
         description="Number of samples for one optimizer step. Use the same value as on a single machine. With shared-batch, this is "
-        "the global batch size; with other algorithms, it is the batch size per peer",
+        "the global batch size; with other algorithms, it is the batch size per peer. With join, it is only that of this host",
     )
     chunks: int = Field(
         0,
@@ -225,7 +231,8 @@ class Config(BaseModel):
     )
     device: str = Field(
         "cpu",
-        description="Device that computes gradients: cpu, cuda, mps, xpu. A host's GPUs are assigned round-robin; cuda:1 selects one",
+        description="Device that computes gradients: cpu, cuda, mps, xpu, or auto for a GPU if the task can use one. A host's GPUs are "
+        "assigned round-robin; cuda:1 selects one (default: auto for peer and join, else cpu)",
     )
 
     # emulated devices
@@ -370,7 +377,7 @@ class Config(BaseModel):
         60.0,
         gt=0,
         description="Seconds to wait at startup for all peers to connect; more if the model loads slowly. Unless you set it, a "
-        "standalone peer then keeps waiting for enough peers, for up to a day",
+        "standalone peer then keeps waiting for enough peers, for up to a day (default: 60; 600 with --partition own)",
     )
     log_level: Literal["debug", "info", "warning", "error"] = Field(
         "warning", description="Minimum level of log messages"
@@ -389,6 +396,7 @@ class Config(BaseModel):
     _misplaced: dict[str, object] = PrivateAttr(default_factory=dict)
     _origins: Origins = PrivateAttr(default_factory=Origins)
     _is_seed_inherited: bool = PrivateAttr(default=False)
+    _own_batch_size: int = PrivateAttr(default=0)
 
     @field_validator("algorithm")
     @classmethod
@@ -453,6 +461,8 @@ class Config(BaseModel):
         defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
         if not is_own_task(values.get("task")):
             defaults.setdefault("chunks", CHUNKS)
+        if values.get("partition") == "own" and values.get("min_peers") is None:
+            defaults["start_timeout"] = SITES_START_SECONDS
         if rate := ADAPTIVE_RATES.get(str(values.get("optimizer"))):
             defaults["lr"] = rate
         if values.get("early_stopping_patience") is not None:
@@ -537,6 +547,41 @@ class Config(BaseModel):
         made._is_seed_inherited = self.partition == "own" and "seed" in self.model_fields_set
         return made
 
+    def with_own_batch_size(self, size: int) -> Config:
+        """Return the run's options for a host that joins with this `--batch-size`. Raise ConfigError if it would outweigh the others.
+
+        `batch_size` stays that of the run, and is the only one that other peers get."""
+        if size > self.batch_size:
+            needs: dict[str, bool] = {
+                "algorithm": self.algorithm in ("dpsgd", "matcha", "ring-all-reduce"),
+                "partition": self.is_iid,
+                "local_steps": self.local_steps == 1,
+                "weighting": self.weighting != "peers",
+            }
+            for name in (name for name, is_met in needs.items() if not is_met):
+                raise ConfigError(
+                    f"--batch-size: a host can't exceed the run's batch of {self.batch_size} samples, because "
+                    f"{stated(name, getattr(self, name))}; leave it out, or lower it to save memory"
+                )
+        made = self.model_copy()
+        made._own_batch_size = 0 if size == self.batch_size else size
+        return made
+
+    @property
+    def own_batch_size(self) -> int:
+        """The `--batch-size` of `grapevine join`, or 0 if it is that of the run (training/chunks/own_batch.py)."""
+        return self._own_batch_size
+
+    @property
+    def pass_samples(self) -> int:
+        """The batch size for checks and evaluations, which fits into this host's memory."""
+        return min(self.batch_size, self._own_batch_size or self.batch_size)
+
+    @property
+    def own_chunks(self) -> int:
+        """The number of whole chunks in this host's batch, at least 1."""
+        return max((self._own_batch_size or self.batch_size) * self.batch_chunks // self.batch_size, 1)
+
     @property
     def origins(self) -> Origins:
         """Where the options come from, and why the algorithm is selected."""
@@ -592,6 +637,12 @@ class Config(BaseModel):
         return has_iid_data(self.partition, shares_batches=self.method.shares_batches)
 
     @property
+    def waits_for_sites(self) -> bool:
+        """Whether a task's rounds wait for the batch of each private site. Unlike `--closing barrier`, exchanges still overlap."""
+        is_default = self.closing == "first" and "closing" not in self.model_fields_set
+        return is_default and self.partition == "own" and self.task != SCRIPT
+
+    @property
     def batch_chunks(self) -> int:
         """The number of chunks in a batch. Without --chunks, one pass usually computes all of them."""
         # With fewer than CHUNKS chunks, a straggler could not contribute to every round. Equal chunks need only one shape.
@@ -628,7 +679,7 @@ class Config(BaseModel):
     @property
     def round_chunks(self) -> int:
         """The micro-batches per peer in a full round, including all local steps. With shared-batch, a shard is one micro-batch."""
-        return 1 if self.method.shares_batches else self.local_steps * self.batch_chunks
+        return 1 if self.method.shares_batches else self.local_steps * max(self.batch_chunks, self.own_chunks)
 
 
 @dataclass(frozen=True, slots=True)

@@ -53,6 +53,8 @@ def select_for_task(given: Mapping[str, object], *, has_own_optimizer: bool | No
         return Selection("dpsgd", f"{graph} and the task has no model")
     if given.get("closing") == "none":  # dpsgd would refuse it
         return Selection("relay", f"{graph} and --closing is none (relay is tuned only for plain SGD)")
+    if given.get("partition") == "own":  # relay has no rounds that could wait for a slow site
+        return Selection("dpsgd", f"{graph} and {stated('partition', 'own')}")
     if given.get("optimizer", "sgd") != "sgd":
         return Selection("dpsgd", f"{graph} and {stated('optimizer', given['optimizer'])}")
     if has_own_optimizer:

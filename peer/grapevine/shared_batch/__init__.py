@@ -5,7 +5,8 @@ averages small gradients itself. Large ones use an all-reduce between all peers.
 leader, and participates in an election if the leader is lost (election.py).
 
 The rule for stragglers depends on the training (`Stragglers` in rules.py). For a task with common data, the other peers compute the
-straggler's samples (leading/backups.py). For a script, a step waits for every peer that sends heartbeats.
+straggler's samples (leading/backups.py). For a script, and for a task whose peers have different data, a step waits for every peer that
+sends heartbeats.
 
 The protocol uses no clock, socket or thread: it gets messages and the time as arguments, and returns messages.
 

@@ -7,12 +7,12 @@ from typing import Final
 from grapevine.balancing.silence import SilenceLimit
 from grapevine.shared_batch.loop import LoopState
 from grapevine.shared_batch.replica import CopyState, Replica
-from grapevine.shared_batch.rules import Rules
+from grapevine.shared_batch.rules import SITE_SILENT_SECONDS, Rules
 
 #: The `SilenceLimit` for the leader. It shrinks with each step.
 MAX_SILENT_SECONDS: Final = 4.8
 SILENT_DECAY: Final = 0.999
-#: The peer of a script, and a peer whose copy holds a step, send a heartbeat after this many seconds without a gradient.
+#: The peer of a script, a site, and a peer whose copy holds a step, send a heartbeat after this many seconds without a gradient.
 HEARTBEAT_SECONDS: Final = 0.2
 
 
@@ -32,8 +32,17 @@ class Heartbeats:
 
     @property
     def beat_at(self) -> float | None:
-        is_awaited = self._rules.stragglers == "wait" or self._replica.is_held
+        is_awaited = self._rules.stragglers != "redo" or self._replica.is_held
         return self._beat_at if is_awaited and self._replica.is_member else None
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the leader should wait for this peer. A site that only waits for the leader must not keep the step open."""
+        replica = self._replica
+        is_busy = (
+            replica.loop.state is LoopState.COMPUTING or replica.copy is CopyState.FETCHING or replica.sums.running
+        )
+        return self._rules.stragglers != "sites" or (bool(is_busy) and not self._rules.is_hung())
 
     @property
     def silent_at(self) -> float | None:
@@ -46,7 +55,8 @@ class Heartbeats:
         if replica.sums.running or replica.copy is CopyState.FETCHING:
             return None
         is_waiting = replica.is_member and replica.loop.state is LoopState.WAITING
-        return self._heard_at + self.limit.seconds if is_waiting else None
+        seconds = SITE_SILENT_SECONDS if self._rules.stragglers == "sites" else self.limit.seconds
+        return self._heard_at + seconds if is_waiting else None
 
     def restart(self, now: float) -> None:
         """Restart the leader's timeout."""

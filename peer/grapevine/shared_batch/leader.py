@@ -1,7 +1,7 @@
 """The leader of a cluster: the peer that decides which gradients a step contains.
 
 It waits until all peers have sent their gradients, or until a deadline (`Stragglers`). It does not wait for a straggler again before that
-peer has caught up. A peer that joins gets the state of another one directly after a step.
+peer has caught up, unless it is a site that works. A peer that joins gets the state of another one directly after a step.
 
 Small gradients are sent to the leader, which sends back the mean gradient.
 Large ones are all-reduced directly between the peers (`AllReducePlan`).
@@ -182,6 +182,8 @@ class Leader:
         if now >= self._beat_at + BEAT_SECONDS:  # this process was suspended, so heartbeats may wait in its sockets
             for slot in self.roster.peers:
                 self.roster.heard(slot, now)
+        if self._rules.stragglers == "sites" and not self._rules.is_hung():
+            self.roster.await_again(self.slot)
         if now >= self._elected_at + REJOIN_SECONDS:
             self.roster.expected.clear()
         self._step(now)
@@ -207,6 +209,13 @@ class Leader:
 
     def probe(self, slot: int, probe: Probe, now: float) -> None:
         self.roster.resting.links.add(slot, 0 if probe.vector is None else probe.vector.nbytes, probe.num_left, now)
+
+    def beat(self, slot: int, beat: Beat, now: float) -> None:
+        """Handle a heartbeat. The steps wait for a site that has missed some, because a slow one would never catch up."""
+        if beat.is_copying:
+            self.roster.holds.extend(slot, self.history.usual_seconds, now)
+        if self._rules.stragglers == "sites":
+            self.roster.await_again(slot)
 
     def join(self, slot: int, join: Join, now: float) -> None:
         """Handle a peer that wants to participate."""

@@ -49,7 +49,7 @@ class Loop:
         self.origin: Origin | None = None
         self.join = Join(None, is_secondary=rules.is_secondary, ratio=rules.ratio)
         self._emit = emit
-        self._min_samples = rules.min_samples
+        self._min_samples, self._is_site = rules.min_samples, rules.stragglers == "sites"
         self._batch_size = 0  # of a task
         self._rows: Rows = ()  # those that the loop of a task has begun in this step
         self._further: deque[tuple[int, int]] = deque()  # the samples of stragglers that it has to compute next
@@ -104,6 +104,8 @@ class Loop:
         self._batch_size = num_samples
         part = slice(*self._further.popleft()) if self._further else shard.of(num_samples)
         rows = range(num_samples)[part]
+        if self._is_site and len(rows) < self._min_samples:  # no other peer has its data, so shards can't overlap
+            rows = range(self._min_samples)
         if is_late or len(rows) < self._min_samples:
             return slice(0, 0)
         self._rows += ((rows.start, rows.stop),)

@@ -146,8 +146,8 @@ class Roles:
                 self._mailbox.send(peer, Refused(OTHER_RATIO))
             case Join():
                 leading.join(peer, message, now)
-            case Beat(is_copying=True):
-                leading.roster.holds.extend(peer, leading.history.usual_seconds, now)
+            case Beat():
+                leading.beat(peer, message, now)
             case Probe():
                 leading.probe(peer, message, now)
             case Gradient():
@@ -175,7 +175,8 @@ class Roles:
                 assert self.leader is not None
                 if _is_due(self.heartbeats.beat_at, now):
                     self.heartbeats.sent(now)
-                    self.send(Beat(self._replica.is_held), now)
+                    if self.heartbeats.is_working:
+                        self.send(Beat(self._replica.is_held), now)
                 if _is_due(self.heartbeats.silent_at, now):
                     self._election.ignore(self.leader)
                     self.heartbeats.suspect(self.leader)

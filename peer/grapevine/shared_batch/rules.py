@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 #: The straggler policy:
 #: - `wait`: wait as long as the straggler sends heartbeats. For scripts.
 #: - `redo`: after a deadline, the other peers compute its samples. For tasks with common data.
-#: - `drop`: after a deadline, finish the step without its samples. For peers with their own data.
-Stragglers: TypeAlias = Literal["wait", "redo", "drop"]
+#: - `sites`: wait as long as the straggler works, and give each peer samples in each step. For tasks whose peers have different data.
+Stragglers: TypeAlias = Literal["wait", "redo", "sites"]
+
+#: With `sites`, a connected peer is left out after this many seconds of silence. The transport detects a dead or frozen one sooner.
+SITE_SILENT_SECONDS: Final = 30.0
 
 #: If a peer is behind by more steps, it gets no more results. It must copy the state when it returns.
 MAX_MISSED: Final = 8
@@ -25,12 +29,16 @@ class Rules(NamedTuple):
         short_seconds: If an unsharded step is shorter than this, secondary processes go idle.
         ratio: The compression ratio of `--compress`, or 0.
         min_samples: The minimum size of a non-empty shard.
+        has_equal_shards: Whether the shards do not depend on the speeds of the peers.
+        is_hung: Returns whether the loop of this peer hangs. With `sites`, the steps then continue without it.
     """
 
-    stragglers: Stragglers = "drop"
+    stragglers: Stragglers = "wait"
     can_rest: bool = True
     is_secondary: bool = False
     has_slow_links: bool | None = False
     short_seconds: float = 0.0
     ratio: float = 0.0
     min_samples: int = 1
+    has_equal_shards: bool = False
+    is_hung: Callable[[], bool] = lambda: False

@@ -60,15 +60,21 @@ class Steps:
         slot: int,
         min_peers: int = 1,
         *,
-        stragglers: Stragglers = "drop",
+        stragglers: Stragglers = "wait",
         can_rest: bool = True,
         is_secondary: bool = False,
         has_slow_links: bool | None = False,
         short_seconds: float = 0.0,
         ratio: float = 0.0,
         min_samples: int = 1,
+        has_equal_shards: bool = False,
+        is_hung: Callable[[], bool] = lambda: False,
     ) -> None:
-        rules = Rules(stragglers, can_rest, is_secondary, has_slow_links, short_seconds, ratio, min_samples)
+        rules = Rules(
+            *(stragglers, can_rest, is_secondary, has_slow_links, short_seconds, ratio, min_samples),
+            has_equal_shards=has_equal_shards,
+            is_hung=is_hung,
+        )
         self._mailbox = mailbox = Mailbox(slot)
         self.slot: Final = slot
         self.ratio: Final = ratio

@@ -20,6 +20,7 @@ from grapevine.allreduce.rounding import Int8Codec, num_bytes_of
 from grapevine.gossip.algorithms.shared_batch import SharedBatch
 from grapevine.gossip.core.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
 from grapevine.gossip.round_closing.policies import CloseReason
+from grapevine.options.config import Config
 from grapevine.shared_batch.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
 from grapevine.shared_batch.leader import SMALL_BYTES
 from grapevine.shared_batch.messages import Done, Message, Origin
@@ -97,22 +98,23 @@ class SharedSteps:
         environment: Environment,
         all_steps: Sequence[SharedSteps],
         sums: dict[tuple[int, int, int], PendingAllReduce],
-        chunk_samples: int,
+        config: Config,
     ) -> None:
         is_common = not sim_peer.algorithm.state.different_data
         self.steps = Steps(
             sim_peer.peer,
             len(environment.peers),
-            stragglers="redo" if is_common else "drop",
+            stragglers="redo" if is_common else "sites",
             can_rest=is_common,
             has_slow_links=False if sim_peer.algorithm.state.may_quantize else None,
+            has_equal_shards=config.partition == "own",
         )
         self._sim_peer = sim_peer
         self._environment = environment
         self._events = environment.event_queue
         self._all = all_steps
         self._sums = sums
-        self._chunk_samples = chunk_samples
+        self._chunk_samples = config.chunk_samples
         self._has_begun = False
         self._arrived: dict[
             int, float

@@ -165,7 +165,7 @@ class Simulation:
     def _share_batches(self) -> None:
         made: list[SharedSteps] = []
         sums: dict[tuple[int, int, int], PendingAllReduce] = {}
-        made += [SharedSteps(peer, self, made, sums, self.config.chunk_samples) for peer in self.peers]
+        made += [SharedSteps(peer, self, made, sums, self.config) for peer in self.peers]
         for peer, steps in zip(self.peers, made, strict=True):
             peer.sharing = steps
 

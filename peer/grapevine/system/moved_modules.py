@@ -302,6 +302,7 @@ MOVED: Final = MappingProxyType(
         "grapevine.system.passed_signals": "grapevine.scripts.system.passed_signals",
         "grapevine.system.run_queue": "grapevine.scripts.system.run_queue",
         "grapevine.system.status_line": "grapevine.scripts.system.status_line",
+        "grapevine.tasks.unused_device": "grapevine.tasks.device_choice",
         "grapevine.terminal": "grapevine.monitoring.terminal",
         "grapevine.text_file": "grapevine.system.text_file",
         "grapevine.topology": "grapevine_topology",

@@ -31,12 +31,13 @@ from grapevine.assembly.training import initialize, load_replica, make_training,
 from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.daemon.parts import Parts, identity
 from grapevine.gossip.core.run_length import Elapsed, no_time_limit
-from grapevine.options.config import Config
+from grapevine.options.config import AUTO, Config
 from grapevine.options.memory import MemoryNeed
 from grapevine.system.allocator import keep_free_memory, release_free_memory
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
 from grapevine.system.torch_internals import BatchNorm
+from grapevine.tasks.device_choice import on_first_usable, warn_about_unused_device
 from grapevine.tasks.placement import (
     first_chunk,
     is_heavy,
@@ -47,11 +48,10 @@ from grapevine.tasks.placement import (
     task_memory,
     warn_about_memory,
 )
-from grapevine.tasks.unused_device import warn_about_unused_device
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
 from grapevine.training.data.sampling import ShardedStream, with_shards
-from grapevine.training.devices import CPU, device_of_peer, synchronize
+from grapevine.training.devices import CPU, is_accelerator, synchronize
 from grapevine.training.events.delivery import Events
 from grapevine.training.loading import load_task_class
 from grapevine.training.model.flat import Layout
@@ -59,6 +59,7 @@ from grapevine.training.model.replica import Replica
 from grapevine.training.problem import describe_problem
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.step.update_rules import OwnRule
+from grapevine.training.task import explained
 from grapevine.training.vector_pool import VectorPool
 from grapevine.transport.base import Identity
 from grapevine.transport.model_difference import TensorFacts
@@ -99,8 +100,13 @@ def assemble(
         notify: A function that the trainer calls after each chunk.
         elapsed: See `RunLength`.
     """
-    load_task_class(config.task)
-    device = device_of_peer(config.device, peer)  # after the task, whose module may import the backend of the device
+    load_task_class(config.task)  # its module may import the backend of the device
+    return on_first_usable(config, peer, partial(_assemble, config, peer, notify, elapsed))
+
+
+def _assemble(
+    config: Config, peer: int, notify: Callable[[ChunkEvent], None], elapsed: Elapsed, device: torch.device
+) -> TaskParts:
     if private := private_seeds(config, peer):  # the step hook may run where no chunk seeds the generators
         seed_cpu_generators(secrets.randbits(63) | SECRET_BIT)
     schedule = schedule_of_peer(config, make_schedule(config), peer)
@@ -122,6 +128,10 @@ def assemble(
         initialize(config, replica, shares)
         layout = replica.model.layout
         min_samples = 1 + any(isinstance(layer, BatchNorm) for layer in module.modules())
+        _check_own_batch(config, min_samples)
+        if config.device == AUTO and is_accelerator(device) and isinstance(worker, LocalGradientWorker):
+            with explained(f"a backward pass of task {task.name!r} fails"):
+                worker.warm_up(_own_data(data, peer), min_samples)
         release_free_memory()  # that of the module's own parameters
         pool, place = _places(config, peer, replica, worker, _own_data(data, peer), min_samples)
         vector = replica.model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
@@ -170,6 +180,17 @@ def assemble(
     except BaseException:
         worker.close()
         raise
+
+
+def _check_own_batch(config: Config, min_samples: int) -> None:
+    """Raise ConfigError if a smaller batch of this host could leave BatchNorm with a single sample."""
+    if min_samples == 1 or config.pass_samples == config.batch_size:
+        return
+    if config.pass_samples < 3 or (config.chunk_samples < 2 and not config.method.shares_batches):
+        raise ConfigError(
+            f"--batch-size: in passes of {config.pass_samples}, the run's batch of {config.batch_size} can leave a single sample, "
+            "which BatchNorm rejects; raise it or leave it out"
+        )
 
 
 def _places(

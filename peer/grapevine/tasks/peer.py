@@ -130,7 +130,9 @@ class TaskPeer(Peer):
         config, parts, control, runner = self.config, self.parts, self.control, self.runner
         state, master, self._clock = parts.algorithm.state, runner.master, self.snapshots.clock
         self._steps = (
-            TaskSteps(config, parts, control, runner, self.snapshots) if parts.algorithm.shares_batches else None
+            TaskSteps(config, parts, control, runner, self.snapshots, self._is_trainer_hung)
+            if parts.algorithm.shares_batches
+            else None
         )
         self.code = CodeWatch(control.coordination.members, {})
         self.on_start.append(self.on_end_ordered)  # the order may have arrived while this peer was joining
@@ -184,7 +186,7 @@ class TaskPeer(Peer):
         """Warm up the model, and warn about the task. Call this before the process starts threads. Raises TaskError."""
         config, parts = self.config, self.parts
         checked = warm_up(config, parts)
-        self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.batch_size)
+        self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.pass_samples)
         if not (self._shares_log and self.peer):
             warn_about_split(config, checked)
         files = source_hashes(type(self.replica.task), is_private=config.partition == "own")
@@ -291,7 +293,7 @@ class TaskPeer(Peer):
         """Deliver the last events of a complete run. Raises Fatal."""
         if self._events is None or not self._is_complete or self._fatal is not None or self._is_trainer_hung():
             return
-        evaluator, config = Evaluator(self.replica, self.config.eval_samples, self.config.batch_size), self.config
+        evaluator, config = Evaluator(self.replica, self.config.eval_samples, self.config.pass_samples), self.config
         until = time.monotonic() + config.round_timeout
         try:
             is_behind = self._steps is not None and self._steps.is_behind

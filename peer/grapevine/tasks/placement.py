@@ -66,7 +66,7 @@ def make_gradient_worker(
 
     Call this before the process starts threads, and before it allocates the vectors of the peer, of which a fork would keep a copy.
     """
-    task = replica.task
+    task, part_samples = replica.task, config.own_batch_size or math.inf
     if config.trainer == "process" and not (sys.platform == "linux" and Path("/proc/self/fd").is_dir()):
         raise ConfigError("--trainer: a separate process for gradients needs Linux with /proc; use thread")
     if config.trainer == "process" and (why := _needs_one_process(replica)):
@@ -77,6 +77,7 @@ def make_gradient_worker(
             model = replica.flatten(memory=shared_vector)
             guard = UnchangedEntries(replica.local_state, "a separate process would lose that; use --trainer thread")
             worker = LocalGradientWorker(task, model, data, order, after_pass=guard.check)
+            worker.part_samples = part_samples
             guard.allow_changes()
             replica.forget_data()
             first, seconds = first_chunk(config, peer, data), max(config.round_timeout, config.start_timeout)
@@ -88,7 +89,9 @@ def make_gradient_worker(
     model = replica.flatten(keeps_masters=False)
     # Other threads sum and apply the gradients during a pass, which a device without streams does not allow.
     pool = VectorPool(model.layout.dim, model.device if has_streams(model.device) else CPU)
-    return LocalGradientWorker(task, model, data, order, pool=pool, after_pass=replica.note_integers), "thread"
+    worker = LocalGradientWorker(task, model, data, order, pool=pool, after_pass=replica.note_integers)
+    worker.part_samples = part_samples
+    return worker, "thread"
 
 
 def _needs_one_process(replica: Replica) -> str:
@@ -127,6 +130,12 @@ def local_peers(config: Config, peer: int) -> list[int]:
     return [j for j, host in enumerate(hosts) if host == hosts[peer]] if peer < len(hosts) else [peer]
 
 
+def device_on_host(config: Config, peer: int) -> torch.device:
+    """Return the device of a peer. Those of one host take its accelerators in turn, whatever their ids are. Raises ConfigError."""
+    local = local_peers(config, peer)
+    return device_of_peer(config.device, local[0] + sum(j < peer for j in local))
+
+
 def available_cores() -> int:
     """Return how many processor cores this process may use. A container may have a limit that the number of cores does not show."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
@@ -139,6 +148,7 @@ def available_cores() -> int:
 def first_chunk(config: Config, peer: int, data: Dataset[Any]) -> Indices:
     """Return the indices of some samples, with which a new gradient worker computes its first gradient as a test."""
     size = config.chunk_samples if config.chunks or config.method.shares_batches else config.batch_size
+    size = min(size, config.pass_samples)
     if isinstance(data, ShardedStream) and data.shards:  # it must open only the shard of this peer
         return peer + len(data.shards) * np.arange(size)
     return np.arange(size if isinstance(data, IterableDataset) else min(size, num_samples(data)))
@@ -154,7 +164,7 @@ def place_of_model(config: Config, peer: int, replica: Replica, try_pass: Callab
     device, size = model.device, 4 * model.layout.dim
     if not (has_streams(device) and plan_of(config, Workload(fits_device=True)).mix_on_device):
         return CPU
-    num_sharing = sum(device_of_peer(config.device, j) == device for j in local_peers(config, peer))
+    num_sharing = sum(device_on_host(config, j) == device for j in local_peers(config, peer))
     free = free_bytes(device)
     needs_copy = model.is_held and overrides(replica.task, "before_optimizer_step")  # the hook sees it in the module
     if needs_copy or free >= AMPLE_VECTORS * num_sharing * size:
@@ -219,6 +229,6 @@ def warn_about_memory(config: Config, peer: int, schedule: Schedule, device: tor
         return
     plan = plan_of(config, Workload(fits_device=has_streams(device)))
     need, peers = task_memory(config, peer, replica, schedule, plan, device), local_peers(config, peer)
-    on_device = sum(device_of_peer(config.device, j) == device for j in peers)
+    on_device = sum(device_on_host(config, j) == device for j in peers)
     for message in need.shortages(total_bytes(device), host_bytes(), on_device, len(peers)):
         log.warning("%s", message, extra=event("memory-short"))

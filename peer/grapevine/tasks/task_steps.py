@@ -9,6 +9,7 @@ keep getting the same gradients, so that difference is not amplified. At the end
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from torch import Tensor
@@ -18,6 +19,7 @@ from grapevine.daemon.control_links import ControlLinks, Progress
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.step_driver import StepDriver
+from grapevine.daemon.watches.health_watch import CHECK_SECONDS
 from grapevine.gossip.actions import Stopped, Superseded
 from grapevine.gossip.core.algorithm import zeros
 from grapevine.gossip.core.effects import Accumulated, AllReduceGradient, BatchGradient, ComputeShard, ExtraSamples
@@ -39,23 +41,35 @@ START: Final = Origin()
 class TaskSteps:
     """Adapts a task's rounds to the `Loop` interface of `StepDriver`. All methods run on the event loop.
 
+    Args:
+        is_hung: Returns whether the trainer hangs.
+
     Attributes:
         has_ended: Whether the training is complete, because another peer has reached its limit.
     """
 
     def __init__(
-        self, config: Config, parts: TaskParts, control: ControlLinks, runner: RoundRunner, snapshots: Snapshots
+        self,
+        config: Config,
+        parts: TaskParts,
+        control: ControlLinks,
+        runner: RoundRunner,
+        snapshots: Snapshots,
+        is_hung: Callable[[], bool],
     ) -> None:
         state, self.has_ended = parts.algorithm.state, False
         self._control, self._runner, self._snapshots, self._trainer = control, runner, snapshots, parts.trainer
+        self._is_hung_site: Callable[[], bool] = lambda: state.different_data and is_hung()
         # Only with common data can a peer go idle, or compute the samples of a straggler.
         self._steps = Steps(
             control.peer,
-            stragglers="drop" if state.different_data else "redo",
+            stragglers="sites" if state.different_data else "redo",
             can_rest=not state.different_data,
             has_slow_links=False if state.may_quantize else None,
             ratio=config.compression,
             min_samples=parts.min_samples,
+            has_equal_shards=config.partition == "own",  # a small shard would cover little of a site's data
+            is_hung=self._is_hung_site,
         )
         self._shapes = tuple((*each.shape,) for each in parts.replica.model.parameters() if config.compression)
         self._driver = StepDriver(self._steps, control.transport, self, {}, control.state_changed.set)
@@ -109,6 +123,7 @@ class TaskSteps:
         """
         part, seconds = self._runner.interpreter.gradients, self._runner.interpreter.accumulating
         assert part is not None
+        await self._wait_while_hung()
         vector = effect.gradient
         sent = await self._to_send(vector)
         self._done = None
@@ -134,6 +149,12 @@ class TaskSteps:
         if done.vector is not None and done.vector is not vector:
             await self._copy(vector, done.vector)  # other peers may still receive it, and the optimizer may change it
         return BatchGradient(vector, done.sum.weight, self._steps.has_used(done), Steps.ticks_of(done))
+
+    async def _wait_while_hung(self) -> None:
+        """Keep a hung site silent. With an empty gradient after each `--round-timeout`, every step would wait that long for it."""
+        while self._is_hung_site() and not self._steps.has_ended and self._fatal is None:
+            self._runner.interpreter.waits.check_stop()
+            await self._control.state_changed.next(CHECK_SECONDS)
 
     async def _to_send(self, gradient: Tensor) -> Tensor:
         """Return the gradient [d] in host memory, unless this peer expects to make the step alone."""

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.torch_internals import custom_backend_name
 
 CPU: Final = torch.device("cpu")
 #: Larger vectors are not pinned, because torch rounds a pinned allocation up to a power of two.
@@ -23,8 +24,15 @@ def num_devices(kind: str) -> int:
     return getattr(getattr(torch, kind, None), "device_count", int)()
 
 
+def accelerator_type() -> str:
+    """Return the type of this host's accelerators, or "" if torch finds none."""
+    return next(filter(num_devices, ("cuda", "xpu", "mps", custom_backend_name())), "")
+
+
 def device_of_peer(name: str, peer: int) -> torch.device:
     """Return the device that `--device` means for a peer. Raises ConfigError if torch does not find it."""
+    if name == "auto":
+        name = accelerator_type() or "cpu"
     if name == "cpu":
         return torch.device(name)
     kind, _, index = name.partition(":")

@@ -51,9 +51,11 @@ class SampleClock:
     Args:
         num_peers: The value of `--peers`.
         full_round: The samples of one peer in a full round.
+        own_round: Those of this peer, if it has a larger batch.
     """
 
-    def __init__(self, coordination: Coordination, num_peers: int, full_round: int) -> None:
+    def __init__(self, coordination: Coordination, num_peers: int, full_round: int, own_round: int = 0) -> None:
+        self._own_round = max(own_round, full_round)
         self._coordination, self._num_peers, self._full_round = coordination, num_peers, full_round
         self._is_exact = coordination.closing.needs_every_message
         self._origin = -1  # the round from which the cluster counts
@@ -73,9 +75,12 @@ class SampleClock:
         """In the first round of this process, begin to count from this sample clock."""
         if self._own is not None:
             return
-        self._own = Tally(self._coordination.peer, round, round, 0, self._full_round)
+        self._own = Tally(self._coordination.peer, round, round, 0, self._own_round)
         if self._origin < 0:
-            self._origin, self._sent = round, None if self._coordination.is_late else self._own
+            self._origin, self._sent = (
+                round,
+                None if self._coordination.is_late else self._own._replace(rate=self._full_round),
+            )
             self._rate = self._full_round * (self._num_peers - len(self._coordination.idle))
             self._intercept = clock - self._rate * round
 
@@ -87,7 +92,10 @@ class SampleClock:
     @property
     def mean_samples(self) -> float:
         """The samples of an average peer in a round, among those that train. 0 means unknown."""
-        return self._rate / self._num_training if self._num_training > 0 else 0.0
+        rate = self._rate
+        if self._own is not None and self._own_round > self._full_round:  # its first tally takes two rounds
+            rate = max(rate, self._own.rate)
+        return rate / self._num_training if self._num_training > 0 else 0.0
 
     def close_round(self, round: int) -> None:
         """Apply the tallies of earlier rounds, and stop the counts of absent peers."""

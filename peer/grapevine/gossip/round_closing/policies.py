@@ -121,6 +121,10 @@ class Barrier(ClosingPolicy):
         return CloseReason.PEER_CLOSED if left_behind else None
 
 
+class AllSites(Barrier):
+    """The default for a task with private data. A site whose trainer hangs closes each round with the others, without samples."""
+
+
 class Backups(ClosingPolicy):
     """The closing policy of sync-sgd with backup workers: each round leaves out the slowest workers (Chen et al. 2017, arXiv 1604.00981).
 

@@ -144,6 +144,7 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
     }
     # A peer has all options set, so a host that joins it gets the same defaults. Those that it adapts or warns about stay unset.
     adapted = {"lr", "checkpoint_every", "device"} - config.model_fields_set
+    adapted |= {"closing"} if config.waits_for_sites else set()
     options = config.model_copy(update=own).model_dump_json(exclude=adapted)
     full = Config.model_validate_json(options)
     return Slot(peer, full.with_inherited_seed() if config.has_private_randomness else full, keyring, {})

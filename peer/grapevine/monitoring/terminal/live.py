@@ -204,7 +204,11 @@ class LiveView(ProgressView):
 def describe(config: Config) -> str:
     """Return one line with the most important options of a run."""
     words = {"barrier": "blocking", "first": "non-blocking", "none": "non-blocking"}
-    how = words.get(config.closing, f"non-blocking ({config.closing})")
+    how = (
+        "waiting for all sites"
+        if config.waits_for_sites
+        else words.get(config.closing, f"non-blocking ({config.closing})")
+    )
     stragglers = f", stragglers {' '.join(config.straggler)}" if config.straggler else ""
     scenario = f", scenario {config.scenario}" if config.scenario != "none" else ""
     wire = f", {config.wire_dtype} on the wire" if config.wire_dtype not in (None, "fp32") else ""

@@ -10,7 +10,7 @@ from grapevine.shared_batch.leading.open_step import OpenStep
 from grapevine.shared_batch.leading.planner import Planner
 from grapevine.shared_batch.leading.resting import FIRST_STEPS
 from grapevine.shared_batch.leading.roster import Roster
-from grapevine.shared_batch.rules import Rules
+from grapevine.shared_batch.rules import SITE_SILENT_SECONDS, Rules
 
 #: With `wait`, a peer is left out if it has sent nothing for this many seconds.
 NO_HEARTBEAT_SECONDS: Final = 1.0
@@ -56,7 +56,7 @@ class Deadlines:
             return None
         missing = [slot for slot in self._roster.awaited if slot not in step.gradients]
         saving = SAVE_SECONDS if step.donor in missing else 0.0
-        if self._rules.stragglers == "wait":
+        if self._rules.stragglers != "redo":
             return self._silent_at(step, missing, saving)
         return self._late_at(step, missing, saving)
 
@@ -67,13 +67,11 @@ class Deadlines:
             return max(roster.holds.until.values())
         if step.backups.claims:
             return step.backups.until + self.grace() + max(map(roster.speeds.delay, step.backups.claims))
-        if (history.origin.step if self._rules.stragglers == "redo" else history.num_steps) < FIRST_STEPS:
+        if history.origin.step < FIRST_STEPS:
             since = step.first_at if step.half_at is None else step.half_at
             return since + max(FIRST_SECONDS, FIRST_FACTOR * max(each.seconds for each in step.gradients.values()))
         # Reassigning a straggler's samples discards its own gradient. So first wait as long as recomputing them would take.
-        backup = 0.0
-        if self._rules.stragglers == "redo":
-            backup = backup_seconds(step.gradients, roster.speeds.of(roster.peers), self._rules.min_samples)
+        backup = backup_seconds(step.gradients, roster.speeds.of(roster.peers), self._rules.min_samples)
         if step.half_at is None:  # the peers with the largest shards may be lost
             return step.first_at + max(IDLE_SECONDS, self.grace(), backup) + saving
         # A peer that needs as long as planned is not late, even if others have become faster.
@@ -87,8 +85,9 @@ class Deadlines:
         roster, history = self._roster, self._history
         if not step.weights:
             missing = [slot for slot in roster.peers if slot not in step.gradients]
-        if self._slot in missing:
+        if self._slot in missing and not self._rules.is_hung():
             return None
-        seconds = saving + (FIRST_SECONDS if history.origin.step < FIRST_STEPS else NO_HEARTBEAT_SECONDS)
+        usual = SITE_SILENT_SECONDS if self._rules.stragglers == "sites" else NO_HEARTBEAT_SECONDS
+        seconds = saving + (FIRST_SECONDS if history.origin.step < FIRST_STEPS else usual)
         times = [max(roster.peers[i].heard_at, step.opened_at) + roster.speeds.delay(i) + seconds for i in missing]
         return max([*times, *roster.holds.until.values()], default=step.opened_at)

@@ -31,7 +31,7 @@ class Planner:
     def __init__(self, rules: Rules, roster: Roster, history: History) -> None:
         self.plan: Plan | None = None
         self.wire = Wire(has_slow_links=None if rules.ratio else rules.has_slow_links)
-        self._min_samples = rules.min_samples
+        self._min_samples, self._has_equal_shards = rules.min_samples, rules.has_equal_shards
         self._roster = roster
         self._history = history
         self._divisions = ShardBalancer[dict[int, ShardRange]](IMBALANCE)
@@ -96,7 +96,7 @@ class Planner:
         )
         if not present:
             return None
-        speeds = roster.speeds.of(present)
+        speeds = dict.fromkeys(present, 1.0) if self._has_equal_shards else roster.speeds.of(present)
         resting = self._choose_resting(step, speeds, now)
         resting = tuple(slot for slot in resting if slot in roster.peers and speeds.keys() - resting)
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in resting}

@@ -99,6 +99,10 @@ class Roster:
                 self.speeds.limit(slot, self.peers)
             self.peers[slot] = PeerRecord(is_awaited=is_awaited)
 
+    def await_again(self, slot: int) -> None:
+        if slot in self.peers and slot not in self.pending:
+            self.peers[slot].is_awaited = True
+
     def stop_awaiting(self, slot: int) -> None:
         if slot in self.peers:
             self.peers[slot].is_awaited = False

@@ -263,7 +263,7 @@ def code_of_task(when: str = "a model was evaluated") -> Iterator[None]:
 
 
 def make_evaluator(config: Config, replica: Replica) -> Evaluator:
-    return Evaluator(replica, config.eval_samples, config.batch_size)
+    return Evaluator(replica, config.eval_samples, config.pass_samples)
 
 
 def loss_of(evaluator: Evaluates, model: Tensor, cancelled: IsCancelled) -> float:

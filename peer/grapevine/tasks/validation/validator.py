@@ -110,7 +110,7 @@ class Validator:
         self.thread = EvaluationThread()
         self._config, self._replica, self._control, self._end = config, replica, control, end
         self._progress, self._snapshot, self._fail, self._epoch_samples = progress, snapshot, fail, epoch_samples
-        self._evaluator = Evaluator(replica, config.eval_samples, config.batch_size)
+        self._evaluator = Evaluator(replica, config.eval_samples, config.pass_samples)
         self._loop, self._pace = asyncio.get_running_loop(), Pace(4 * replica.model.layout.dim)
         self._has_gathered = self._has_slow_links = self._has_objected = False
         self._final_competes = True

@@ -208,7 +208,7 @@ class Trainer:
         with self._condition:
             self._accumulator.use_one_vector()
             if self._planner.stop_splitting():
-                self._gradient_worker.part_samples = self._chunk_samples
+                self._gradient_worker.part_samples = min(self._chunk_samples, self._gradient_worker.part_samples)
         log.warning(
             "the device has no memory for a second gradient, so each batch is one pass. That costs speed only if this peer falls behind",
             extra=event("one-gradient"),
