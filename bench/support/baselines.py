@@ -95,7 +95,7 @@ class Batches:
 
     def next(self) -> Any:
         """Return the batch for the next step: (inputs, targets)."""
-        return self._pair(np.concatenate([self._stream.next() for _ in range(self._config.batch_chunks)]))
+        return self._pair(self._stream.take(self._config.batch_size))
 
     def _pair(self, indices: Indices) -> Any:
         (inputs,), targets = self._read(indices, 0)

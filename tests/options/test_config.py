@@ -48,9 +48,8 @@ def test_a_batch_of_any_size_has_chunks() -> None:
         assert load({"batch_size": size, "chunks": chunks, "algorithm": "dpsgd"}, {}, None).batch_chunks == expected
 
 
-def test_the_defaults_of_the_task_are_applied_before_the_checks(tmp_path: Path) -> None:
-    """The user sets a batch of 36 samples. It can't be divided into 8 chunks, which is the default of the option, but into the 4 chunks
-    that the task sets. So the config is valid. It does not matter in which source the user sets the task."""
+def test_the_defaults_of_the_task_fill_in_what_the_user_has_not_set(tmp_path: Path) -> None:
+    """It does not matter in which source the user sets the task."""
     file = tmp_path / "grapevine.toml"
     file.write_text('task = "mine"\nbatch_size = 36\n')
     tasks: list[str] = []

@@ -18,6 +18,8 @@ from grapevine.gossip.core.algorithm import Algorithm, RoundGenerator
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.options.config import Config
 from grapevine.sim.simulator import Simulation
+from grapevine.tasks.parts import warm_up
+from grapevine.training.task import BUILT_IN
 from grapevine_topology import RoundPlan
 from tests.daemon.rig import PATIENT, Rig, config
 
@@ -27,7 +29,10 @@ pytestmark = pytest.mark.slow
 async def run_both(settings: Config) -> tuple[Tensor, list[PeerSummary]]:
     """Run the daemon and the simulator, and check that models and statistics are equal. Return the models [n, d] and the summaries of the
     daemon."""
-    rig = Rig(settings)
+    rig = Rig(settings).build()
+    if settings.task not in BUILT_IN:
+        for peer in rig.peers:
+            warm_up(settings, peer.parts)
     real = await rig.run()
     simulated = Simulation(settings, exact=True)
     simulated.run()
@@ -46,6 +51,11 @@ async def test_a_loss_that_depends_on_the_split_has_the_same_bits_as_in_the_daem
     await run_both(
         config(task="tests.training.chunks.split_tasks:ClassWeights", chunks=chunks, closing="barrier", peers=2)
     )
+
+
+async def test_uneven_chunks_of_padded_tokens_have_the_same_bits_as_in_the_daemon() -> None:
+    task = "tests.training.chunks.split_tasks:Language"
+    await run_both(config(task=task, batch_size=13, chunks=8, closing="barrier", peers=2))
 
 
 @pytest.mark.parametrize("algorithm", [name for name, kind in ALGORITHMS.items() if kind.has_rounds])

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from grapevine.options.config import Config
+from grapevine.tasks.parts import warm_up
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.virtual.loop import VirtualLoop
@@ -96,6 +97,26 @@ def test_the_other_peers_compute_the_rows_of_a_straggler(
     assert sum(peer.runner.totals.samples for peer in rig.peers) == 60 * 24
     if "pause" in straggler:
         assert rig.peers[1].seconds() < 60 * BATCH_SECONDS / 3 + 5 / 3 + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_large", [False, True])
+def test_shards_of_padded_tokens_give_the_steps_of_one_machine(is_large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some shards are pure padding, and the other peers take over those of a straggler."""
+    if is_large:
+        monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
+        monkeypatch.setattr("grapevine.tasks.task_steps.LOCAL_BYTES", 0)
+    task = "tests.training.chunks.split_tasks:Masked"
+    rig = Rig(settings := shared(task=task, peers=3, batch_size=8, max_rounds=40, straggler=("0=pause:3s@1s",)))
+
+    async def main(loop: VirtualLoop) -> None:
+        for peer in rig.build().peers:
+            warm_up(settings, peer.parts)
+        await rig.run()
+
+    run_peers(main)
+    for model in models(rig):
+        torch.testing.assert_close(model, train_alone(settings, 40), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.slow

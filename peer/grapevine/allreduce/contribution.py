@@ -49,7 +49,7 @@ class Contribution(NamedTuple):
     @property
     def counted_weight(self) -> float:
         """The weight by the loss's count. A shard of pure padding keeps a tiny one, because 0 would mean that it has no samples."""
-        return self.weight and max(self.loss_count or 0.0, 1e-30)
+        return self.weight and max(self.loss_count or 0.0, 1e-12)
 
 
 def optimizer_of(kind: str) -> str:

@@ -235,7 +235,22 @@ class CompiledLoss(OwnLoss):
         return cast(nn.Module, torch.compile(_CausalLM(branches=False), backend="aot_eager", dynamic=True))
 
 
-class CompiledClassWeights(ClassWeights):
+class CompiledMask(Masked):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        def masked(outputs: Tensor, targets: Tensor) -> Tensor:
+            losses = F.cross_entropy(outputs.transpose(1, 2), targets, reduction="none")
+            return losses.sum() / (targets >= 0).sum()
+
+        return torch.compile(masked, backend="eager", dynamic=True)(outputs, targets)
+
+
+class SortedByExpert(Plain):
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        order = outputs.argmax(1).sort().indices
+        return F.cross_entropy(outputs[order], targets[order])
+
+
+class CompiledClassWeights(RareClass):
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return torch.compile(F.cross_entropy, backend="aot_eager")(outputs, targets, WEIGHTS)
 
@@ -329,11 +344,11 @@ class FixedBatchSize(Plain):
 #: Those whose chunks give the gradient of a plain backward pass, although their samples do not count equally.
 COUNTED = (
     *(ClassWeights, OwnWeights, TokenMean, Language, Smoothed, Masked, Clamped, CountOnHost, Selected, Penalized),
-    *(ZeroLanguageHead, OwnLoss, CompiledLoss, Bfloat16, Float16),
+    *(ZeroLanguageHead, OwnLoss, CompiledLoss, CompiledMask, Bfloat16, Float16),
 )
 EQUAL = (
     *(*COUNTED, Plain, Attention, SampleWeights, RareClass, RareOwnWeights, RarePadding),
-    *(Streamed, Dropout, RandomMask, MeanOfSequences, MeanOfFeatures),
+    *(Streamed, Dropout, RandomMask, MeanOfSequences, MeanOfFeatures, SortedByExpert),
 )
 DIFFERENT = Normalized, Contrastive, ZeroHead, MeanWithPadding, TwoCounts
 DOUBTFUL = (

@@ -71,6 +71,7 @@ def assert_rounds_are_plain(task: Task, worker: GradientWorker, rounds: Iterable
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")  # from the compiler
 @pytest.mark.parametrize("kind", COUNTED)
 def test_the_finished_chunks_give_the_gradient_of_a_plain_pass(kind: type[Task]) -> None:
     assert_rounds_are_plain(kind(), worker_of(kind()), [13, 3, 1, 1, 1, 5, 13], batch_size=13)

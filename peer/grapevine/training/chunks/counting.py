@@ -25,6 +25,8 @@ ON_SCALARS: Final = (
     *("AddB", "SubB", "Rsub", "Neg", "MulB", "Mean", "ToCopy", "Clone", "Alias", "View", "Squeeze"),
     *("NanToNum", "Where"),
 )
+#: The values that usually mark padding in masks and in labels.
+USUAL_PADDING: Final = (0, -100, -1)
 #: The search for the terms of a loss ends after this many nodes.
 MAX_NODES: Final = 256
 
@@ -40,16 +42,18 @@ def divisors_of(loss: Tensor) -> list[Factors]:
         if not pending:
             break
         node, number, factors = pending.pop()
-        name, inputs = node.name(), [each for each in node.next_functions if each[0] is not None]
+        name, is_mean = node.name(), getattr(node, SAVED_REDUCTION, None) == MEAN
+        if is_mean and name.startswith("NllLoss"):
+            found.append((*factors, getattr(node, SAVED_TOTAL_WEIGHT)))
+            continue
+        inputs = [each for each in node.next_functions if each[0] is not None]
         shapes = [_shape(*each) for each in inputs]
         if name.startswith("DivB") and (divisor := _constant_divisor(node)) is not None:
             pending.append((*inputs[0], (*factors, divisor)))
         elif name.startswith("Sum") or (name.startswith(ON_SCALARS) and not any(shapes)):
             pending += [(each, output, factors) for each, output in reversed(inputs)]
-        elif name.startswith("Mean") or getattr(node, SAVED_REDUCTION, None) == MEAN:
-            total_weight = getattr(node, SAVED_TOTAL_WEIGHT, None)
-            size = math.prod(shapes[0]) // max(math.prod(_shape(node, number)), 1)
-            found.append((*factors, size if total_weight is None else total_weight))
+        elif is_mean or name.startswith("Mean"):
+            found.append((*factors, math.prod(shapes[0]) // max(math.prod(_shape(node, number)), 1)))
         elif factors and not (found and found[-1] is factors):  # several sums may share their divisor
             found.append(factors)
     return found
@@ -96,10 +100,10 @@ def find_rule(
 
     Args:
         tensors: The candidates for `BatchRule.tensor`.
-        ignored: Those for `BatchRule.ignored`, besides a mask's 0.
+        ignored: Those for `BatchRule.ignored`, besides `USUAL_PADDING`.
     """
     proportional = None
-    for value, tensor, shift in product([*ignored, 0, None], tensors, (0, 1)):
+    for value, tensor, shift in product([*ignored, *USUAL_PADDING, None], tensors, (0, 1)):
         rule = BatchRule(tensor, value, shift)
         pairs = [(float(rule.apply(batch) or 0), count) for batch, count in counts]
         ratio = sum(own for own, _ in pairs) / sum(count for _, count in pairs)

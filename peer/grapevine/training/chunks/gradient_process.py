@@ -129,6 +129,9 @@ class GradientProcess:
 
     def check_split(self, request: CheckSplit) -> SplitChecked:
         """Run a split check in the process. The result is inconclusive after a timeout, and if the process has ended."""
+        overdue = SplitChecked(is_equal=False, doubt="the split check took too long")
+        if self._is_checking:
+            return overdue
         try:
             send(self._connection, request)
             while (has_answer := self._connection.poll(self._check_seconds)) and self._is_testing:
@@ -139,7 +142,7 @@ class GradientProcess:
                 log.warning(
                     "the split check has no result after %g s; starting without it", self._check_seconds, extra=fields
                 )
-                return SplitChecked(is_equal=False, doubt="the split check took too long")
+                return overdue
             result = receive(self._connection)
         except (EOFError, OSError, GradientWorkerDied):
             return SplitChecked(is_equal=False)

@@ -24,7 +24,7 @@ from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.gossip.core.algorithm import blocks_beside
 from grapevine.system.torch_internals import BatchNorm, loaded_compiler
 from grapevine.training.chunks.counting import LossCounter, are_same_count, divisors_of, find_rule
-from grapevine.training.chunks.split_watch import SplitWatch
+from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
 from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import generator
 from grapevine.training.devices import CPU, selected
@@ -189,7 +189,7 @@ class SplitCheck:
             return counter._replace(source=rule)
         densities = [each.count_by(counter) / each.num_samples for each in passes]
         if watch.counted_tensors or not all(are_same_count(each, densities[0]) for each in densities):
-            watch.suspicion = "torch.compile hides the number by which the loss divides; compute the loss outside of it"
+            watch.suspicion = HIDDEN_COUNT
         return None
 
     def _gradient_of(self, samples: Sequence[Any], seed: int) -> tuple[Tensor, _Pass]:

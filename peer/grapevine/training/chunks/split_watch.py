@@ -29,6 +29,7 @@ DIVISIONS: Final = {"div": 1, "reciprocal": 0}
 FINE, COARSE, COARSEST = 1e-4, 1e-2, 5e-2
 #: At most this many `special_values` are kept.
 MAX_VALUES: Final = 16
+HIDDEN_COUNT: Final = "torch.compile hides the number by which the loss divides; compute the loss outside of it"
 
 
 class SplitWatch(internals.TorchDispatchMode):
@@ -75,6 +76,8 @@ class SplitWatch(internals.TorchDispatchMode):
                 self.counted_tensors |= origins
         if any(total not in factors for total in self._class_totals):
             self.cause = "a term of the loss divides by the class weights of the samples that it sees"
+        if self._class_totals and self.is_loss_compiled:  # no `BatchRule` has weights
+            self.suspicion = HIDDEN_COUNT
         if self._num_samples > 1 and any(value not in factors for value in self._plain_divisors):
             self.suspicion = "the task divides by a number that it computes from all samples in a pass"
         if any(value not in (*factors, loss) for value in self._numbers_read if not math.isnan(value)):
@@ -134,7 +137,8 @@ class SplitWatch(internals.TorchDispatchMode):
                 self._plain_divisors.append(float(divisor))
         elif name in ("eq", "ne") and isinstance(named["other"], int):
             self._add_special_value(named["other"], place=len(self.special_values))
-        elif name in ("topk", "sort") and named["self"].dim() == 1:
+        elif name in ("topk", "sort") and named["self"].dim() == 1 and named["self"].is_floating_point():
+            # A mixture of experts sorts integers, only to group its tokens.
             self.suspicion = "the task ranks the samples of a pass"
         elif name == "index":
             masks = [index for index in _tensors(named["indices"]) if index.dtype == torch.bool]
