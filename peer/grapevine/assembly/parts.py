@@ -529,8 +529,8 @@ def make_shares(
 ) -> list[DataShare]:
     """Return each peer's shard of the training data. Raise PartitionError.
 
-    A parameter server never reads its shard. With shared-batch and IID data, each peer gets the whole data set. So do the
-    peers beyond `--peers`, up to `num_slots`: no other shard has to change, and no sample gains weight over another."""
+    A parameter server never reads its shard. With shared-batch and IID data, each peer gets the whole data set. With non-IID
+    data, so do the peers beyond `--peers`, up to `num_slots`, so that no sample gains weight over another. For IID data, see `Ledger`."""
     if sampler is not None and sampler.batch_size not in (0, config.batch_size):
         raise PartitionError(
             f"{sampler.subject} yields batches of {sampler.batch_size} samples, but --batch-size is {config.batch_size}: make them equal, "
@@ -548,7 +548,7 @@ def make_shares(
     shares = with_sampler(shares, sampler, config.partition)
     if (idle := config.method.idle_peer) is not None:
         shares.insert(idle, shares[0])
-    if num_slots > config.peers:
+    if num_slots > config.peers and not config.is_iid:
         shares += with_sampler(partition_dataset(task, data, num_slots, "own"), sampler, "own")[config.peers :]
     return shares
 

@@ -6,7 +6,7 @@ A restarted peer continues with its own complete snapshot. A joining peer uses t
 
 - State of the optimizer and of the algorithm: used, because it fits better than zeros, and some of it must be equal on all peers.
   If each peer has its own optimizer, large moments are only approximated (checkpoints/compact_moments.py).
-- Position in the data: not used. The peer begins at the position that it would have after the same number of full rounds.
+- Position in the data: not used. A task's peer continues after the earlier processes with its id (tasks/data_claims.py).
 - State of the links (`Algorithm.edges`): not used, because it belongs to the links of the other peer.
 
 Beside its live state, a peer holds at most one copy. Peers that join at about the same time share it, and a later one waits until it is

@@ -23,6 +23,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `is_copying` | extends their wait for the start | only while frames arrive, of a state of bounded size |
 | `checkpoints`, `start_clock` | the newest one starts the run | same run and model. If it does not load, the next one is used |
 | `site_samples` | its share of an epoch | only its own summand, fixed at the start |
+| `reading` | which samples they skip, and where an added peer begins | one share of one order, until its claim ends |
 | `update_sizes` | the usual size of an update | the median |
 | `anomaly`, `is_unfit` | it judges nothing; in quarantine, its replica is left out | only about itself |
 | `validation` | the good checkpoint, and the next validation | only for the run's model (tasks/quorum.py) |

@@ -182,6 +182,7 @@ class Member(NamedTuple):
     is_unfit: bool = False
     log_head: tuple[float, ...] = ()
     sources: tuple[int, ...] = ()
+    reading: tuple[int, ...] = ()
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -282,6 +283,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "best": member.best is None or member.best.is_valid(num_slots),
         "kept": member.kept is None or member.kept.is_valid(num_slots),
         "log_head": len(member.log_head) in (0, 2) and all(each >= 0 for each in member.log_head),
+        "reading": len(member.reading) in (0, 4) and all(0 <= each <= MAX_COUNT for each in member.reading),
         "sources": len(member.sources) <= MAX_SOURCES,
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),
         "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
@@ -302,6 +304,7 @@ class Members:
             them.
         num_slots: Grows when a peer with a higher id joins.
         rival: A newer record for the slot of this process, which another process has written.
+        former: The last record of the process from which this one has taken over the slot.
         checksums: Two tables with equal checksums contain the same urgent changes.
     """
 
@@ -311,6 +314,7 @@ class Members:
         self.all_train = all_train
         self.neighbors: Callable[[int], Collection[int]] = lambda slot: ()
         self.rival: Member | None = None
+        self.former: Member | None = None
         own = Member(slot, process=process, state=State.TRAINING if all_train else State.STARTING)
         self.held: dict[int, Held] = {slot: Held(own, 0.0)}
         self.checksums = [0] * NUM_CHECKSUMS
@@ -341,6 +345,7 @@ class Members:
         rival, self.rival = self.rival, None
         if rival is None:
             return None
+        self.former = rival
         return self.publish(self.own._replace(incarnation=rival.incarnation + 1), now)
 
     def merge(self, sender: int, members: Iterable[Member], now: float) -> list[NewRecord]:

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
+from grapevine.assembly.dealing import make_data, make_order
 from grapevine.assembly.elasticity import growth_obstacle, schedule_of_peer
 from grapevine.assembly.events import check_events, make_events, own_rule
 from grapevine.assembly.non_iid import warn_about_batch_norm
@@ -22,7 +23,6 @@ from grapevine.assembly.parts import (
     make_schedule,
     make_shares,
     make_stragglers,
-    make_stream,
     nominal_chunk_seconds,
 )
 from grapevine.assembly.private_seeds import private_seeds
@@ -50,7 +50,8 @@ from grapevine.tasks.placement import (
 )
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
-from grapevine.training.data.sampling import ShardedStream, with_shards
+from grapevine.training.data.ledger import Ledger
+from grapevine.training.data.sampling import ShardedStream
 from grapevine.training.devices import CPU, is_accelerator, synchronize
 from grapevine.training.events.delivery import Events
 from grapevine.training.loading import load_task_class
@@ -72,6 +73,7 @@ class TaskParts(Parts):
 
     Attributes:
         data: The training set as the peer reads it, for `warm_up`.
+        ledger: None if a leader assigns the samples.
         min_samples: How many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
         gradient_worker: Computes the gradients. Once the trainer has started, only the trainer may use it.
         memory: The estimated memory of the peer.
@@ -82,6 +84,7 @@ class TaskParts(Parts):
     trainer: Trainer
     replica: Replica
     data: Dataset[Any]
+    ledger: Ledger | None
     min_samples: int
     gradient_worker: GradientWorker
     memory: MemoryNeed
@@ -117,11 +120,13 @@ def _assemble(
     scenario = make_real_scenario(config)
     # This reads the labels of the data. It must happen before a process for gradients starts, because that one reads the same files.
     shares = make_shares(config, task, replica.train_data, peer + 1, replica.sampler)
-    data = with_shards(task, replica.train_data, shares[0])
-    order = partial(make_stream, config, shares, peer, private)
+    data, ledger = make_data(
+        config, task, replica.train_data, shares, peer, can_grow=not growth_obstacle(config, schedule)
+    )
+    order = partial(make_order, config, shares, peer, ledger, private)
     problem = describe_problem(data, module, is_private=config.partition == "own")
     # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
-    worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order())
+    worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order(is_forecast=True))
     try:
         warn_about_unused_device(config, peer)
         warn_about_batch_norm(config, peer, module)
@@ -166,8 +171,9 @@ def _assemble(
             trainer=trainer,
             gradient_worker=worker,
             trainer_kind=trainer_kind,
-            identity=replace(_identity(config, peer, schedule, layout), problem=problem),
+            identity=replace(_identity(config, peer, schedule, layout, ledger), problem=problem),
             data=data,
+            ledger=ledger,
             model_bytes=sum(each.numel() * each.element_size() for each in module.parameters()),
             step_lock=None if master is None else master.lock,
             memory=task_memory(
@@ -204,10 +210,12 @@ def _places(
     return worker.pool, place
 
 
-def _identity(config: Config, peer: int, schedule: Schedule, layout: Layout) -> Identity:
+def _identity(config: Config, peer: int, schedule: Schedule, layout: Layout, ledger: Ledger | None) -> Identity:
     size = {"the size of the model with the parameters that the forward pass writes to": str(layout.dim)}
     tensors = [*map(TensorFacts, layout.names, layout.shapes, layout.dtypes)][: len(layout.names) - len(layout.written)]
-    own = identity(config, peer, schedule, layout.fingerprint(), **(size if layout.written else {}))
+    num_shards = 1 if ledger is None else ledger.deal.num_shards
+    shards = {"the number of shards that shard_stream() can fill": str(num_shards)} if num_shards > 1 else {}
+    own = identity(config, peer, schedule, layout.fingerprint(), **(size if layout.written else {}), **shards)
     return replace(own, tensors=tensors)
 
 

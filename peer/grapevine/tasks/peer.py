@@ -38,6 +38,7 @@ from grapevine.system.host_memory import host_bytes
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
 from grapevine.tasks.code_watch import CodeWatch
+from grapevine.tasks.data_claims import DataClaims
 from grapevine.tasks.parts import TaskParts, assemble, warm_up
 from grapevine.tasks.quorum import Quorum
 from grapevine.tasks.site_sizes import sum_of_sites
@@ -92,6 +93,7 @@ class TaskPeer(Peer):
     parts: TaskParts
     snapshots: TaskSnapshots
     _events: TaskEvents | None
+    _claims: DataClaims | None = None
 
     def __init__(
         self,
@@ -134,6 +136,8 @@ class TaskPeer(Peer):
             if parts.algorithm.shares_batches
             else None
         )
+        if parts.ledger is not None:
+            self._claims = DataClaims(parts.ledger, control, has_full_rounds=config.closing == "barrier")
         self.code = CodeWatch(control.coordination.members, {})
         self.on_start.append(self.on_end_ordered)  # the order may have arrived while this peer was joining
         self._quorum = quorum = Quorum(config, control, self.partitions, self.limits, runner.totals)
@@ -262,9 +266,15 @@ class TaskPeer(Peer):
     async def _before_training(self) -> None:
         self._quorum.inherit(self.snapshots.restored_absences)
         await self.validator.prepare(continues=bool(self.joining.resumed) or self.joining.is_late)
+        if self._claims is not None:
+            config, algorithm = self.config, self.parts.algorithm
+            full_rounds = self.parts.trainer.samples_in(self.runner.master.rounds)
+            estimate = full_rounds if algorithm.has_rounds else algorithm.state.samples_clock // config.peers
+            self.parts.trainer.seek(self._claims.begin(self.snapshots.saved_position, estimate))
 
     async def _run_rounds(self) -> None:
         self.validator.start()
+        claiming = None if self._claims is None else asyncio.create_task(self._claims.run())
         try:
             if self._steps is not None:
                 await self._steps.begin(self.num_ready(), is_late=self.joining.is_late)
@@ -279,11 +289,17 @@ class TaskPeer(Peer):
             raise Fatal(
                 ExitCode.TASK, f"peer {self.peer}: its device has no memory left for the round; {advice}"
             ) from None
+        finally:
+            if self._claims is not None and claiming is not None:
+                claiming.cancel()
+                self._claims.end(self.parts.trainer.position)
 
     async def _before_round(self) -> bool:
         def should_stop() -> bool:
             return bool(self.stop_reason or self._fatal or self.runner.interpreter.waits.is_stopping)
 
+        if self._claims is not None:
+            self._claims.see_claims()
         return self._events is None or await self._events.before_round(should_stop, self._is_trainer_hung)
 
     def _is_trainer_hung(self) -> bool:

@@ -33,6 +33,7 @@ class TaskSnapshots(Snapshots):
         inherit_absences: Gets that value of a snapshot that this peer loads during the training, as after a pause.
         restored_absences: That value of the snapshot with which this peer has begun.
         events: Replays the events that a loaded snapshot has had.
+        saved_position: The position in the data, if this peer has begun with its own checkpoint.
     """
 
     lowest: Lowest | None = None
@@ -40,6 +41,7 @@ class TaskSnapshots(Snapshots):
     inherit_absences: Callable[[object], object] = bool
     restored_absences: object = None
     events: TaskEvents | None = None
+    saved_position: int | None = None
     private_part, _copies = "task_state", ("task_state.",)
     _parts: TaskParts
 
@@ -50,6 +52,7 @@ class TaskSnapshots(Snapshots):
     def _more_settings(self) -> dict[str, Any]:
         settings: dict[str, Any] = {"lowest loss": self.lowest and [*self.lowest], "absences": self.absences()}
         settings["events"] = self.events and self.events.events.saved
+        settings["ledger"] = self._parts.ledger and self._parts.ledger.saved()
         return {name: value for name, value in settings.items() if value}
 
     async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
@@ -83,6 +86,8 @@ class TaskSnapshots(Snapshots):
         await super().restore(self._with_offsets(snapshot))
         old, self.lowest = snapshot.settings, None
         is_same_run = old.get("run") == self._config.run and is_same_task(old.get("task"), self._config.task)
+        has_same_order = self._load_ledger(old)
+        self.saved_position = snapshot.position if has_same_order and snapshot.peer == self._peer else None
         self.restored_absences = old.get("absences") if is_same_run else None
         match old.get("lowest loss") if is_same_run and old.get("task options", {}) == self._task_options else None:
             case [float(loss), float() | None as accuracy, int(round), int(peer)] if math.isfinite(loss):
@@ -92,6 +97,16 @@ class TaskSnapshots(Snapshots):
         await self._replay(snapshot)
         await super().take_over(snapshot, round)
         self.inherit_absences(snapshot.settings.get("absences"))
+        self._load_ledger(snapshot.settings)
+
+    def _load_ledger(self, settings: Mapping[str, Any]) -> bool:
+        """Load the ledger of a snapshot, if its positions refer to this run's orders of samples. Return whether they do."""
+        config = self._config
+        has_same_seeds = (settings.get("peers"), settings.get("seed")) == (config.peers, config.seed)
+        has_same_order = has_same_seeds and is_same_task(settings.get("task"), config.task)
+        if has_same_order and self._parts.ledger is not None:
+            self._parts.ledger.load(settings.get("ledger"))
+        return has_same_order
 
     async def _replay(self, snapshot: Snapshot) -> None:
         if self.events is not None:

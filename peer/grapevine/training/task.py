@@ -327,7 +327,7 @@ class Task(ABC):
         """Select one peer's shard of a stream, such as some of its files, so that the peer need not read the rest.
 
         Without an override, each peer reads the whole stream and keeps every N-th sample. The method is not called with `--partition own`,
-        or with `shared-batch`, where any peer may compute any sample.
+        or with `shared-batch`, where any peer may compute any sample. An open run uses up to eight shards, however many peers join.
 
         For Hugging Face, return `datasets.distributed.split_dataset_by_node(dataset, rank=index, world_size=count)`.
 

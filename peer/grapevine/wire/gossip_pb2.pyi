@@ -1288,6 +1288,7 @@ class Member(_message.Message):
     IS_UNFIT_FIELD_NUMBER: _builtins.int
     LOG_HEAD_FIELD_NUMBER: _builtins.int
     SOURCES_FIELD_NUMBER: _builtins.int
+    READING_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1405,6 +1406,10 @@ class Member(_message.Message):
     def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each source file of a task: a hash of its name in the upper 32 bits, and one of its code in the lower ones."""
 
+    @_builtins.property
+    def reading(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For a task: the member's position in its order of samples, how far it may soon be beyond that, and the start and end of its last claim."""
+
     def __init__(
         self,
         *,
@@ -1445,10 +1450,11 @@ class Member(_message.Message):
         is_unfit: _builtins.bool = ...,
         log_head: _abc.Iterable[_builtins.float] | None = ...,
         sources: _abc.Iterable[_builtins.int] | None = ...,
+        reading: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -18,8 +19,12 @@ from torch.utils.data import Dataset, IterableDataset, get_worker_info
 
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
+from grapevine.training.data.dealing import Deal
+from grapevine.training.data.dealt_stream import DealtStream
+from grapevine.training.data.ledger import Ledger
+from grapevine.training.data.loader_workers import _Sampler
 from grapevine.training.data.reading import KEPT_SAMPLES, Reader, batch_reader
-from grapevine.training.data.sampling import DataShare, EveryNth, SampleStream, with_shards
+from grapevine.training.data.sampling import DataShare, EveryNth, SampleStream, with_open_shards, with_shards
 from grapevine.training.task import Task, TaskError
 
 SIZE = 42
@@ -212,9 +217,46 @@ def test_real_peers_read_their_shards_with_workers(tmp_path: Path) -> None:
     assert load_file(tmp_path / "model")["weight"][0].tolist() == pytest.approx(COUNTS, abs=1e-5)
 
 
-def test_a_peer_beyond_the_initial_size_reads_the_whole_stream() -> None:
-    data, order = with_shards(Sharded(), OneHot(range(48)), EveryNth(0, 2)), SampleStream(EveryNth(0, 1), 0, 2, 48)
-    assert torch.equal(batch_reader(data, {}, order)(order.next(), 0).targets, torch.eye(48))
+class Files(Sharded):
+    """Shards a stream as if it had this many files."""
+
+    def __init__(self, num_files: int, *, refuses: bool = False) -> None:
+        self.num_files, self.refuses = num_files, refuses
+
+    def shard_stream(self, dataset: Any, index: int, count: int) -> IterableDataset[Any]:
+        assert count <= self.num_files or not self.refuses
+        return OneHot(range(index, 48, count) if index < self.num_files else range(0))
+
+
+@pytest.mark.parametrize(
+    ("task", "declared", "count"),
+    [(Files(99), 0, 8), (Files(3), 0, 3), (Files(5, refuses=True), 0, 5), (Files(1), 0, 1), (Files(12), 12, 6)],
+)
+def test_an_open_run_has_as_many_shards_as_the_task_can_fill(task: Task, declared: int, count: int) -> None:
+    stream: Any = OneHot(range(48))
+    stream.num_shards = declared
+    assert getattr(with_open_shards(task, stream, rotates=True), "count", 1) == count
+
+
+@pytest.mark.slow
+def test_the_host_of_an_open_run_reads_all_shards_with_workers() -> None:
+    data, order = with_open_shards(Files(4), OneHot(range(48)), rotates=True), SampleStream(EveryNth(0, 1), 0, 0, 48)
+    read = batch_reader(data, {"num_workers": 2, "multiprocessing_context": "fork"}, order)
+    assert torch.equal(read(order.next(), 0).targets, torch.eye(48))
+
+
+def test_workers_prefetch_only_the_samples_of_an_added_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    ledger, restart = Ledger(Deal(), 1, 1, is_stream=False), mock.Mock(wraps=_Sampler.restart)
+    monkeypatch.setattr(_Sampler, "restart", lambda *arguments: restart(*arguments))
+    order, ahead = (DealtStream(np.arange(100), 0, ledger, 6, is_forecast=each) for each in (False, True))
+    read = batch_reader(
+        Augmented(), {"num_workers": 1, "collate_fn": collate, "multiprocessing_context": "fork"}, ahead
+    )
+    ledger.begin(0)
+    for _ in range(12):
+        position, indices = order.position, order.next()
+        assert read(indices, position).targets["number"] == indices.tolist()
+    assert restart.call_count == 1
 
 
 def test_a_shard_must_be_a_new_stream() -> None:

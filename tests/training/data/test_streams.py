@@ -14,7 +14,7 @@ import torch
 from torch.utils.data import ChainDataset, IterableDataset, TensorDataset, get_worker_info
 
 from grapevine.training.data.reading import batch_reader, first_samples
-from grapevine.training.data.sampling import EveryNth, SampleStream, with_shards
+from grapevine.training.data.sampling import EveryNth, SampleStream, with_open_shards, with_shards
 from grapevine.training.task import Task
 
 WORKERS = {"num_workers": 2, "multiprocessing_context": "fork"}
@@ -82,6 +82,15 @@ def test_rotating_shards_get_the_epoch(options: dict[str, Any], shard: Any) -> N
 def test_simulated_peers_keep_their_own_epochs() -> None:
     read = batch_reader(sharded(Wrapper), {})
     assert read(np.array([0, 1, 3, 5, 2, 7]), 0).targets.tolist() == [0, 1, 3, 10, 2, 12]
+
+
+@pytest.mark.parametrize(
+    ("shard", "count"), [(Wrapper, 1), (lambda whole, index, count: Numbered(range(index, 16, count)), 8)]
+)
+def test_an_open_run_does_not_read_a_stream_once_for_each_shard(shard: Any, count: int) -> None:
+    methods = {**dict.fromkeys(Task.__abstractmethods__), "shard_stream": staticmethod(shard), "name": "Sharded"}
+    data = with_open_shards(type("Sharded", (Task,), methods)(), Numbered(range(16)), rotates=True)
+    assert getattr(data, "count", 1) == count
 
 
 class Counting(IterableDataset[int]):

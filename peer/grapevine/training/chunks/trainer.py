@@ -281,7 +281,7 @@ class Trainer:
             if not self._has_opened and not self._stopping:
                 self._has_opened = True
                 # A peer that joins late or restarts must not use the same samples and random numbers again.
-                full_rounds = self._planner.samples(round * self.quota_chunks, self._stream.chunk_samples, 0)
+                full_rounds = self.samples_in(round)
                 self._stream.seek(full_rounds if self._position is None else self._stream.aligned(self._position))
                 if self._began_at is None:
                     self.begin()
@@ -315,7 +315,11 @@ class Trainer:
     def position(self) -> int:
         """The sample offset at which a restarted peer resumes. It counts the samples that `close` returned or that were dropped."""
         with self._condition:
-            return self._stream.position - self._accumulator.in_flight_samples - self._accumulator.pending_samples
+            return self._stream.position_before(self._accumulator.in_flight_samples + self._accumulator.pending_samples)
+
+    def samples_in(self, num_rounds: int) -> int:
+        """Return the samples of this many full rounds."""
+        return self._planner.samples(num_rounds * self.quota_chunks, self._stream.chunk_samples, 0)
 
     def seek(self, position: int) -> None:
         """Continue at the `position` of an earlier process of this peer. Call this before the first call of `open`."""
@@ -400,7 +404,9 @@ class Trainer:
         missing = min(accumulator.chunks_to_step, accumulator.missing_chunks)
         self._pass_chunks = num_chunks = self._planner.chunks_within(missing)
         seed, position = self._stream.seed, self._stream.position
-        indices = self._stream.take(self._planner.samples(num_chunks, self._stream.chunk_samples, position))
+        indices = self._stream.take(
+            self._planner.samples(num_chunks, self._stream.chunk_samples, self._stream.num_taken)
+        )
         accumulator.start_chunk(len(indices), num_chunks)
         self._num_started += num_chunks
         self._condition.notify_all()

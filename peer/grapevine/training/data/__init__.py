@@ -1,4 +1,6 @@
-"""How a peer gets its samples: sampling.py and samplers.py choose their indices, and reading.py reads them."""
+"""How a peer gets its samples: sampling.py and samplers.py order their indices, and reading.py reads them.
+
+In a run that grows, dealing.py and ledger.py divide these orders further."""
 
 from importlib import import_module
 from typing import TYPE_CHECKING

@@ -111,8 +111,9 @@ class _Sampler:
 
     def restart(self, indices: list[int], position: int) -> None:
         order = self._order
-        order.seek(position + (order.stride or len(indices)))
+        order.seek(position)
         order.chunk_samples = len(indices)
+        order.next()
         self._first = indices
         self.requested.clear()
 
@@ -193,11 +194,9 @@ class _Probe:
 
 def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixed: Any) -> DataLoader[Any]:
     """Return a DataLoader that yields lists of samples. `fixed` overrides the task's options."""
-    for thread in threading.enumerate():
-        if thread.name == "QueueFeederThread":  # of a previous DataLoader
-            thread.join(1.0)
-    # With other threads in this process, a fork may hang.
-    context = "fork" if threading.active_count() == 1 else "forkserver"
+    # With other threads in this process, a fork may hang. Those of another DataLoader lock only its own queues.
+    threads = [each for each in threading.enumerate() if each.name != "QueueFeederThread"]
+    context = "fork" if len(threads) == 1 else "forkserver"
     if sys.platform != "linux":  # other systems can't fork, or not safely
         context = "spawn"
     arguments = {

@@ -143,14 +143,21 @@ def _stream_source(stream: IterableDataset[Any], options: Mapping[str, Any], ord
         seed = order.common_seed if is_shared else order.shuffle_seed  # peers must shuffle a shared stream alike
         return StreamDataset(shards[0], partial(stream_epochs, epochs, options, seed, order.batch_samples))
 
-    count = 1  # of the peers whose turns rotate
-    if isinstance(stream, ShardedStream):
-        has_shard = every is None or every.step == stream.count  # a peer beyond --peers has none
-        if has_shard and stream.shards:
-            n, own = stream.count, every.first if every else None
-            of_peer = [numbered(stream.shards_of(peer), is_own=peer == own) for peer in range(n)]
-            return lambda indices, position: Loaded([of_peer[i % n][i // n] for i in indices])
-        count = stream.count if has_shard and stream.rotates else 1
+    if isinstance(stream, ShardedStream) and stream.shards:
+        n = stream.count
+        own = range(every.first, n, every.step) if every else range(0)  # in an open run, any shard may become its own
+        if num_workers := options.get("num_workers", 0):
+            options = {**options, "num_workers": math.ceil(num_workers / max(len(own) // 2, 1))}
+        of_peer = [numbered(stream.shards_of(peer), is_own=peer in own) for peer in range(n)]
+        unstarted = [*own] if num_workers else []
+
+        def read_shards(indices: list[int], position: int) -> Loaded:
+            while unstarted:  # only the first read can fork the workers, because the peer has no threads yet
+                of_peer[unstarted.pop()][0]
+            return Loaded([of_peer[i % n][i // n] for i in indices])
+
+        return read_shards
+    count = stream.count if isinstance(stream, ShardedStream) and stream.rotates else 1  # of the peers that take turns
     whole = numbered([original], is_shared=every is not None and every.step > 1)
     return lambda indices, position: Loaded([whole.rotated(i, count) for i in indices])
 

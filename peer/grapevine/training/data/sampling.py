@@ -22,11 +22,15 @@ from torch.utils.data import Dataset, IterableDataset
 from grapevine.system.generators import SECRET_BIT
 from grapevine.training.data.samplers import Indices as Indices
 from grapevine.training.data.samplers import Sampled, SamplerOrder
-from grapevine.training.task import Task, explained, num_samples, overrides, stream_shard, suggest
+from grapevine.training.data.streams import is_slice, peek
+from grapevine.training.seeding import preserved_generators
+from grapevine.training.task import Task, TaskError, explained, num_samples, overrides, stream_shard, suggest
 from grapevine_topology.randomness import stable_seed
 
 #: A peer with a small partition shuffles several epochs at once, about this many samples in total.
 SHUFFLED_AHEAD = 64
+#: An open run divides a stream into at most this many shards. Its host reads all of them at once while it is alone.
+OPEN_SHARDS: Final = 8
 #: The rules by which the training set can be partitioned (--partition), apart from `own`.
 SCHEMES: Final = ("iid", "sorted", "shards", "dirichlet")
 
@@ -75,6 +79,30 @@ def with_shards(task: Task, dataset: Dataset[Any], share: DataShare) -> Dataset[
     if isinstance(share, EveryNth) and share.step > 1:
         assert isinstance(dataset, IterableDataset)
         return ShardedStream(task, dataset, share.step, rotates=share.rotates)
+    return dataset
+
+
+def with_open_shards(task: Task, dataset: Dataset[Any], *, rotates: bool) -> Dataset[Any]:
+    """Return the dataset that the peers of an open run read, with as many shards as `Task.shard_stream` can fill. Raises TaskError."""
+    if not (isinstance(dataset, IterableDataset) and overrides(task, "shard_stream")):
+        return dataset
+    # With a count that does not divide the files of Hugging Face's stream, each shard would read all of them.
+    num_files = getattr(dataset, "num_shards", getattr(dataset, "n_shards", 0))
+    for count in range(OPEN_SHARDS, 1, -1):
+        if isinstance(num_files, int) and num_files % count:
+            continue
+        try:
+            shards = [stream_shard(task, dataset, index, count) for index in range(count)]
+        except TaskError:  # it may refuse more shards than files
+            if count == 2:
+                raise
+            continue
+        with explained(f"a shard of task {task.name!r} can't be read"), preserved_generators():
+            if not all(peek(shard, 1) for shard in reversed(shards)):
+                continue
+            if is_slice(shards[-1], dataset, count - 1, count):  # the host would read the stream once for each shard
+                break
+        return ShardedStream(task, dataset, count, rotates=rotates)
     return dataset
 
 
@@ -264,7 +292,7 @@ class SampleStream:
             )
         self._seed, self._draws_seed = private or (seed, seed)
         self._mark = SECRET_BIT if private else 0
-        self._peer = peer
+        self._peer = self._founder = peer  # the latter selects the order
         self.chunk_samples = chunk_samples
         self.batch_samples = max(batch_samples, chunk_samples)
         self.stride = stride
@@ -278,14 +306,23 @@ class SampleStream:
         return self._num_read - sum(map(len, self._returned))
 
     @property
+    def num_taken(self) -> int:
+        """The position of the last `seek`, plus the samples consumed since."""
+        return self.position
+
+    def position_before(self, num_samples: int) -> int:
+        """Return the position before the last samples that `next` has returned."""
+        return self.position - num_samples
+
+    @property
     def seed(self) -> int:
         """The seed for the random numbers that the code of the task draws while it computes the next gradient (`seeded`)."""
         return stable_seed(self._draws_seed, "draws", self._peer, self.position) | self._mark
 
     @property
     def shuffle_seed(self) -> int:
-        """The seed for a stream that only this peer reads. Unlike `seed`, it survives a restart with private data too."""
-        return stable_seed(self._seed, "draws", self._peer, self.position) | self._mark
+        """The seed for a stream that only this order uses. Unlike `seed`, it survives a restart with private data too."""
+        return stable_seed(self._seed, "draws", self._founder, self.position) | self._mark
 
     @property
     def common_seed(self) -> int:
@@ -357,10 +394,12 @@ class SampleStream:
         self._returned.append(indices)
 
     def _shuffled(self) -> Indices:
+        if self._pass in self._orders:
+            return self._orders[self._pass]
         if self._sampled is not None:  # `seek` needs epochs of one length
             order = self._sampled.epoch(self._pass)
-            return np.resize(order if len(order) else self._indices, len(self._indices))
-        if self._pass not in self._orders:
+            self._orders = {self._pass: np.resize(order if len(order) else self._indices, len(self._indices))}
+        else:
             # With hundreds of peers, each has few samples and starts several epochs per round. Shuffling them together is faster.
             ahead = range(self._pass, self._pass + 1 + SHUFFLED_AHEAD // self._bounds[1])
             self._orders = {number: self._order_of(number) for number in ahead}
@@ -369,4 +408,4 @@ class SampleStream:
     def _order_of(self, number: int) -> Indices:
         shard = (self._first + number) % self._num_shards
         indices = self._indices[self._bounds[shard] : self._bounds[shard + 1]]
-        return indices[permutation(generator(self._seed, "samples", self._peer, number), len(indices))]
+        return indices[permutation(generator(self._seed, "samples", self._founder, number), len(indices))]

@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
+from grapevine.system.torch_internals import tree_leaves
+
 #: `peek` copies the arrays of a stream up to this size, because the stream may shuffle them in place.
 COPIED_BYTES: Final = 64 << 20
 
@@ -67,6 +69,21 @@ def peek(stream: IterableDataset[Any], num_samples: int) -> list[Any]:
     generators and other objects with the stream: `deepcopy` would fail on them, or duplicate the data.
     """
     return list(islice(_detached(stream, {}), num_samples))
+
+
+def is_slice(shard: IterableDataset[Any], whole: IterableDataset[Any], first: int, step: int) -> bool:
+    """Return whether a shard wraps the whole stream, and begins with every `step`-th of its samples."""
+    attributes = [*vars(shard).values(), *(getattr(shard, name, None) for name in getattr(shard, "__slots__", ()))]
+    if not any(each is whole for each in attributes):
+        return False
+    ours, theirs = tree_leaves(peek(shard, 2)), tree_leaves(peek(whole, 2 * step)[first::step])
+    return len(ours) == len(theirs) and all(map(_is_equal, ours, theirs))
+
+
+def _is_equal(left: Any, right: Any) -> bool:
+    if isinstance(left, Tensor) and isinstance(right, Tensor):
+        return torch.equal(left, right)
+    return np.array_equal(left, right)
 
 
 def _detached(value: Any, copies: dict[int, Any]) -> Any:
