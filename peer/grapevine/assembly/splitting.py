@@ -40,16 +40,17 @@ def _splitting(config: Config, *, is_emulated: bool) -> Splitting:
     return Splitting.IF_EQUAL_AND_SLOW
 
 
-def check_split(config: Config, worker: GradientWorker, seconds: float = QUICK_SECONDS) -> SplitChecked | None:
+def check_split(
+    config: Config, worker: GradientWorker, seconds: float = QUICK_SECONDS, peer: int = 0
+) -> SplitChecked | None:
     """Run the split check, which also shows the worker how to weight its chunks. Return None if the options never split a batch."""
     num_parts = max(config.peers, 2) if config.method.shares_batches else config.batch_chunks  # peers may join
+    part_samples = config.step_samples // num_parts
     if config.pass_samples < config.batch_size:  # the check computes two parts in one pass
-        return worker.check_split(
-            quick_check(max(min(config.step_samples // num_parts, config.pass_samples // 2), 1), seconds)
-        )
-    if num_parts < 2 or config.step_samples < 2 or _splitting(config, is_emulated=False) is Splitting.NEVER:
+        part_samples = min(part_samples, config.pass_samples // 2)
+    elif num_parts < 2 or config.step_samples < 2 or _splitting(config, is_emulated=False) is Splitting.NEVER:
         return None
-    return worker.check_split(quick_check(max(config.step_samples // num_parts, 1), seconds))
+    return worker.check_split(quick_check(max(part_samples, 1), seconds)._replace(peer=peer))
 
 
 def warn_about_split(config: Config, result: SplitChecked | None) -> None:

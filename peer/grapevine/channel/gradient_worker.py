@@ -45,11 +45,13 @@ class CheckSplit(NamedTuple):
 
     Attributes:
         seconds: No further batch is compared after this time. 0 means no limit.
+        peer: The peer whose shard of a stream provides the samples.
     """
 
     batch_samples: int
     part_samples: int
     seconds: float = 0.0
+    peer: int = 0
 
 
 class SplitChecked(NamedTuple):

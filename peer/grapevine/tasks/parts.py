@@ -51,7 +51,7 @@ from grapevine.tasks.placement import (
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.trainer import ChunkEvent, GradientWorker, Trainer
 from grapevine.training.data.ledger import Ledger
-from grapevine.training.data.sampling import ShardedStream
+from grapevine.training.data.reading import own_data
 from grapevine.training.devices import CPU, is_accelerator, synchronize
 from grapevine.training.events.delivery import Events
 from grapevine.training.loading import load_task_class
@@ -136,9 +136,9 @@ def _assemble(
         _check_own_batch(config, min_samples)
         if config.device == AUTO and is_accelerator(device) and isinstance(worker, LocalGradientWorker):
             with explained(f"a backward pass of task {task.name!r} fails"):
-                worker.warm_up(_own_data(data, peer), min_samples)
+                worker.warm_up(own_data(data, peer), min_samples)
         release_free_memory()  # that of the module's own parameters
-        pool, place = _places(config, peer, replica, worker, _own_data(data, peer), min_samples)
+        pool, place = _places(config, peer, replica, worker, own_data(data, peer), min_samples)
         vector = replica.model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
         make_optimizer, epoch = partial(optimizer_of, config, replica), epoch_samples(config, replica.epoch_data)
         algorithm, accumulator = make_training(
@@ -219,12 +219,6 @@ def _identity(config: Config, peer: int, schedule: Schedule, layout: Layout, led
     return replace(own, tensors=tensors)
 
 
-def _own_data(data: Dataset[Any], peer: int) -> Dataset[Any]:
-    """Return the part of the training set that a peer can open. Of a stream, it may have only its own shard."""
-    shards = data.shards if isinstance(data, ShardedStream) else ()
-    return shards[peer % len(shards)] if shards else data
-
-
 def warm_up(config: Config, parts: TaskParts) -> SplitChecked | None:
     """Compute the gradient of one chunk, and return the result of `check_split`. Call this before the process starts threads.
 
@@ -237,8 +231,8 @@ def warm_up(config: Config, parts: TaskParts) -> SplitChecked | None:
         with suppress(Exception):  # the first chunk of the training reports the error of a task
             if parts.replica.task.loader.get("num_workers") and peer != config.method.idle_peer:
                 worker.start_loader(peer if config.method.shares_batches else 0)  # the position seeds the workers
-            worker.warm_up(_own_data(parts.data, peer), len(first_chunk(config, peer, parts.data)))
-    result, state = check_split(config, worker), parts.algorithm.state
+            worker.warm_up(own_data(parts.data, peer), len(first_chunk(config, peer, parts.data)))
+    result, state = check_split(config, worker, peer=peer), parts.algorithm.state
     if result is not None and result.is_equal:
         parts.trainer.allow_chunks()
     state.plan = with_chunks(state.plan, config, result)

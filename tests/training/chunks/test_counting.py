@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any
 
@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.utils.data import default_collate
+from torch.utils.data import IterableDataset, default_collate
 
 from grapevine.assembly.parts import make_shares, make_stream
 from grapevine.assembly.splitting import check_split, make_planner
@@ -21,7 +21,7 @@ from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.gradient_process import GradientProcess, shared_vector
 from grapevine.training.chunks.split_check import quick_check
 from grapevine.training.chunks.trainer import GradientWorker, Trainer
-from grapevine.training.data.sampling import SampleStream
+from grapevine.training.data.sampling import EveryNth, SampleStream, with_shards
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.stragglers import Slowness
 from grapevine.training.task import Batch, Task, build_model
@@ -87,6 +87,24 @@ def test_any_batch_size_has_chunks(size: int, chunks: int) -> None:
 @pytest.mark.slow
 def test_a_stream_has_chunks() -> None:
     assert_rounds_are_plain(Streamed(), worker_of(Streamed()), [8, 3, 8], batch_size=20, chunks=8)
+
+
+@pytest.mark.slow
+def test_the_check_opens_only_the_own_shard_of_a_stream() -> None:
+    class OtherHost(IterableDataset[Any]):
+        def __iter__(self) -> Iterator[Any]:
+            raise FileNotFoundError
+
+    class Sharded(Streamed):
+        def shard_stream(self, stream: Any, index: int, count: int) -> Any:
+            return self.train_data() if index == 1 else OtherHost()
+
+    task = Sharded()
+    data = with_shards(task, OtherHost(), EveryNth(0, 2))
+    worker = LocalGradientWorker(task, FlatModel(build_model(task, 0)), data)
+    result = check_split(validated({"algorithm": "dpsgd", "peers": 2}), worker, peer=1)
+    assert result is not None
+    assert result.is_equal
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from grapevine.system.logs import event
 from grapevine.system.torch_internals import next_node_number
 from grapevine.training.chunks.counting import Factors, LossCounter
 from grapevine.training.chunks.split_check import SplitCheck, quick_check
-from grapevine.training.data.reading import batch_reader, first_samples, some_samples
+from grapevine.training.data.reading import batch_reader, first_samples, own_data, some_samples
 from grapevine.training.data.sampling import Indices, SampleStream
 from grapevine.training.devices import current_stream, is_out_of_memory, selected
 from grapevine.training.loss_scale import LossScale
@@ -104,6 +104,7 @@ class LocalGradientWorker:
         self.counter: LossCounter | None = None
         self._loss_count: float | None = None  # of the last attempt at a pass
         self._last_loss = 0.0  # the last finite one
+        self._peer = 0  # of the last check
         self._order, self.pool, self._is_closed = order, pool, False
         self._gradient: Tensor | None = None  # taken from the pool, and not yet kept by a receiver
         self._deferred: Tensor | None = None  # the parameters of a `load` during an evaluation
@@ -267,7 +268,7 @@ class LocalGradientWorker:
                 self.free_gradient()
                 raise NoRoomForSecondGradient
             half = math.ceil(size / 2)
-            warning = self.check_split(quick_check(half)).warning if size > 1 else ""
+            warning = self.check_split(quick_check(half)._replace(peer=self._peer)).warning if size > 1 else ""
             if may_make_room and (warning or size == 1):
                 may_make_room = False
                 if make_room():
@@ -280,7 +281,8 @@ class LocalGradientWorker:
 
     def check_split(self, request: CheckSplit) -> SplitChecked:
         """Test whether the gradients of a batch's parts add up to the batch's. This overwrites the gradient of the last `compute`."""
-        samples = partial(some_samples, self._dataset, self._read)
+        self._peer = request.peer
+        samples = partial(some_samples, own_data(self._dataset, request.peer), self._read)
         try:
             with self._turn(), self._model.step_lock, preserved_generators():
                 check = SplitCheck(self._task, self._model, samples, self._gradient_of, self.trial)

@@ -230,6 +230,12 @@ class _Stored(Dataset[Any]):
         return copied(self._samples[index])
 
 
+def own_data(data: Dataset[Any], peer: int) -> Dataset[Any]:
+    """Return the part of the training set that a peer can open. Of a stream, it may have only its own shard."""
+    shards = data.shards if isinstance(data, ShardedStream) else ()
+    return shards[peer % len(shards)] if shards else data
+
+
 def some_samples(dataset: Dataset[Any], reader: Reader, at_least: int, at_most: int) -> Dataset[Any]:
     """Return a map-style dataset for an experiment. Prefer the reader's last samples, because a second iterator may disturb a stream."""
     if isinstance(reader, _SequentialReader) and len(kept := reader.kept) >= at_least:
