@@ -8,6 +8,7 @@ from typing import Any
 from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.assembly.parts import make_stream
+from grapevine.members.digest import MAX_COUNT
 from grapevine.options.config import Config
 from grapevine.training.data.dealing import Deal
 from grapevine.training.data.dealt_stream import DealtStream
@@ -44,7 +45,8 @@ def make_data(
         has_reserve=is_open and is_stream,
         unit=(isinstance(shares[0], Sampled) and shares[0].order.batch_size) or 1,
     )
-    return data, Ledger(deal, peer, len(shares), is_stream=is_stream)
+    num_founders = config.peers if config.is_iid else MAX_COUNT  # with non-IID data, each added peer has its own order
+    return data, Ledger(deal, peer, num_founders, is_stream=is_stream)
 
 
 def make_order(

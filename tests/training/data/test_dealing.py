@@ -195,10 +195,16 @@ def test_an_added_peer_gets_the_same_samples_after_it_has_put_them_back() -> Non
     assert stream.next(3).tolist() == indices.tolist()
 
 
+def test_a_peer_that_has_loaded_its_checkpoint_passes_on_its_saved_reading() -> None:
+    ledger = Ledger(Deal(), 0, 1, is_stream=True)
+    ledger.load(saved := [[0, 5000, 300, 0, 0]])
+    assert ledger.saved() == saved
+
+
 def test_a_ledger_ignores_invalid_rows_and_is_bounded() -> None:
     ledger = Ledger(Deal(), 0, 1, is_stream=False)
     for saved in (None, "rows", [[1, 0], [1, -5, 9], [1, 0, 1 << 70], [1, 0.0, 9], "abc", [1, 9, 3]]):
         ledger.load(saved)
     assert ledger.take(0, 9).tolist() == [*range(9)]
     ledger.load([[1, 2 * i, 2 * i + 1] for i in range(MAX_CLAIMS + 5)])
-    assert len(ledger.saved()) == 1 + MAX_CLAIMS
+    assert len(ledger.saved()) == MAX_CLAIMS

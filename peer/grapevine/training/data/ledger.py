@@ -70,7 +70,7 @@ class Ledger:
         self._claims: Indices = np.frombuffer(mmap.mmap(-1, MAX_CLAIMS * 3 * 8), np.int64).reshape(-1, 3)
         self._own = Reading(lead=MIN_LEAD)
         self._walked = self._last_walk = 0  # places since the last tick, and in the last call of `take`
-        self._has_pace = False
+        self._has_begun = self._has_pace = False
         self._lowest = 0  # of the places that `take` may return
         self._lock = threading.Lock()
 
@@ -97,7 +97,7 @@ class Ledger:
             own = self._claims[self._claims[:, 0] == self.peer]
             _, start, end = own[own[:, 2].argmax()].tolist() if len(own) else (0, 0, 0)
             lead = max(self.readings.get(self.peer, self._own).lead, MIN_LEAD)
-            self._own = Reading(position, lead, start, end)
+            self._own, self._has_begun = Reading(position, lead, start, end), True
             self._renew()
             return self._reading()
 
@@ -189,7 +189,8 @@ class Ledger:
     def saved(self) -> list[list[int]]:
         """Return the ledger for a snapshot: rows of a peer and a reading, and rows of a peer and a claim."""
         with self._lock:
-            readings = [[peer, *each] for peer, each in (self.readings | {self.peer: self._own}).items()]
+            own = {self.peer: self._own} if self._has_begun else {}
+            readings = [[peer, *each] for peer, each in (self.readings | own).items()]
             return [*readings, *self._claims[self._claims[:, 2] > 0].tolist()]
 
     def load(self, saved: object) -> None:
