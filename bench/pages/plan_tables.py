@@ -9,7 +9,7 @@ from itertools import groupby
 from pathlib import Path
 
 from grapevine.options.config import validated
-from grapevine.options.plan import FEATURES, RELATIVE_WEIGHTS, Requirement, Workload, resolve
+from grapevine.options.plan import FEATURES, Requirement, Workload, resolve
 from grapevine.options.scripts import read_options
 from grapevine.system.exit_codes import ConfigError
 
@@ -30,6 +30,8 @@ MEANINGS = {
     "correct_drift": "a peer [cancels the drift](../guides/non-blocking-dpsgd.md#drift-correction) of non-IID data",
     "outer_momentum": "a quantized edge [repeats a part of its last move](../guides/non-blocking-dpsgd.md#outer-momentum)",
     "sample_weights": "an update counts in proportion to its samples",
+    "model_weights": "the model of a slow peer [can count less](../guides/non-blocking-dpsgd.md#sample-weights)",
+    "scale_lr": "the run [raises its learning rate](../guides/non-blocking-dpsgd.md#the-learning-rate)",
     "spreading": "a straggler's whole batch counts in as many rounds as it took",
     "mix_on_device": "the optimizer steps on the device, and only what a peer sends is copied to the host",
 }
@@ -46,7 +48,6 @@ def page() -> str:
             "| feature | meaning | requirements |",
             "|---|---|---|",
             *(f"| {each.title} | {MEANINGS[name]} | {_listed(each.requirements)} |" for name, each in FEATURES.items()),
-            f"| relative weights | `--weighting` defaults to `relative` | {_listed(RELATIVE_WEIGHTS)} |",
         ],
     }
     text = PAGE.read_text()

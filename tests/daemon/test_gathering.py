@@ -52,7 +52,7 @@ def make_exchanger(member: Member, algorithm: str = "ad-psgd") -> tuple[ControlL
         if exchanger.update(exchange, 0.0):
             state_changed.set()
 
-    exchanger = Exchanger(Mock(), control.coordination, LinkCarrier(control, on_change))
+    exchanger = Exchanger(Mock(), control.coordination, LinkCarrier(control, on_change), Mock())
     return control, exchanger, state_changed
 
 

@@ -122,7 +122,7 @@ async def test_gossip_mixes_the_models_after_or_before_the_displacement(options:
 async def test_one_local_step_of_plain_sgd_is_a_step_with_the_mean_gradient(monkeypatch: pytest.MonkeyPatch) -> None:
     """One local step changes the model by -lr times the mean gradient. So the models must be the same as without local steps, except for
     rounding."""
-    settings = config(algorithm="ring-all-reduce", closing="barrier", max_rounds=5)
+    settings = config(algorithm="ring-all-reduce", closing="barrier", max_rounds=5, weighting="samples")
     expected = Rig(settings)
     await expected.run()
 

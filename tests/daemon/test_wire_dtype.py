@@ -49,9 +49,9 @@ def expected_bytes(algorithm: str, wire: str, peers: int) -> int:
     ("algorithm", "explicit"),
     [
         ("dpsgd", {"wire_dtype": "fp32"}),
-        ("ring-all-reduce", {"weighting": "peers"}),
+        ("ring-all-reduce", {"weighting": "relative"}),
         ("choco-sgd", {"consensus_step": 1.0}),
-        ("slowmo", {"outer_lr": 1.0, "outer_momentum": 0.7, "weighting": "peers"}),
+        ("slowmo", {"outer_lr": 1.0, "outer_momentum": 0.7, "weighting": "samples"}),
         ("noloco", {"consensus_step": 1.0}),
     ],
 )

@@ -44,8 +44,7 @@ REFUSED: list[tuple[str, dict[str, object], str]] = [
     ("matcha", {"mix_gradients": True, "clipped_gossip": 1}, "--mix-gradients: --clipped-gossip clips only models"),
     ("dpsgd", {"mix_gradients": True, "mixing_order": "step-first"}, "--mix-gradients: with --mixing-order step-first"),
     ("dpsgd", {"weighting": "relative", "local_steps": 2}, "--weighting: relative does not work with --local-steps"),
-    ("matcha", {"weighting": "relative", "mix_gradients": True}, "--weighting: relative does not work with --mix-gradients"),
-    ("ring-all-reduce", {"weighting": "relative"}, "--weighting: relative is for dpsgd and matcha, not ring-all-reduce"),
+    ("sync-sgd", {"weighting": "relative"}, "--weighting: relative does not work with sync-sgd"),
     ("noloco", {"outer_momentum": 0.9}, "--consensus-step: with --outer-momentum 0.9 and 4 peers, noloco diverges from"),
     ("dpsgd", {"consensus_step": 0.5}, "--consensus-step: this option has no effect with --wire-dtype fp32, only with int8 and top-k"),
     ("slowmo", {"local_steps": 1 << 22}, "--local-steps: with slowmo, a peer can have at most .* samples in a round, not 33,554,432"),
@@ -93,7 +92,7 @@ def test_an_option_is_refused_with_each_choice_that_does_not_have_it(option: str
     config file."""
     own = CHOICE_OPTIONS[option]
     choice_with_option, default = next((name, declared.default) for name, declared in own.fields.items())
-    if isinstance(default, bool):
+    if isinstance(default, bool) or option == "scale_lr":
         set_to: object = not default
     elif isinstance(default, int) or option in ("degree", "compress_ratio", "clipped_gossip"):
         set_to = (default or 0) + 3

@@ -55,17 +55,17 @@ def test_the_summary_is_silent_about_a_fast_link(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_suggested_rate_follows_the_batches_that_the_peers_have_computed() -> None:
+def test_sgd_gets_the_advice_to_scale_its_rate_for_the_batches_that_the_peers_have_computed() -> None:
     equal, uneven = (simulate(config(max_rounds=8, straggler=each)) for each in ((), ("0=4x", "1=4x")))
-    assert advice(equal)[0].endswith("try 2 times that rate")
-    assert advice(uneven)[0].endswith("try 1.6 times that rate")
+    assert advice(equal)[0].startswith("the global batch is 4.0 times that of a peer; --scale-lr raises")
+    assert advice(uneven)[0].startswith("the global batch is 2.5 times")
     assert advice(equal | {"error": "the loss is NaN"}) == []
 
 
 @pytest.mark.slow
-def test_non_iid_data_get_a_suggested_rate_only_with_the_drift_correction() -> None:
+def test_non_iid_data_get_that_advice_only_with_the_drift_correction() -> None:
     on, off = (advice(simulate(config(max_rounds=3, partition="own", correct_drift=each))) for each in (True, False))
-    assert on[0].endswith("try 2 times that rate")
+    assert "--scale-lr" in on[0]
     assert not off
 
 

@@ -95,7 +95,7 @@ def test_a_partial_batch_has_its_weight_and_buffers_stay_local(
 ) -> None:
     """The model has one parameter and one buffer. The mean gradients of the two peers are 1 and 6."""
     settings, steps = config(peers=2, mix_gradients=True, weighting=weighting, max_staleness=0), []
-    optimizer = Mock(step=lambda gradient, clock, scale: steps.append((gradient * scale).tolist()))
+    optimizer = Mock(step=lambda gradient, clock, scale, weight: steps.append((gradient * scale * weight).tolist()))
     rounds, payloads = [], []
     for peer, (count, mean) in enumerate(zip(samples, (1.0, 6.0), strict=True)):
         algorithm = make_algorithm(settings, make_state(settings, peer, torch.ones(2), optimizer, num_params=1))

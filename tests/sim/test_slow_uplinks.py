@@ -59,8 +59,7 @@ def test_the_momentum_multiplies_the_rate(momentum: float, low: float, high: flo
 def test_the_report_has_the_momentum(tmp_path: Path, network: str, options: dict[str, Any], momentum: float) -> None:
     report = timed(tmp_path, network, **options)
     assert [peer["outer_momentum"] for peer in report["peers"]] == pytest.approx([momentum] * 2)
-    said = advice(report | {"train_loss": 1.0})
-    assert any(each.endswith("use the rate of one machine") for each in said) == bool(momentum)
+    assert not any("--scale-lr" in each for each in advice(report | {"train_loss": 1.0}))
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from torch import Tensor
 
+from grapevine.monitoring.report.observation import model_of
 from grapevine.sim.simulator import Simulation
 from tests.daemon.rig import config
 from tests.sim.test_slices import Bowl
@@ -21,29 +22,65 @@ class Slope(Bowl):
 
 
 def trained(**options: Any) -> tuple[float, Simulation]:
-    """Return how far the mean model has moved, in steps of one machine per round, and the run."""
+    """Return how far the run's model has moved, in steps of one machine per round, and the run."""
     run = Simulation(config(task=f"{__name__}:Slope", lr=0.01, max_rounds=200, eval_every=1e6, **options))
     before = float(run.models().mean())
     run.run()
-    return (before - float(run.models().mean())) / 0.01 / 200, run
+    return (before - float(model_of(run.models(), run.weights(), None).mean())) / 0.01 / 200, run
+
+
+def weights_of_samples(run: Simulation) -> list[float]:
+    """Return the weight of a sample of each peer, relative to the largest one."""
+    weights = [peer.totals.weight / peer.totals.samples for peer in run.peers]
+    return [weight / max(weights) for weight in weights]
+
+
+#: The links are fast, so that every edge exchanges whole models.
+FAST: dict[str, Any] = {"chunk_seconds": 0.1}
+MOST_ARE_SLOW: dict[str, Any] = {"peers": 6, "straggler": [f"{peer}=4x" for peer in range(1, 6)], **FAST}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
-        {},
-        {"chunks": 1},
-        pytest.param({"optimizer": "adam"}, marks=pytest.mark.nightly),
-        pytest.param({"algorithm": "matcha"}, marks=pytest.mark.nightly),
+        {"straggler": ("0=4x", "1=2x")},
+        MOST_ARE_SLOW,
+        MOST_ARE_SLOW | {"max_staleness": 0},
+        MOST_ARE_SLOW | {"algorithm": "ring-all-reduce"},
+        *(
+            pytest.param(MOST_ARE_SLOW | each, marks=pytest.mark.nightly)
+            for each in (
+                {"optimizer": "adam", "scale_lr": False},
+                {"algorithm": "matcha"},
+                {"algorithm": "sync-sgd"},
+                {"algorithm": "choco-sgd"},
+                {"mix_gradients": True},
+            )
+        ),
     ],
     ids=str,
 )
-def test_the_effective_learning_rate_stays_with_stragglers(options: dict[str, Any]) -> None:
-    steps, run = trained(straggler=("0=4x", "1=2x"), **options)
+def test_each_sample_counts_the_same_and_the_learning_rate_stays(options: dict[str, Any]) -> None:
+    steps, run = trained(**options)
     assert steps == pytest.approx(1.0, abs=0.06)
-    per_sample = [peer.totals.weight / peer.totals.samples for peer in run.peers]
-    assert max(per_sample) < 1.02 * min(per_sample)
+    assert min(weights_of_samples(run)) > 0.95
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+def test_a_batch_that_is_several_rounds_late_counts_less_and_the_learning_rate_stays(algorithm: str) -> None:
+    steps, run = trained(algorithm=algorithm, chunks=1, straggler=("0=4x", "1=2x"), **FAST)
+    assert steps == pytest.approx(1.0, abs=0.06)
+    assert weights_of_samples(run) == pytest.approx([1 / 4, 1 / 2, 1, 1], abs=0.06)
+
+
+@pytest.mark.slow
+def test_on_a_slow_link_a_fast_peer_keeps_its_rate_and_the_model_of_the_run(tmp_path: Path) -> None:
+    (scenario := tmp_path / "slow.toml").write_text("[network]\nlatency = 0.01\nbandwidth = '0.1kB/s'\n")
+    steps, run = trained(peers=2, straggler="1=4x", scenario=str(scenario), **FAST)
+    assert steps == pytest.approx(1.0, abs=0.1)
+    assert run.peers[0].totals.weight / 200 < 1.1
 
 
 @pytest.mark.slow
@@ -54,8 +91,10 @@ def test_a_lost_peer_does_not_raise_the_learning_rate(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_fast_peer_has_at_most_twice_the_learning_rate() -> None:
-    _, run = trained(straggler=("1=20x", "2=20x", "3=20x"))
-    assert 1.9 < run.peers[0].totals.weight / 200 <= 2.0
+    _, run = trained(**MOST_ARE_SLOW)
+    state = run.peers[0].algorithm.state
+    assert state.relative_weight(state.batch_size) == pytest.approx(2.0, abs=0.01)
+    assert state.relative_weight(3 * state.batch_size) == 2.0
 
 
 @pytest.mark.parametrize(
@@ -65,9 +104,11 @@ def test_a_fast_peer_has_at_most_twice_the_learning_rate() -> None:
         ({"algorithm": "matcha", "partition": "iid-fixed"}, "relative"),
         ({"weighting": "peers"}, "peers"),
         ({"partition": "own"}, "peers"),
-        ({"local_steps": 2}, "peers"),
-        ({"mix_gradients": "true"}, "peers"),
-        ({"algorithm": "ring-all-reduce"}, "peers"),
+        ({"local_steps": 2}, "samples"),
+        ({"mix_gradients": "true"}, "relative"),
+        ({"algorithm": "ring-all-reduce"}, "relative"),
+        ({"algorithm": "ring-all-reduce", "partition": "sorted"}, "peers"),
+        ({"algorithm": "diloco"}, "samples"),
     ],
 )
 def test_it_is_the_default_only_with_iid_data(options: dict[str, Any], weighting: str) -> None:

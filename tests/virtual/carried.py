@@ -17,7 +17,14 @@ from grapevine.wire.slice_header import Span
 
 
 class End(NamedTuple):
-    """The result of an exchange at one peer. round: when it was mixed. weight: 0 if it was dropped. change: what it added."""
+    """The result of an exchange at one peer.
+
+    Attributes:
+        round: When it was mixed.
+        weight: 0 if it was dropped. It lacks the factor for the masses.
+        change: What it added.
+        has_masses: Whether that factor is below 1.
+    """
 
     peer: int
     round: int
@@ -25,6 +32,7 @@ class End(NamedTuple):
     opened_at: float
     ended_at: float
     change: Tensor | int
+    has_masses: bool
 
 
 def _difference(peer: TaskPeer, j: int, pair: ModelPair) -> Tensor:
@@ -49,24 +57,39 @@ class CarriedLog:
 
     def watch(self, peer: TaskPeer) -> None:
         carried: Any = peer.runner.interpreter.carried
-        collect = carried.collect
+        collect, weigh = carried.collect, carried._exchanger._weigh
+        unweighted: dict[tuple[int, float], float] = {}
+
+        def record_weight(j: int, agreed: float, header: object) -> float:
+            applied: float = weigh(j, agreed, header)
+            assert 0 <= applied <= agreed
+            unweighted[j, applied] = agreed
+            return applied
 
         def record(round: int, observe: object) -> MixResult:
             handles = {j: transfer.exchange.handle for j, transfer in carried._transfers.items()}
+            unweighted.clear()
             result: MixResult = collect(round, observe)
             for j, handle in handles.items():
                 if j not in result.busy and handle.link is not None:
                     link = handle.link.session.tag_in ^ handle.link.session.tag_out
                     weight = pair.weight if (pair := result.pairs.get(j)) else 0.0
                     change = weight * _difference(peer, j, pair) if pair else 0
-                    end = End(peer.peer, round, weight, handle._opened_at, time.monotonic(), change)
+                    agreed = unweighted.get((j, weight), weight)
+                    end = End(peer.peer, round, agreed, handle._opened_at, time.monotonic(), change, agreed != weight)
                     self.exchanges[link, handle.key].append(end)
             return result
 
-        carried.collect = record
+        carried.collect, carried._exchanger._weigh = record, record_weight
 
     def one_sided_change(self, round: int, first: int) -> Tensor | int:
-        """Return the sum of what only one end of an exchange has added by this round, unless both ended before round `first`."""
+        """Return what one end of an exchange has added by this round, and the other end has not subtracted.
+
+        That is all of it if the other end has not mixed yet, and a part if their masses differ. Exchanges that have ended before
+        round `first` do not count.
+        """
         recent = (ends for ends in self.exchanges.values() if max(end.round for end in ends) >= first)
-        mixed = ([end.change for end in ends if end.round <= round] for ends in recent)
-        return sum(changes[0] for changes in mixed if len(changes) == 1)
+        mixed = ([end for end in ends if end.round <= round] for ends in recent)
+        return sum(
+            end.change for ends in mixed for end in ends if len(ends) == 1 or any(each.has_masses for each in ends)
+        )

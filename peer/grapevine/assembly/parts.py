@@ -40,14 +40,13 @@ from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
 from grapevine.options.methods import (
     MAX_STALENESS,
     AsyncSGDOptions,
-    DecentralizedSGD,
     HasParameterServer,
     MixingOptions,
     RandomGraphs,
     RobustMixing,
     SyncSGDOptions,
 )
-from grapevine.options.plan import TrainingPlan, Workload
+from grapevine.options.plan import WITH_RELATIVE_WEIGHTS, TrainingPlan, Workload
 from grapevine.options.plug_in_options import canonical, option_values
 from grapevine.options.plug_ins import is_plug_in, option_texts
 from grapevine.options.scenario import Scenario, load_scenario, spec_error
@@ -152,8 +151,10 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"--clipped-gossip: --task {TIMING} has no model to clip; leave it out"
     if config.task == TIMING and plan_of(config).mix_gradients:
         yield f"--mix-gradients: --task {TIMING} has no gradients to mix; leave it out"
-    if config.weighting == "relative" and not isinstance(config.method, DecentralizedSGD):
-        yield f"--weighting: relative is for dpsgd and matcha, not {name}; use samples or peers"
+    if config.weighting == "relative" and name not in WITH_RELATIVE_WEIGHTS:
+        yield f"--weighting: relative does not work with {name}; use samples or peers"
+    if config.weighting == "relative" and config.local_steps > 1:
+        yield "--weighting: relative does not work with --local-steps; use samples or peers"
     if config.optimizer != "sgd" and kind.plain_sgd:
         yield f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
     samples = config.batch_size * config.local_steps

@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from grapevine.options.plan import MAX_DRIFT_ROUNDS
+from grapevine.options.plan import MAX_DRIFT_ROUNDS, Workload, resolve
 from grapevine.options.request import MIXING_GRADIENTS
 
 #: An edge that exchanges a model in fewer rounds costs little, and the delays of a busy host can cause them.
@@ -103,28 +103,38 @@ def rate_factor(num_batches: float) -> float:
     return round(min(math.sqrt(num_batches), MAX_FACTOR), 1)
 
 
-def rate_advice(
-    num_batches: float, options: Mapping[str, Any], edge: SlowEdge | None = None, *, corrects_drift: bool = False
-) -> str:
-    """Return a message with the learning rate to try, or "" if one machine's rate is about right.
+def rate_advice(num_batches: float, options: Mapping[str, Any], edge: SlowEdge | None = None) -> str:
+    """Return a message with the learning rate that a script should try, or "" if one machine's rate is about right.
 
     A run does not show for which batch size its rate was tuned. So the message is the same for every rate. With non-IID data, a larger
-    rate makes the models drift apart, unless that is corrected. With MATCHA, the factor is not measured.
+    rate makes the models drift apart. With MATCHA, the factor is not measured.
 
     Args:
         num_batches: How many batches all peers compute in a round.
         options: The options of the run, by name. Missing ones have their defaults.
         edge: The slowest one.
-        corrects_drift: Whether a task has the drift correction.
     """
     if edge is not None and edge.momentum:
         return f"the outer momentum of {edge.momentum:.2f} already multiplies the learning rate; use the rate of one machine"
-    corrects_drift = corrects_drift and not edge_advice(edge, options)
     is_measured = options.get("algorithm") == "dpsgd" and options.get("local_steps", 1) == 1
     is_iid = options.get("partition", "iid") in ("iid", "iid-fixed")
-    if not (is_measured and (is_iid or corrects_drift)) or (factor := rate_factor(num_batches)) < MIN_FACTOR:
+    if not (is_measured and is_iid) or (factor := rate_factor(num_batches)) < MIN_FACTOR:
         return ""
     return (
         f"the global batch is {num_batches:.1f} times that of a peer; "
         f"if the learning rate was tuned on one machine, try {factor:g} times that rate"
+    )
+
+
+def scaling_advice(num_batches: float, options: Mapping[str, Any], edge: SlowEdge | None) -> str:
+    """Return the message for a task that has no factor of the rate only because of its optimizer, or "" if a factor would be small.
+
+    `rate_advice` describes the arguments. The caller checks the optimizer.
+    """
+    with_scaling = resolve(options, Workload(normalizes_steps=True)).scale_lr
+    if not with_scaling or edge_advice(edge, options) or rate_factor(num_batches) < MIN_FACTOR:
+        return ""
+    return (
+        f"the global batch is {num_batches:.1f} times that of a peer; "
+        "--scale-lr raises the learning rate to match, which can make this optimizer diverge with large batches"
     )

@@ -93,6 +93,12 @@ class Snapshot:
     def is_behind(self) -> bool:
         return bool(self.settings.get("behind"))
 
+    @property
+    def weight_in_mean(self) -> float:
+        """The weight of this model in a mean of the peers' models."""
+        weight = self.settings.get("weight in mean")
+        return weight if isinstance(weight, float) and 0 < weight < math.inf else 1.0
+
     def pack(self) -> Tensor:
         """Return a copy of this state as the bytes [n] of a file. Raises BadSnapshot if the format does not support a value."""
         return self.layout().pack()

@@ -50,6 +50,7 @@ class Mean:
     def __init__(self, task: str | None, options: Sequence[str] = ()) -> None:
         self._allowed, self._options = task, options
         self.peers: list[int] = []
+        self._total_weight = 0.0
         self.first: Snapshot | None = None  # its model becomes the mean
 
     def parts_needed(self, facts: Snapshot) -> list[str]:
@@ -75,8 +76,9 @@ class Mean:
         if self.first is not None and _defects(snapshot) != _defects(self.first):
             if _defects(snapshot) > _defects(self.first):
                 return
-            self.first, self.peers = None, []
+            self.first, self.peers, self._total_weight = None, [], 0.0
         self.peers.append(snapshot.peer)
+        self._total_weight += snapshot.weight_in_mean
         if self.first is None:
             allowed_task(snapshot.settings["task"], self._allowed)
             self.first = snapshot
@@ -88,7 +90,7 @@ class Mean:
             self.first = max(self.first, snapshot, key=lambda each: each.round)
             self.peers = [self.first.peer]
         else:
-            self.first.model.lerp_(snapshot.model, 1 / len(self.peers))
+            self.first.model.lerp_(snapshot.model, snapshot.weight_in_mean / self._total_weight)
             if progress_of(snapshot.task_state) > progress_of(self.first.task_state):
                 self.first = replace(self.first, integers=snapshot.integers, task_state=snapshot.task_state)
 

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final
 
 from grapevine.assembly.parts import has_sites, reported_task_options
-from grapevine.balancing.gossip_advice import rate_advice
+from grapevine.balancing.gossip_advice import scaling_advice
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.members.outcome import Outcome
 from grapevine.members.validation import Validation
@@ -98,9 +98,13 @@ def _advise(peer: TaskPeer, report: Mapping[str, Any], reporter: Reporter) -> No
     """Print what has limited the steps or the speedup of gossip."""
     config, outcome = peer.config, peer.outcome
     num_batches = outcome.samples / (outcome.rounds * config.batch_size) if outcome and outcome.rounds else 1.0
-    corrects = bool(peer.parts.algorithm.state.plan.correct_drift)
-    rate = rate_advice(num_batches, config.model_dump(), peer.totals.slow_edge(peer.peer), corrects_drift=corrects)
-    rate = "" if has_stopped_improving(report) else rate
+    if peer.parts.algorithm.state.plan.scale_lr:
+        scale = report["mean_learning_rate_scale"]
+        rate = f"the learning rate was scaled by {scale:.2f} on average" if round(scale, 2) > 1 else ""
+    elif has_stopped_improving(report):
+        rate = ""
+    else:
+        rate = scaling_advice(num_batches, config.model_dump(), peer.totals.slow_edge(peer.peer))
     for message in filter(None, (peer.fault_watch.shortened(), peer.edge_advice(), rate)):
         reporter.emit(message, "said")
 

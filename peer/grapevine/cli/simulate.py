@@ -48,8 +48,8 @@ def run_simulation(
             line.show(f"{seen.seconds:9.1f} virtual s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}")
 
     def on_end(simulation: Simulation) -> None:
-        if save is not None and (peers := simulation.scored()):
-            mean = model_of(simulation.models(), peers, parameter_server_of(config))
+        if save is not None and (weights := simulation.weights()):
+            mean = model_of(simulation.models(), weights, parameter_server_of(config))
             facts = {"rounds": simulation.rounds, "samples": simulation.samples()}
             results.save_model(mean, facts, partial(pack_model, config, simulation.replica))
 

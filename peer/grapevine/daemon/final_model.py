@@ -48,7 +48,9 @@ class FinalModel(ABC):
         self._control, self._runner, self._partitions, self._ending = control, runner, partitions, ending
         self._members, self.has_one_model, self._timeout = control.coordination.members, has_one_model, timeout
         self._events = asyncio.get_running_loop()
-        self.means = MeanModel(control.peer, size, control.transport, self._read, timeout, self._excluded, interim)
+        self.means = MeanModel(
+            control.peer, size, control.transport, self._read, timeout, self._excluded, interim, self._weight
+        )
         control.register(PREFIX, Handlers(self.means.receive, link_down=self.means.link_down))
 
     @abstractmethod
@@ -78,6 +80,9 @@ class FinalModel(ABC):
     @property
     def _is_transferring(self) -> bool:
         return any(map(self.means.uses, self._control.transport.linked()))
+
+    def _weight(self) -> float:
+        return self._runner.interpreter.state.weight_in_mean
 
     def _excluded(self) -> set[int]:
         """Return the peers that receive the mean, but do not contribute to it."""

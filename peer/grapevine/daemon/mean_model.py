@@ -1,7 +1,8 @@
 """Averages the models of all peers with a pipelined tree all-reduce that works on any connected graph.
 
 1. Survey: the root floods a request, and the replies list the links of all peers. It chooses a spanning tree from them.
-2. Reduce: each peer adds the pieces of its children to its own ones, and streams the sums to its parent.
+2. Reduce: each peer adds the pieces of its children to its own weighted ones, and streams the sums to its parent. The sum of the weights
+   precedes them.
 3. Broadcast: meanwhile, the finished pieces of the mean flow down the same tree. `gather` skips this, if only the root needs the mean.
 
 A link of the tree carries the model once in each direction, and the depth only adds its latency. A peer needs memory for the mean, and a
@@ -101,6 +102,7 @@ class MeanModel:
         timeout: How long a neighbour may be silent, in seconds.
         quarantined: Returns the peers that receive a mean, but do not contribute to it.
         interim: Returns this peer's part in a mean that was requested during the training, after this many steps.
+        weight: Returns the weight of the local model.
 
     Attributes:
         received: The buffer in which incoming pieces of the mean are assembled.
@@ -118,11 +120,12 @@ class MeanModel:
         timeout: float,
         quarantined: Callable[[], Collection[int]] = tuple,
         interim: Interim | None = None,
+        weight: Callable[[], float] = lambda: 1.0,
     ) -> None:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
         self.num_left_out, self.summands = 0, set[int]()
-        self.quarantined, self.interim = quarantined, interim
+        self.quarantined, self.interim, self._weight = quarantined, interim, weight
         self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
         self._surveys: deque[int] = deque(maxlen=KEPT_SURVEYS)
         self._streams = streams = Streams(peer, transport, self._serve, timeout)
@@ -167,7 +170,7 @@ class MeanModel:
             healthy = peers.difference(self.quarantined()) or {self._peer}
             request = Message(0, kind, number, tree + tuple((j,) for j in peers - healthy))
             try:
-                await self._reduce_at_root(request, len(healthy), own)
+                await self._reduce_at_root(request, own)
             except StreamBroken as broken:
                 faults.update([broken.peer] if broken.peer in in_tree else in_tree)
                 await asyncio.sleep(RETRY_SECONDS)
@@ -210,12 +213,15 @@ class MeanModel:
             raise StreamBroken(self._peer)
         return await self.interim(request.number)
 
-    async def _reduce_at_root(self, request: Message, count: int, own: Summand | None) -> None:
+    async def _reduce_at_root(self, request: Message, own: Summand | None) -> None:
         with ExitStack() as stack:
             children = self._open_children(stack, request)
             own = own or await self._summand(request)
+            weight, total_weight = await self._weights(children, request)
+            if not total_weight:
+                raise StreamBroken(self._peer)
             for place in self._places():
-                piece = (await self._sum(place, own, children, request)).div_(count)
+                piece = (await self._sum(place, own, weight, children)).div_(total_weight)
                 if own.tail is not None and (end := place.stop - self._num_elements + len(own.tail)) > 0:
                     piece[-end:] = own.tail[max(end - len(piece), 0) : end]
                 own.memory()[place] = piece
@@ -229,8 +235,10 @@ class MeanModel:
         """Stream the sum of this subtree up and the mean down. Send an empty message when the whole subtree has the mean."""
 
         async def pass_up() -> None:
+            weight, total_weight = await self._weights(children, request)
+            await parent.write(zeros(1).fill_(total_weight))
             for place in self._places():
-                await parent.write(await self._sum(place, own, children, request))
+                await parent.write(await self._sum(place, own, weight, children))
 
         with ExitStack() as stack:
             children = self._open_children(stack, request)
@@ -255,8 +263,18 @@ class MeanModel:
             if parent == self._peer
         ]
 
-    async def _sum(self, place: slice, own: Summand, children: Sequence[Stream], request: Message) -> Tensor:
-        total = zeros(place.stop - place.start) if (self._peer,) in request.rows else await own.read(place)
+    async def _weights(self, children: Sequence[Stream], request: Message) -> tuple[float, float]:
+        """Return the weight of this peer, and that of its whole subtree."""
+        own = total = 0.0 if (self._peer,) in request.rows else self._weight()
+        for child in children:
+            weight = float(await child.read_piece(1))
+            if weight < 0:
+                raise StreamBroken(child.neighbor)
+            total += weight
+        return own, total
+
+    async def _sum(self, place: slice, own: Summand, weight: float, children: Sequence[Stream]) -> Tensor:
+        total = (await own.read(place)).mul_(weight) if weight else zeros(place.stop - place.start)
         for child in children:
             total.add_(await child.read_piece(len(total)))
         return total

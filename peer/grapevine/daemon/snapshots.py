@@ -263,6 +263,8 @@ class Snapshots(ABC):
             settings["quarantined"] = True
         if self._runner.interpreter.catching_up.is_behind:
             settings["behind"] = True
+        if (weight := algorithm.state.weight_in_mean) != 1:
+            settings["weight in mean"] = weight
         if any(sizes := self._runner.interpreter.screening.history):
             settings["update sizes"] = sizes
         if (clock := self._runner.interpreter.clock) is not None and not with_edges:  # a resumed run counts anew

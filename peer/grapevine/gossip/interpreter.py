@@ -51,7 +51,7 @@ from grapevine.gossip.actions import (
 from grapevine.gossip.allreduce.agreement import RingAgreement
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.allreduce.views import Views
-from grapevine.gossip.core.algorithm import Algorithm, Update, zeros
+from grapevine.gossip.core.algorithm import Algorithm, PeerState, Update, zeros
 from grapevine.gossip.core.catching_up import CatchingUp
 from grapevine.gossip.core.coordination import Coordination
 from grapevine.gossip.core.effects import (
@@ -79,6 +79,7 @@ from grapevine.gossip.core.effects import (
 from grapevine.gossip.core.link_model import SHORT_SECONDS, longest_wait, short_seconds
 from grapevine.gossip.core.round import RoundReport, Timing
 from grapevine.gossip.core.sample_clock import SampleClock
+from grapevine.gossip.core.weighing import Weighing
 from grapevine.gossip.exchange.carrying import CarriedExchanges
 from grapevine.gossip.exchange.exchanges import Carrier, Exchanger, PeerExchange
 from grapevine.gossip.exchange.requests import Requests
@@ -186,7 +187,8 @@ class RoundInterpreter:
         settings: RoundSettings,
     ) -> None:
         self.settings = settings
-        self.exchanger = Exchanger(algorithm, coordination, carrier)
+        self._weighing = Weighing(algorithm.state, schedule.links)
+        self.exchanger = Exchanger(algorithm, coordination, carrier, self._weighing.weight)
         progress = coordination.progress
         progress.num_started = driver.num_started
         self.waits = Waits(
@@ -230,6 +232,10 @@ class RoundInterpreter:
         self._started: _Batch | None = None  # from `StartTrainer` until `Accumulate`
         self._opened_at: float | None = None  # when the trainer began its batch, minus `mixing` at that time
         self._close_reason = ""  # of a round whose batch is still open
+
+    @property
+    def state(self) -> PeerState:
+        return self._algorithm.state
 
     @property
     def is_overlapping(self) -> bool:
@@ -293,10 +299,11 @@ class RoundInterpreter:
             self.clock.begin_round(plan.round, clock_before)
             algorithm.state.expect_clock(plan.round, self.clock.after(plan.round))
             algorithm.state.mean_samples = self.clock.mean_samples
+            self._weighing.begin_round(plan.round, self.clock.paces)
         self.began = self.waits.now
         self.exchanger.completed.clear()
         self.computing = self.accumulating = self.waits.seconds = self.mixing = 0.0
-        generator = algorithm.round(plan)
+        generator = algorithm.round(plan if self._carries else self._weighing.plan(plan))
         answer: Answer | None = None
         while True:
             started = self.waits.now
@@ -323,7 +330,7 @@ class RoundInterpreter:
         if self.clock is not None:
             if algorithm.state.samples_clock == clock_before:  # a plug-in may not advance it
                 algorithm.state.end_round(plan.round)
-            self.clock.end_round(step.accumulated.num_samples)
+            self.clock.end_round(step.accumulated.num_samples, self._weighing.end_round(step.accumulated))
             if algorithm.state.samples_clock >= algorithm.state.length.sample_limit:
                 self.clock.finish(algorithm.state.samples_clock)
         self.catching_up.end_round(self.exchanger.completed, step.lost, total if step.accumulated.num_samples else None)
@@ -335,7 +342,7 @@ class RoundInterpreter:
         return report._replace(is_carrying=bool(self.carried.neighbors), links=self.carried.links)
 
     def _plan_round(self) -> RoundPlan:
-        """Return the neighbours and weights of the round that begins. Carried exchanges get their one-way weights when they end."""
+        """Return the neighbours and weights of the round that begins."""
         algorithm, coordination, catching_up = self._algorithm, self._coordination, self.catching_up
         plan = self._schedule.plan(coordination.round, coordination.peer)
         catching_up.begin_round(plan.round)
@@ -343,8 +350,14 @@ class RoundInterpreter:
         algorithm.state.is_behind = plan.round < catching_up.gives_from
         if algorithm.state.plan.correct_drift:
             self._update_drift_gain()
+        return plan if self._carries else catching_up.plan(plan)
+
+    @property
+    def _carries(self) -> bool:
+        """Whether exchanges may outlast their round. They then get their weights when they end."""
+        algorithm = self._algorithm
         can_carry = isinstance(algorithm, GossipAlgorithm) and algorithm.tolerates_staleness
-        return plan if can_carry and algorithm.state.plan.carried_exchanges else catching_up.plan(plan)
+        return can_carry and bool(algorithm.state.plan.carried_exchanges)
 
     def _update_drift_gain(self) -> None:
         """Derive the gain at the start, and again when healing has changed the graph."""

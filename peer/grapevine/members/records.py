@@ -135,6 +135,10 @@ class Tally(NamedTuple):
     samples: int
     rate: float
     final_clock: int = 0
+    steps: float = 1.0
+    delay: float = 0.0
+    mixing: float = 1.0
+    shortening: float = 1.0
 
     def is_valid(self, num_slots: int) -> bool:
         is_consistent = self.first_round < self.rounds and self.rate * self.rounds <= MAX_COUNT

@@ -47,7 +47,7 @@ from grapevine.options.methods import (
     PlugInOptions,
     SharedBatchOptions,
 )
-from grapevine.options.plan import Origins, has_iid_data, stated
+from grapevine.options.plan import Origins, default_weighting, has_iid_data, stated
 from grapevine.options.plug_ins import OPTION_TABLES, is_class_spec, option_texts
 from grapevine.options.selection import select_for_task
 from grapevine.options.task_names import is_own_task
@@ -183,8 +183,8 @@ class Config(BaseModel):
     weighting: Alike[Literal["samples", "peers", "relative"]] = Field(
         "peers",
         description="How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the "
-        "peer has computed; relative: likewise, but their mean weight stays 1 (default: relative for dpsgd and matcha with IID data, "
-        "else peers)",
+        "peer has computed; relative: likewise, but the mean learning rate stays the same, and stale gradients count less (default with "
+        "IID data: relative if the algorithm has it, else samples; with other data: peers)",
     )
     quarantine: Alike[bool] = Field(
         True,
@@ -459,6 +459,7 @@ class Config(BaseModel):
             values = {**values, "topology": "base"}
         algorithm, reason = select_for_task(values)
         defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
+        defaults["weighting"] = default_weighting(algorithm, values)
         if not is_own_task(values.get("task")):
             defaults.setdefault("chunks", CHUNKS)
         if values.get("partition") == "own" and values.get("min_peers") is None:

@@ -11,7 +11,6 @@ from typing import Annotated, ClassVar, Final, Literal, Protocol, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from grapevine.options.plan import has_relative_weights
 from grapevine.options.request import COMPRESS_RATIO
 
 #: The usual number of chunks in a batch.
@@ -188,23 +187,15 @@ class DecentralizedSGD(GradientMixingOptions):
         description="Momentum of the outer optimizer. With dpsgd and matcha, it applies to quantized edges, and 0 turns it off (default: "
         "up to 0.85 on very slow links; 0.7 for slowmo; 0.9 for diloco; 0.5 for noloco)",
     )
-
-    @classmethod
-    def shared_defaults(cls, given: Mapping[str, object]) -> Mapping[str, object]:
-        options = {
-            "algorithm": "dpsgd",
-            "partition": given.get("partition", "iid"),
-            "mix_gradients": str(given.get("mix_gradients", False)).lower() not in ("false", "0", "no", "off"),
-            "local_steps": int(steps) if (steps := str(given.get("local_steps", 1))).isdecimal() else 0,
-        }
-        return {**cls.defaults, **({"weighting": "relative"} if has_relative_weights(options) else {})}
+    scale_lr: Alike[bool | None] = Field(
+        default=None,
+        description="Multiply a task's learning rate by a measured factor, from 1 to the square root of the number of peers, so that the "
+        "rate of one machine suits the run. With SGD, this can diverge (default: on for Adam, AdamW and Muon)",
+    )
 
     def conflict(self, config: RunOptions) -> str | None:
         if self.mix_gradients and self.mixing_order == "step-first":
             return STEPS_AFTER_GRADIENTS
-        if config.weighting == "relative" and (self.mix_gradients or self.local_steps > 1):
-            other = "--mix-gradients" if self.mix_gradients else "--local-steps"
-            return f"--weighting: relative does not work with {other}; use samples or peers"
         return super().conflict(config)
 
 

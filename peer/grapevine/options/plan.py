@@ -102,6 +102,7 @@ class Facts(NamedTuple):
     mix_moments: bool = True
     correct_drift: bool = True
     outer_momentum: float | None = None
+    scale_lr: bool | None = None
     random_graph_every: int = 0
     whole_batches: bool = False
     compress: bool = False
@@ -232,15 +233,18 @@ _MOMENTS = (
         lambda run: run.mix_gradients is None if run.workload.is_script else not run.mix_gradients,
     ),
 )
-#: When `--weighting` defaults to relative. With IID data, any sample is as good as another. Local steps already move a model in
-#: proportion to their samples.
-RELATIVE_WEIGHTS: Final = (
+_DRIFT = (
     _DECENTRALIZED,
-    _TASK,
-    Requirement("IID data", "partition", lambda run: run.is_iid),
-    _ONE_STEP,
-    _OWN_GRADIENTS,
+    Requirement("no `--no-correct-drift`", "correct_drift", lambda run: run.correct_drift),
+    _NON_IID,
+    *_SLICES[1:],  # the other options select the papers' algorithms
+    _DENSE,
 )
+#: The algorithms whose mixing works with unequal masses (gossip/core/run_weights.py).
+_WITH_MASSES: Final = ("dpsgd", "matcha", "choco-sgd", "qg-dsgdm")
+#: The algorithms that have `--weighting relative`, and the others in which a partial batch can count.
+WITH_RELATIVE_WEIGHTS: Final = (*_WITH_MASSES, "ring-all-reduce", "gradient-tracking", "al-dsgd")
+_WITH_PARTIAL_BATCHES: Final = (*WITH_RELATIVE_WEIGHTS, "sync-sgd", "slowmo", "diloco", "noloco")
 _HAS_WEIGHTS = (
     Requirement("not `relay`", "algorithm", lambda run: run.algorithm != "relay"),
     Requirement(
@@ -281,13 +285,7 @@ FEATURES: Final[Mapping[str, Feature]] = {
     "correct_drift": Feature(
         "drift correction",
         "correct_drift",
-        (
-            _DECENTRALIZED,
-            Requirement("no `--no-correct-drift`", "correct_drift", lambda run: run.correct_drift),
-            _NON_IID,
-            *_SLICES[1:],  # the other options select the papers' algorithms
-            _DENSE,
-        ),
+        _DRIFT,
         f"edges that exchange a model within {MAX_DRIFT_ROUNDS} rounds",
     ),
     "outer_momentum": Feature(
@@ -317,6 +315,39 @@ FEATURES: Final[Mapping[str, Feature]] = {
         (
             *_HAS_WEIGHTS,
             Requirement("`--weighting samples` or `relative`", "weighting", lambda run: run.weighting != "peers"),
+        ),
+    ),
+    "model_weights": Feature(
+        "model weights",
+        "weighting",
+        (
+            Requirement(
+                "`dpsgd`, `matcha`, `choco-sgd` or `qg-dsgdm`", "algorithm", lambda run: run.algorithm in _WITH_MASSES
+            ),
+            Requirement("`--weighting relative`", "weighting", lambda run: run.weighting == "relative"),
+            _NO_CLIPPING,  # a peer that claims many samples would outweigh the others
+        ),
+    ),
+    "scale_lr": Feature(
+        "learning-rate scaling",
+        "scale_lr",
+        (
+            _DECENTRALIZED,
+            _TASK,
+            Requirement("no `--no-scale-lr`", "scale_lr", lambda run: run.scale_lr is not False),
+            _ONE_STEP,
+            # With large batches, SGD can diverge before the factor falls.
+            Requirement(
+                "only Adam, AdamW and Muon",
+                "",
+                lambda run: run.workload.normalizes_steps,
+                "the optimizer is not Adam, AdamW or Muon",
+            ).unless(lambda run: run.scale_lr, "without `--scale-lr`"),
+            # The mixing cancels a drift, which would then look like noise.
+            Requirement(
+                "IID data or the drift correction", "partition", lambda run: run.is_iid or not _failed(_DRIFT, run)
+            ).unless(lambda run: run.scale_lr, "without `--scale-lr`"),
+            *(each.unless(lambda run: run.scale_lr, "without `--scale-lr`") for each in _SLICES[1:]),
         ),
     ),
     "spreading": Feature(
@@ -373,6 +404,8 @@ class TrainingPlan:
         correct_drift: Whether a peer cancels the difference between its steps and the mean step.
         outer_momentum: Whether a quantized edge may repeat a part of its last move.
         sample_weights: Whether an update counts in proportion to its samples.
+        model_weights: Whether the model of a slow peer may count less in the mixing and in the mean.
+        scale_lr: Whether the learning rate is raised as far as the mixing shortens the steps.
         spreading: Whether a straggler's whole batch is spread over as many rounds as it took.
         mix_on_device: Whether the peer's model and its optimizer are on the accelerator.
         sources: The pairs of `Origins.sources`.
@@ -392,6 +425,8 @@ class TrainingPlan:
     correct_drift: Choice
     outer_momentum: Choice
     sample_weights: Choice
+    model_weights: Choice
+    scale_lr: Choice
     spreading: Choice
     mix_on_device: Choice
     workload: Workload
@@ -483,9 +518,16 @@ def resolve_request(request: ClusterRequest, workload: Workload) -> TrainingPlan
     )
 
 
-def has_relative_weights(options: Mapping[str, Any]) -> bool:
-    """Return whether a task with these options defaults to `--weighting relative`."""
-    return _failed(RELATIVE_WEIGHTS, _facts(options, Workload(), Traits())) is None
+def default_weighting(algorithm: str, options: Mapping[str, object]) -> str:
+    """Return the default of --weighting for a task, given options that are not validated yet.
+
+    With IID data, any sample is as good as another. The remaining algorithms step only with whole batches, or are plug-ins.
+    """
+    if not has_iid_data(options.get("partition", "iid"), shares_batches=False):
+        return "peers"
+    if algorithm in WITH_RELATIVE_WEIGHTS and str(options.get("local_steps", 1)) == "1":
+        return "relative"
+    return "samples" if algorithm in _WITH_PARTIAL_BATCHES else "peers"
 
 
 def stated(option: str, value: object) -> str:
@@ -533,6 +575,7 @@ def _without_effect(run: Facts, choices: Mapping[str, Choice]) -> Iterator[tuple
         "slices": run.mixing_order == "auto",
         "mix_moments": run.mix_moments,
         "correct_drift": run.correct_drift,
+        "scale_lr": run.scale_lr,
         "outer_momentum": run.outer_momentum and _DECENTRALIZED.holds(run),  # other algorithms have an outer optimizer
     }
     for name, is_wanted in wanted.items():

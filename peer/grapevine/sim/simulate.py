@@ -89,6 +89,7 @@ def _report(config: Config, simulation: Simulation) -> dict[str, Any]:
         models=dict(zip(simulation.scored(), simulation.models(), strict=True))
         if simulation.evaluator is not None
         else {},
+        weights=simulation.weights(),
         lost=dict.fromkeys(simulation.crashed, "crashed"),
         plan=simulation.peers[0].algorithm.state.plan,
     )

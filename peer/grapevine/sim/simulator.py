@@ -320,7 +320,7 @@ class Simulation:
             return (
                 state.params
                 if isinstance(peer.algorithm, RingAlgorithm)
-                else model_of(self.models(), self.scored(), server)
+                else model_of(self.models(), self.weights(), server)
             )
 
         events.validate_if_due(
@@ -451,7 +451,7 @@ class Simulation:
     def _evaluate(self) -> Observation:
         assert self.evaluator is not None
         models = self.models()
-        mean = model_of(models, self.scored(), parameter_server_of(self.config))
+        mean = model_of(models, self.weights(), parameter_server_of(self.config))
         observation = Observation(
             self.event_queue.now,
             self._mean_round(),
@@ -479,6 +479,10 @@ class Simulation:
         alive, faulty = self.alive(), self.scenario.faulty_peers
         healthy = [i for i in alive if i not in faulty] or alive
         return [i for i in healthy if not self.peers[i].interpreter.catching_up.is_behind] or healthy
+
+    def weights(self) -> dict[int, float]:
+        """Return the weight of each `scored` peer in the mean model."""
+        return {i: self.peers[i].algorithm.state.weight_in_mean for i in self.scored()}
 
     def models(self) -> Tensor:
         """Return the models [n, d] of the `scored` peers.

@@ -454,6 +454,10 @@ class Tally(_message.Message):
     SAMPLES_FIELD_NUMBER: _builtins.int
     RATE_FIELD_NUMBER: _builtins.int
     FINAL_CLOCK_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    DELAY_FIELD_NUMBER: _builtins.int
+    MIXING_FIELD_NUMBER: _builtins.int
+    SHORTENING_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """The id of the process's peer."""
     first_round: _builtins.int
@@ -466,6 +470,14 @@ class Tally(_message.Message):
     """The expected samples in each further round."""
     final_clock: _builtins.int
     """If not 0, the peer has reached --max-samples with this sample clock. Such a message is not forwarded."""
+    steps: _builtins.float
+    """The fraction of its recent rounds with any samples. See peer/grapevine/gossip/core/run_weights.py for the last four fields."""
+    delay: _builtins.float
+    """The mean staleness of its gradients, weighted by the momentum of its optimizer."""
+    mixing: _builtins.float
+    """The fraction of its model that the mixing of a round would replace with equal masses."""
+    shortening: _builtins.float
+    """The length of its steps, divided by that of its model's move."""
     def __init__(
         self,
         *,
@@ -475,10 +487,14 @@ class Tally(_message.Message):
         samples: _builtins.int = ...,
         rate: _builtins.float = ...,
         final_clock: _builtins.int = ...,
+        steps: _builtins.float = ...,
+        delay: _builtins.float = ...,
+        mixing: _builtins.float = ...,
+        shortening: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["final_clock", b"final_clock", "first_round", b"first_round", "peer", b"peer", "rate", b"rate", "rounds", b"rounds", "samples", b"samples"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "final_clock", b"final_clock", "first_round", b"first_round", "mixing", b"mixing", "peer", b"peer", "rate", b"rate", "rounds", b"rounds", "samples", b"samples", "shortening", b"shortening", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

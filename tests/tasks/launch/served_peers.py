@@ -43,6 +43,7 @@ class ServedPeer:
         channel = await Channel.open(end)
         self.models = ModelService(Mock(snapshot=self.snapshot, final_model=lambda: (self.model, {})), channel)
         self.models._peer.runner.master.rounds = self.round
+        self.models._peer.parts.algorithm.state.weight_in_mean = 1.0
         beating = asyncio.create_task(self._beat(channel))
         try:
             async for kind, content in channel.messages():

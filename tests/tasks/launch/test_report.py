@@ -226,6 +226,6 @@ def test_the_summary_has_a_counter_that_shows_a_problem(values: dict[str, Any], 
 def test_a_run_that_overfits_gets_no_advice_to_raise_the_rate() -> None:
     seen = Validation(1, 0, "mean", 3, 30, 1.0, 2.5, None)
     for harmless in (seen._replace(loss=3.5), seen._replace(counts=False)):
-        assert advice(report_of_equal_peers(validations=[harmless]))[0].endswith("times that rate")
+        assert "--scale-lr" in advice(report_of_equal_peers(validations=[harmless]))[0]
     assert not advice(report_of_equal_peers(validations=[seen]))
     assert not advice(report_of_equal_peers(stop_reason="stopped early: loss has not improved for 3 epochs"))

@@ -168,9 +168,11 @@ class GradientTracking(Algorithm):
         state, tracker = self.state, self.tracker
         state.end_round(plan.round)
         direction = scaled(done.grad_sum, self.contribution_scale(done)) if len(done.grad_sum) else zeros(len(self._x))
+        g = direction[: tracker.numel()]
         if done.num_samples:
             state.prepare_gradient(direction)
-        g = direction[: tracker.numel()]
+            if state.weighting == "relative":  # a late pass stays in the tracker for as many rounds as it took
+                g.mul_(state.relative_weight(done.num_samples) / max(min(done.staleness, default=1), 1))
         if done.num_samples or state.is_withholding:
             on_host = g.cpu()
             tracker.add_(on_host).sub_(self.gradient)

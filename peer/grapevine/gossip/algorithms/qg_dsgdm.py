@@ -57,7 +57,7 @@ class QGDSGDm(GossipAlgorithm):
         direction = scaled(done.grad_sum, self.contribution_scale(done))
         if done.num_samples:
             state.prepare_gradient(direction)
-            direction[: momentum.numel()].add_(momentum, alpha=BETA)
+            direction[: momentum.numel()].mul_(state.relative_weight(done.num_samples)).add_(momentum, alpha=BETA)
         momentum.mul_(MU).add_(params, alpha=scale)  # x_i(k+1) is subtracted after the mixing, so x_i(k) needs no copy
         if done.num_samples:
             state.optimizer.step(direction, state.samples_clock)

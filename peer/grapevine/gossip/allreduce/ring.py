@@ -8,7 +8,7 @@ vector [d + 1] contains the sums and then the weight. It has N shards. The first
 i has the complete sum of shard (i + 1) mod N. The second phase, all-gather, takes N - 1 more steps, in which peers forward the finished
 shards. Weights are exact in float32 up to 2^24. Bytes that a peer sends: 8 (d + 1) (N - 1) / N. Memory: a vector [d + 1] and one shard.
 
-With the weighting `peers`, the weight does not show the number of samples. For a task, that number follows it as one more element.
+Except with the weighting `samples`, the weight does not show the number of samples. For a task, that number follows it as one more element.
 
 **Small vectors** are sent whole, in both directions. In step h, each peer receives the vectors of the peers that are h places before and
 after it. This takes N / 2 steps instead of 2 (N - 1). For a small vector, most of the time is the start of each step, so fewer steps are
@@ -186,7 +186,7 @@ class Ring:
         self.view = View(0, ())
         self._state = state
         self._whole_bytes = whole_bytes
-        self._sends_samples = state.weighting == "peers" and state.knows_batch_size
+        self._sends_samples = state.weighting != "samples" and state.knows_batch_size
         self._counts = zeros(1 + state.length.has_schedule + self._sends_samples)  # the own weight, ticks and samples
         self._total = zeros(state.params.numel() + len(self._counts))
         self._position = self._first_phase = 0
@@ -349,21 +349,23 @@ class RingAlgorithm(Algorithm):
             raise TopologyError(f"{cls.name} uses a ring all-reduce over all peers: {advice}")
         return RingSchedule(options.topology)
 
-    def sum(self, vector: Tensor, done: Accumulated) -> Effects[tuple[Tensor | None, float]]:
+    def sum(self, vector: Tensor, done: Accumulated, weight: int | None = None) -> Effects[tuple[Tensor | None, float]]:
         """Return (the sum of the vectors of all peers, the sum of their weights), and advance the sample clock.
 
         The sum is None if this peer has copied a state that already contains it.
 
         Args:
-            done: The work of this peer. Its weight is the number of its samples, or with weighting `peers` that of its batches.
-                Several local steps count as one batch.
+            done: The work of this peer.
+            weight: Its weight. The default is the number of its samples, or with weighting `peers` that of its batches. Several local
+                steps count as one batch.
         """
         state = self.state
         before = state.samples_clock
         samples = 1 if state.weighting == "samples" else state.batch_size * state.local_steps
         counts_batches = state.local_steps == 1 and state.knows_batch_size
         batches = state.num_batches(done.num_samples) if counts_batches else int(done.num_samples > 0)
-        weight = done.num_samples if state.weighting == "samples" else batches
+        if weight is None:
+            weight = done.num_samples if state.weighting == "samples" else batches
         summed = yield from self.ring.sum(vector, weight, done.num_samples)
         if summed is None:
             return None, (state.samples_clock - before) / samples

@@ -46,6 +46,7 @@ class RoundReport(NamedTuple):
         is_carrying: Whether an unfinished exchange continues in the next round.
         bottleneck: None if all edges exchange whole models.
         links: The current model of the link to each neighbour with non-blocking exchanges.
+        rate_factor: See `PeerState`.
     """
 
     peer: int
@@ -68,6 +69,7 @@ class RoundReport(NamedTuple):
     is_carrying: bool = False
     bottleneck: Bottleneck | None = None
     links: Mapping[int, LinkModel] = MappingProxyType({})
+    rate_factor: float = 1.0
 
     @classmethod
     def of(
@@ -99,6 +101,7 @@ class RoundReport(NamedTuple):
             data_weight(update, state),
             {peer: staleness for peer, staleness in completed.items() if peer not in update.lost},
             bottleneck=state.bottleneck,
+            rate_factor=state.rate_factor,
         )
 
 
@@ -107,10 +110,10 @@ def data_weight(update: Update, state: PeerState) -> float:
 
     With the weighting `peers`, a partial batch counts as a full one.
     """
-    if state.weighting == "relative":
-        return state.relative_weight(update.accumulated.num_samples)
+    if state.weighting == "relative" and state.mean_samples:
+        return state.relative_weight(update.accumulated.num_samples) * state.model_mass
     batches = update.accumulated.num_samples / state.batch_size
-    return (batches if state.weighting == "samples" else math.ceil(batches)) / update.divisor
+    return (math.ceil(batches) if state.weighting == "peers" else batches) / update.divisor
 
 
 def advance(generator: RoundGenerator, answer: Answer | None) -> Effect | Update:

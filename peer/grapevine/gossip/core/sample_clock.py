@@ -5,14 +5,18 @@ this extrapolation of its own count is off, or after a change of the members. Th
 per round in a cluster of any size.
 
 A tally takes effect one round after it was sent, also at its sender. So all peers that receive it within a round have the same clock.
+
+A tally also has the `Pace` of its sender, from which all peers compute the weights of the run (run_weights.py).
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from grapevine.gossip.core.coordination import Coordination
+from grapevine.gossip.core.run_weights import Pace
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.records import Tally
 
@@ -26,6 +30,7 @@ RATE_TOLERANCE: Final = 0.125
 RATE_ROUNDS: Final = 32
 #: Rates are multiples of the inverse of this power of two, so their sums do not depend on the order of arrival.
 RESOLUTION: Final = 1024
+UNMEASURED: Final = Pace(0.0)
 
 
 class _Count(NamedTuple):
@@ -69,6 +74,9 @@ class SampleClock:
         self._own: Tally | None = None
         self._sent: Tally | None = None  # what the others assume about this peer
         self._num_changes = 0
+        self._absent: set[int] = set()
+        self._applied: dict[int, Tally] = {}
+        self._paces: Mapping[int, Pace] | None = None
         coordination.on_tally = self.receive
 
     def begin_round(self, round: int, clock: int) -> None:
@@ -97,6 +105,14 @@ class SampleClock:
             rate = max(rate, self._own.rate)
         return rate / self._num_training if self._num_training > 0 else 0.0
 
+    def paces(self) -> Mapping[int, Pace]:
+        """Return the pace of each running peer. The result is the same object until a pace changes."""
+        if self._paces is None:
+            own = self._coordination.peer
+            slots = {*range(self._num_peers), *self._counts, own} - self._absent
+            self._paces = {slot: _pace(self._count_of(slot).rate, self._applied.get(slot)) for slot in slots}
+        return self._paces
+
     def close_round(self, round: int) -> None:
         """Apply the tallies of earlier rounds, and stop the counts of absent peers."""
         for slot, waiting in list(self._waiting.items()):
@@ -109,6 +125,8 @@ class SampleClock:
             return
         self._checked = connected
         awaited = connected.difference(coordination.suspects) if self._is_exact else connected
+        self._absent.clear()
+        self._paces = None
         for slot in {*range(self._num_peers), *self._counts} - {coordination.peer}:
             member = coordination.members.get(slot)
             if member is not None and member.has_left:
@@ -120,19 +138,21 @@ class SampleClock:
             count = self._count_of(slot)
             rounds = round + coordination.closed.has_closed(slot, round)
             self._set(slot, count._replace(intercept=count.after(rounds), rate=0.0))
+            self._absent.add(slot)
 
-    def end_round(self, num_samples: int) -> None:
-        """Add this peer's samples of the current round, and send a tally if one is due."""
+    def end_round(self, num_samples: int, pace: Pace = UNMEASURED) -> None:
+        """Add this peer's samples of the current round, and send a tally if one is due. `pace` lacks its `samples`."""
         coordination, own, sent = self._coordination, self._own, self._sent
         assert own is not None
         rounds = coordination.round + 1
         window = 1 if self._is_exact else min(rounds - own.first_round, RATE_ROUNDS)
         rate = own.rate + (num_samples - own.rate) / window
-        own = self._own = Tally(own.peer, own.first_round, rounds, own.samples + num_samples, rate)
+        own = self._own = Tally(own.peer, own.first_round, rounds, own.samples + num_samples, rate, 0, *pace[1:])
         if sent is not None:
             error = abs(sent.samples + sent.rate * (rounds - sent.rounds) - own.samples)
             is_off = error > (0 if self._is_exact else TOLERANCE * own.samples)
             is_off |= abs(rate - sent.rate) > RATE_TOLERANCE * self._full_round
+            is_off |= pace.differs_from(_pace(sent.rate, sent))
             has_turn = (own.peer + rounds * TURNS) % coordination.members.num_slots < TURNS
             if not (has_turn and (is_off or self._num_changes != coordination.num_changes)):
                 return
@@ -171,12 +191,15 @@ class SampleClock:
                 earlier = -intercept - tally.rate * self._origin
             else:
                 earlier = count.after(tally.first_round)
+        self._applied[tally.peer] = tally
+        self._absent.discard(tally.peer)
         if not count.rate:
             self._checked = None  # it may still be absent
         self._set(tally.peer, _Count(tally.first_round, earlier, earlier + intercept, tally.rate))
 
     def _set(self, slot: int, count: _Count) -> None:
         before, self._counts[slot] = self._count_of(slot), count
+        self._paces = None
         self._intercept += count.intercept - before.intercept
         self._rate += count.rate - before.rate
         self._num_training += (count.rate > 0) - (before.rate > 0)
@@ -188,6 +211,7 @@ class SampleClock:
 
     def inherit(self, shared: object) -> None:
         """Continue with the result of another peer's `to_share`. Without a valid one, `begin_round` counts from the sample clock."""
+        self._paces = None
         self._origin, self._counts, self._num_training = -1, {}, self._num_peers - len(self._coordination.idle)
         if not isinstance(shared, list) or len(shared) % 5 != 3:
             return
@@ -198,3 +222,7 @@ class SampleClock:
                 (each.rate > 0) - (self._count_of(slot).rate > 0) for slot, each in counts.items()
             )
             self._counts = counts
+
+
+def _pace(rate: float, tally: Tally | None) -> Pace:
+    return Pace(rate) if tally is None else Pace(rate, tally.steps, tally.delay, tally.mixing, tally.shortening)

@@ -7,7 +7,7 @@ The daemon or the simulator transfers the vectors.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
 import torch
@@ -110,6 +110,9 @@ class Carrier(Protocol):
 class Exchanger:
     """Opens the exchanges of one peer, and collects their results.
 
+    Args:
+        weigh: `Weighing.weight`.
+
     Attributes:
         pending: The exchanges that must end before the algorithm gets its answer, by neighbour.
         expected: The requests that have not arrived yet, by neighbour.
@@ -118,13 +121,19 @@ class Exchanger:
         is_watching: Whether the round waits for the trainer and for the end of any exchange.
     """
 
-    def __init__(self, algorithm: Algorithm, coordination: Coordination, carrier: Carrier) -> None:
+    def __init__(
+        self,
+        algorithm: Algorithm,
+        coordination: Coordination,
+        carrier: Carrier,
+        weigh: Callable[[int, float, SliceHeader | None], float],
+    ) -> None:
         self.pending: dict[int, PeerExchange] = {}
         self.expected: dict[int, Request] = {}
         self.arrivals: list[tuple[int, float]] = []
         self.completed: dict[int, int] = {}
         self.is_watching = False
-        self._algorithm = algorithm
+        self._algorithm, self._weigh = algorithm, weigh
         self._coordination = coordination
         self._carrier = carrier
         self._arrived: dict[int, Request] = {}  # requests that wait for a reply, in the order of arrival
@@ -202,11 +211,13 @@ class Exchanger:
         self._carrier.update_link(peer, link)
 
     def own_weight(self, exchange: CarriedExchange, agreed: float, header: SliceHeader | None) -> float:
-        """Return this peer's weight for a completed exchange: the agreed one, unless an end is behind (core/catching_up.py)."""
+        """Return this peer's weight for a completed exchange: the agreed one, unless an end is behind or the masses differ."""
         catching_up, remote = self._coordination.catching_up, exchange.remote_header
         if catching_up is None or any(each is not None and not each.num_bytes for each in (header, remote)):
             return agreed
-        return catching_up.weight(exchange.peer, agreed, exchange.round, exchange.remote_round, header)
+        return catching_up.weight(
+            exchange.peer, self._weigh(exchange.peer, agreed, header), exchange.round, exchange.remote_round, header
+        )
 
     def results(self, exchanges: Iterable[PeerExchange], *, same_weights: bool = False) -> Inbox:
         """Return the received vectors and the losses of exchanges that have all ended.

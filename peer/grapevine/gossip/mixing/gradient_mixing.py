@@ -90,7 +90,7 @@ class TaskGradientMixing(GradientMixing):
     def mix(self, plan: RoundPlan, models: Inbox | MixResult, done: Accumulated) -> Effects[Accumulated]:
         state, num_samples = self._state, done.num_samples
         place = done.grad_sum[: state.num_parameters]
-        weight = num_samples if state.weighting == "samples" else state.num_batches(num_samples)
+        weight = state.num_batches(num_samples) if state.weighting == "peers" else num_samples
         gradient = place.cpu().div_(num_samples) if num_samples and _on_time(plan, models) else None
         if gradient is not None:
             self._gradients.add([gradient], [PRESENT], weight)

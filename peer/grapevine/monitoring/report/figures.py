@@ -286,6 +286,15 @@ class PeerSummary:
         lambda of: of.totals.bottleneck.momentum if of.totals.bottleneck else 0.0,
         metric="grapevine_outer_momentum",
     )
+    learning_rate_scale: float = figure(
+        "Current factor of --scale-lr for the learning rate. All peers use the same one",
+        lambda of: of.totals.rate_factor,
+        metric="grapevine_learning_rate_scale",
+    )
+    mean_learning_rate_scale: float = figure(
+        "Mean of that factor over this peer's rounds",
+        lambda of: of.totals.rate_factor_sum / of.totals.rounds if of.totals.rounds else 1.0,
+    )
     gain: float = figure(
         "Speedup over the fastest single machine. 0 if the algorithm does not shard batches",
         lambda of: of.gain,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -45,19 +45,26 @@ class RemoteModel(NamedTuple):
     distance: float
 
 
-def mean_model(models: Tensor) -> Tensor:
+def mean_model(models: Tensor, weights: Sequence[float] = ()) -> Tensor:
     """Return the mean [d] of n models [n, d]. It is computed in float64, so that the mean of equal models is exactly equal to them."""
     mean = torch.empty(models.shape[1])
+    shares = torch.tensor(weights or [1.0] * len(models), dtype=torch.float64).unsqueeze(1)
     width = max(ELEMENTS // len(models), 512)
     for start in range(0, models.shape[1], width):
         columns = slice(start, start + width)
-        mean[columns] = models[:, columns].double().mean(dim=0)
+        mean[columns] = (models[:, columns] * shares).sum(dim=0) / shares.sum()
     return mean
 
 
-def model_of(models: Tensor, peers: Sequence[int], server: int | None) -> Tensor:
-    """Return the result [d] of a run from the models [n, d] of these peers: that of the parameter server if it is there, else the mean."""
-    return models[peers.index(server)] if server is not None and server in peers else mean_model(models)
+def model_of(models: Tensor, weights: Mapping[int, float], server: int | None) -> Tensor:
+    """Return the result [d] of a run from the models [n, d] of some peers: that of the parameter server if it is there, else the mean.
+
+    Args:
+        weights: The `weight_in_mean` of each of these peers, in the order of the models.
+    """
+    if server is not None and server in weights:
+        return models[list(weights).index(server)]
+    return mean_model(models, list(weights.values()))
 
 
 def consensus_distance(models: Tensor, mean: Tensor) -> float:

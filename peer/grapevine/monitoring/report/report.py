@@ -54,6 +54,7 @@ class Run:
         plan: That of peer 0, or None for the single-machine baseline.
         remote: Replaces `models` in a real run, whose evaluator accepts these instead of vectors. The result is then `final`.
         best: Describes the best model, with `--monitor`.
+        weights: Those of `models` in their mean. The default is 1.
     """
 
     config: Config
@@ -72,6 +73,7 @@ class Run:
     remote: Mapping[int, RemoteModel] = field(default_factory=dict)
     validations: Sequence[Validation] = ()
     best: Mapping[str, Any] | None = None
+    weights: Mapping[int, float] = field(default_factory=dict)
 
 
 def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
@@ -82,7 +84,8 @@ def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], b
     server = parameter_server_of(run.config)
     result, distances = run.final, {peer: model.distance for peer, model in run.remote.items()}
     if run.models:
-        mean = model_of(torch.stack(list(run.models.values())), list(run.models), server)
+        weights = {peer: run.weights.get(peer, 1.0) for peer in run.models}
+        mean = model_of(torch.stack(list(run.models.values())), weights, server)
         result = mean if result is None else result
         distances = {peer: consensus_distance(model[None], mean) for peer, model in run.models.items()}
     models: dict[int, Tensor | RemoteModel | None] = {**run.models}

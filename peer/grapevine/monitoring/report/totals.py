@@ -55,6 +55,8 @@ class Totals:
         rounds_alone: Consecutive rounds in which all exchanges were dropped. Rounds without exchanges, and neighbours that left the run,
             are ignored. So are unreachable neighbours, while a slow exchange with another one continues.
         bottleneck: The edge with the smallest slices in the last round, if any.
+        rate_factor: The factor of `--scale-lr` in the last round.
+        rate_factor_sum: Its sum over all rounds.
         closed_by: For each peer, the number of rounds that it closed first.
         waited_for: For each peer, the seconds spent waiting for it to finish its batches.
         seconds_computing: Time spent computing gradients.
@@ -77,6 +79,8 @@ class Totals:
     neighbor_distance: float | None = None
     rounds_alone: int = 0
     bottleneck: Bottleneck | None = None
+    rate_factor: float = 1.0
+    rate_factor_sum: float = 0.0
     rounds_by_reason: Counter[str] = field(default_factory=Counter)
     edges_lost: Counter[str] = field(default_factory=Counter)
     lost_by_neighbor: Counter[int] = field(default_factory=Counter)
@@ -108,6 +112,8 @@ class Totals:
         self.samples += report.num_samples
         self.weight += report.weight
         self._add_bottleneck(report.bottleneck)
+        self.rate_factor = report.rate_factor
+        self.rate_factor_sum += report.rate_factor
         self.rounds_dropped += report.dropped > 0
         if any(report.staleness):
             self.max_staleness = max(self.max_staleness, *report.staleness)

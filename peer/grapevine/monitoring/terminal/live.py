@@ -17,7 +17,7 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice
+from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, scaling_advice
 from grapevine.gossip.algorithms import traits_of
 from grapevine.members.anomaly import Screened, format_share
 from grapevine.members.validation import Validation, metric_name
@@ -394,6 +394,10 @@ def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
         yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
 
 
+def _scales_rate(report: Mapping[str, Any]) -> bool:
+    return bool(report["plan"] and report["plan"]["scale_lr"]["value"])
+
+
 def _has_one_model(config: Mapping[str, Any]) -> bool:
     return config["peers"] == 1 or traits_of(config["algorithm"]).shares_batches
 
@@ -407,6 +411,9 @@ def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
 def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if report["consensus_distance"] is not None and not _has_one_model(report["config"]):
         yield "consensus distance", f"{report['consensus_distance']:.4f}", "between the peers' models"
+    if report["peers"] and _scales_rate(report) and not _has_one_model(report["config"]):
+        scale = max(report["peers"], key=lambda row: row["rounds"])["mean_learning_rate_scale"]
+        yield "learning rate", f"x {scale:.2f}", "on average, set by --scale-lr"
     if report["peers"]:
         yield "idle time", f"{report['idle_fraction']:.1%}", "of the trainers' time"
     if report["peers"] and report["config"]["peers"] > 1:
@@ -431,10 +438,10 @@ def advice(report: Mapping[str, Any]) -> list[str]:
     )
     slowest = max(edges, key=lambda edge: edge.rounds, default=None)
     messages = [edge_advice(slowest, config)]
-    if report["train_loss"] is not None and not has_stopped_improving(report):  # the task `timing` has no model
-        corrects = bool(report["plan"] and report["plan"]["correct_drift"]["value"])
+    has_model = report["train_loss"] is not None
+    if has_model and not (_scales_rate(report) or has_stopped_improving(report)):
         num_batches = report["samples"] / (report["rounds"] * config["batch_size"])
-        messages.append(rate_advice(num_batches, config, slowest, corrects_drift=corrects))
+        messages.append(scaling_advice(num_batches, config, slowest))
     return [message for message in messages if message]
 
 

@@ -22,8 +22,8 @@ METHODS: Final = ("hold", "hold_final", "read")
 class ModelService:
     """Holds one host copy of the model, so that all pieces are from the same round although the training continues.
 
-    "hold" copies the peer's model, and "hold_final" selects the model on which the peers have agreed. Both return the round and whether
-    the model is finite, or None if they fail. "read" returns the elements from `start` to `stop`.
+    "hold" copies the peer's model, and "hold_final" selects the model on which the peers have agreed. Both return the round, whether
+    the model is finite, and its weight in a mean, or None if they fail. "read" returns the elements from `start` to `stop`.
 
     Attributes:
         has_ended: Whether the peer has left the run, so that its model no longer changes.
@@ -59,7 +59,8 @@ class ModelService:
                 round, self._held = master.rounds, await asyncio.to_thread(master.params.cpu)
             else:
                 round, self._held = await self._peer.snapshot()
-            result = round, await asyncio.to_thread(is_finite, self._held)
+            weight = self._peer.parts.algorithm.state.weight_in_mean
+            result = round, await asyncio.to_thread(is_finite, self._held), weight
         except (RuntimeError, MemoryError) as error:  # there is no memory for the copy, or the peer is just leaving
             log.info("peer %d can't send its model to the launcher: %s", self._peer.peer, error)
         self._channel.send("reply", {"number": request["number"], "result": result})

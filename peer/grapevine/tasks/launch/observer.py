@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
@@ -66,7 +66,7 @@ class Observer:
             while held:
                 rounds = {peer: held[peer][0] for peer in self._healthy(held)}
                 chosen = [max(rounds, key=lambda j: (rounds[j], -j))] if self.shares_batches else list(rounds)
-                distances = await self._average(chosen)
+                distances = await self._average({peer: held[peer][2] for peer in chosen})
                 if lost := set(chosen) - distances.keys():
                     held = {peer: held[peer] for peer in held if peer not in lost}
                     continue
@@ -79,7 +79,7 @@ class Observer:
         """Replace the mean by the final model, from the first of these peers that answers."""
         for peer in peers:
             with self._holding([peer]):
-                if await self._hold(peer, "hold_final") and await self._average([peer]):
+                if await self._hold(peer, "hold_final") and await self._average({peer: 1.0}):
                     self.is_final = True
                     return
 
@@ -127,10 +127,10 @@ class Observer:
 
         self.statuses = list(await asyncio.gather(*(request(client) for client in self.clients)))
 
-    def _healthy(self, held: dict[int, tuple[int, bool]]) -> list[int]:
+    def _healthy(self, held: dict[int, tuple[int, bool, float]]) -> list[int]:
         """Return the peers whose models count, as in tasks/task_end.py."""
         faulty = {each.peer for each in findings_in(self.statuses) if each.verdict in ("quarantined", "evicted")}
-        damaged = {peer for peer, (_, is_finite) in held.items() if not is_finite}
+        damaged = {peer for peer, (_, is_finite, _) in held.items() if not is_finite}
         behind = {peer for peer, status in enumerate(self.statuses) if status is not None and status.is_behind}
         peers = list(held)
         for excluded in (damaged, faulty, behind):
@@ -145,8 +145,8 @@ class Observer:
             for peer in peers:
                 self._launcher.children[peer].send("drop")
 
-    async def _hold(self, peer: int, method: str) -> tuple[int, bool] | None:
-        """Let a peer copy its model. Return its round and whether the model is finite, or None."""
+    async def _hold(self, peer: int, method: str) -> tuple[int, bool, float] | None:
+        """Let a peer copy its model. Return its round, whether the model is finite, and its weight, or None."""
         child, until = self._launcher.children[peer], time.monotonic() + SILENT_SECONDS
         reply = await self._launcher.ask(
             child, {"method": method}, lambda: child.is_silent or (child.is_hung and time.monotonic() > until)
@@ -159,10 +159,10 @@ class Observer:
         reply = await self._launcher.ask(child, request, lambda: child.is_silent)
         return reply["data"].view(torch.float32) if reply is not None and "data" in reply else None
 
-    async def _average(self, peers: Sequence[int]) -> dict[int, float]:
+    async def _average(self, peers: Mapping[int, float]) -> dict[int, float]:
         """Replace the mean by that of the models which these peers hold, and return the distance of each model from it.
 
-        If a peer is lost, the mean is unchanged, and the result lacks that peer."""
+        `peers` has their weights. If a peer is lost, the mean is unchanged, and the result lacks that peer."""
         together = min(max(self._model.size // PARTS, ELEMENTS), MAX_ELEMENTS)
         squares, width = dict.fromkeys(peers, 0.0), max(together // len(peers), 1)
         with self._model.replacing():

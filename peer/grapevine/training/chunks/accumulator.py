@@ -160,16 +160,16 @@ class LocalSteps:
         self.params.copy_(self._start)
 
     def step(self, grad_sum: Tensor, num_samples: int, round_samples: int) -> None:
-        """Make one optimizer step. With the weighting `samples`, its gradient is `grad_sum` / B; with `peers`, it is the mean.
+        """Make one optimizer step with the mean gradient. With the weighting `samples`, a partial batch gets a part of the rate.
 
         Args:
             grad_sum: [d] The sum over num_samples. It may be changed.
             round_samples: The samples of this round so far, including these.
         """
-        divisor = self.batch_size if self.weighting == "samples" else num_samples
+        weight = num_samples / self.batch_size if self.weighting == "samples" else 1.0
         # Within a round, the peer can only estimate the cluster's sample count from its own, and from the last round.
         self._round_samples = round_samples
-        self.optimizer.step(grad_sum, self._clock + round(self._clock_rate * round_samples), 1.0 / divisor)
+        self.optimizer.step(grad_sum, self._clock + round(self._clock_rate * round_samples), 1.0 / num_samples, weight)
 
     def displacement(self, out: Tensor) -> Tensor:
         """Write y - x_i(k), the sum of all steps of this round, to `out` [d]. Return `out`."""
