@@ -176,12 +176,11 @@ def tables(runs: Mapping[str, Result]) -> dict[str, str]:
     corner = f"speedup, {max(run.get('date', '') for run in runs.values())}"
     grid = [[corner, "compute", *(recipe.name for recipe in RECIPES)]]
     for cluster in CLUSTERS:
-        grid.append(
-            [cluster.title, f"{cluster.compute:.2f}", *(speedup(runs, each, cluster.title) for each in RECIPES)]
-        )
+        cells = [speedup(runs, recipe, cluster.title) for recipe in RECIPES]
+        grid.append([cluster.title, f"{cluster.compute:.2f}", *cells])
     scaling = [[corner, "compute", "default options", "summed batch, tuned"]]
     for cluster in SCALING:
-        cells = (speedup(runs, SCALING_RECIPE, name) for name in (cluster.title, f"summed {cluster.compute:g}"))
+        cells = [speedup(runs, SCALING_RECIPE, name) for name in (cluster.title, f"summed {cluster.compute:g}")]
         scaling.append([cluster.title, f"{cluster.compute:.2f}", *cells])
     return {"slow peers": _markdown(grid), "slow peers and the summed batch": _markdown(scaling)}
 

@@ -80,7 +80,7 @@ def _script_row(option: Any) -> str:
 
 def _row(name: str) -> str:
     spelled = f"`{flag(name)}`"
-    if declared(name).annotation is bool:
+    if declared(name).annotation in (bool, bool | None):
         spelled += f", `--no-{flag(name).removeprefix('--')}`"
     default = default_of(name) or ("off" if declared(name).annotation is bool else "")
     return f"| {spelled}{' *' if is_alike(name) else ''} | {default} | {described(name)} |"

@@ -25,7 +25,7 @@ from tests.daemon.rig import Rig, config
 ROUNDS = 12
 OTHER: dict[str, object] = {
     "wire_dtype": "bf16",
-    "weighting": "samples",
+    "weighting": "peers",
     "consensus_step": 0.5,
     "outer_lr": 0.9,
     "outer_momentum": 0.6,

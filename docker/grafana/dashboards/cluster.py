@@ -177,6 +177,7 @@ def _learning() -> Section:
                 Query(f"grapevine_train_loss{{{SELECTOR}}}", "peer {{peer}}"),
                 unit="none",
                 logarithmic=True,
+                width=THIRD,
             ),
             time_series(
                 "Samples per second",
@@ -184,6 +185,14 @@ def _learning() -> Section:
                 Query(applied_samples(SELECTOR, "peer"), "peer {{peer}}"),
                 unit="short",
                 stacked=True,
+                width=THIRD,
+            ),
+            time_series(
+                "Learning-rate scale",
+                "Factor by which D-PSGD and MATCHA raise a task's learning rate, because the mixing averages the steps (--scale-lr).",
+                Query(f"max(grapevine_learning_rate_scale{{{SELECTOR}}})", "factor"),
+                unit="none",
+                width=THIRD,
             ),
         ],
     )

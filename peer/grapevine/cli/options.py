@@ -362,11 +362,11 @@ def _parameters(name: str, own: Help | None = None) -> list[inspect.Parameter]:
     }
     if name in OPTION_TABLES:
         shown["metavar"] = "<str>"  # a longer one truncates the flags of `grapevine run` in 80 columns
-    if field.annotation is not bool:
+    if field.annotation not in (bool, bool | None):
         option = typer.Option(spelled, **shown)
         return [keyword(name, Annotated[_plain_type(field.annotation) | None, option])]
     on = typer.Option(spelled, hidden=field.default is True, metavar="", **shown)
-    off = typer.Option(f"--no-{spelled.removeprefix('--')}", hidden=field.default is False, metavar="", **shown)
+    off = typer.Option(f"--no-{spelled.removeprefix('--')}", hidden=field.default is not True, metavar="", **shown)
     return [keyword(name, Annotated[bool | None, on]), keyword(NO + name, Annotated[bool, off], default=False)]
 
 

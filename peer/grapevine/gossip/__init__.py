@@ -33,6 +33,7 @@ Besides the terms of docs/reference/glossary.md, its modules use these:
 - Effect: a request that an algorithm yields, such as "compute a gradient". The interpreter turns it into actions for its driver.
 - Plan: a peer's neighbours and mixing weights in one round, which the topology determines.
 - Sample clock: the number of samples in all updates of the cluster so far. The learning rate depends on it.
+- Mass: the weight of a peer's model in the mean that the mixing preserves (core/run_weights.py).
 - Displacement: the change of a model by the local steps of one round.
 - Record: what a peer publishes about itself (grapevine/members/records.py).
 - CLOSED message: reports that a peer has finished its batch of a round, or has closed the round (core/coordination.py).
