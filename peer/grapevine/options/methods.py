@@ -190,7 +190,8 @@ class DecentralizedSGD(GradientMixingOptions):
     scale_lr: Alike[bool | None] = Field(
         default=None,
         description="Multiply a task's learning rate by a measured factor, from 1 to the square root of the number of peers, so that the "
-        "rate of one machine suits the run. With SGD, this can diverge. --no-scale-lr keeps the rate (default: on for Adam, AdamW and Muon)",
+        "rate of one machine suits the run. With SGD, this can diverge. --no-scale-lr keeps the rate "
+        "(default: on for Adam, AdamW and Muon)",
     )
 
     def conflict(self, config: RunOptions) -> str | None:
