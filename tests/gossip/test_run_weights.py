@@ -11,6 +11,9 @@ from hypothesis import strategies as st
 
 from grapevine.gossip.core.descent import Descent
 from grapevine.gossip.core.run_weights import MAX_STEP_WEIGHT, Pace, delay, stale_worth, weigh
+from grapevine.gossip.core.sample_clock import _pace
+from grapevine.members.digest import MAX_COUNT
+from grapevine.members.records import Tally
 
 
 def ring(size: int) -> Callable[[int], Iterable[int]]:
@@ -45,6 +48,13 @@ def test_with_peers_that_are_ten_times_slower_the_mean_rate_stays_and_each_sampl
     assert max(steps) < 1.01 * MAX_STEP_WEIGHT * (1.01 if num_slow < 100 else 1.2)
     assert sum(map(math.prod, zip(steps, masses, strict=True))) / sum(masses) == pytest.approx(1, abs=0.001)
     assert steps[0] * masses[0] / 80 == pytest.approx(steps[-1] * masses[-1] / 8)
+
+
+def test_the_delay_in_a_tally_cannot_lower_the_rate_of_the_others() -> None:
+    tally = Tally(2, 0, 1, 16, 16.0, delay=MAX_COUNT)
+    assert tally.is_valid(3)
+    steps, _, _ = weights_of(Pace(16), Pace(16), _pace(tally.rate, tally))
+    assert steps[:2] == pytest.approx([1, 1], abs=0.01)
 
 
 def test_on_a_slow_link_a_slow_peer_follows_the_fast_one() -> None:

@@ -71,9 +71,15 @@ class Steps:
         is_hung: Callable[[], bool] = lambda: False,
     ) -> None:
         rules = Rules(
-            *(stragglers, can_rest, is_secondary, has_slow_links, short_seconds, ratio, min_samples),
-            has_equal_shards=has_equal_shards,
-            is_hung=is_hung,
+            stragglers,
+            can_rest,
+            is_secondary,
+            has_slow_links,
+            short_seconds,
+            ratio,
+            min_samples,
+            has_equal_shards,
+            is_hung,
         )
         self._mailbox = mailbox = Mailbox(slot)
         self.slot: Final = slot

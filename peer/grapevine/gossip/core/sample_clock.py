@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from grapevine.gossip.core.coordination import Coordination
-from grapevine.gossip.core.run_weights import Pace
+from grapevine.gossip.core.run_weights import MIN_MASS, Pace
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.records import Tally
 
@@ -85,10 +85,8 @@ class SampleClock:
             return
         self._own = Tally(self._coordination.peer, round, round, 0, self._own_round)
         if self._origin < 0:
-            self._origin, self._sent = (
-                round,
-                None if self._coordination.is_late else self._own._replace(rate=self._full_round),
-            )
+            self._origin = round
+            self._sent = None if self._coordination.is_late else self._own._replace(rate=self._full_round)
             self._rate = self._full_round * (self._num_peers - len(self._coordination.idle))
             self._intercept = clock - self._rate * round
 
@@ -225,4 +223,7 @@ class SampleClock:
 
 
 def _pace(rate: float, tally: Tally | None) -> Pace:
-    return Pace(rate) if tally is None else Pace(rate, tally.steps, tally.delay, tally.mixing, tally.shortening)
+    if tally is None:
+        return Pace(rate)
+    # No worth is below MIN_MASS. So with a longer delay, one peer could lower the learning rate of the run to 0.
+    return Pace(rate, tally.steps, min(tally.delay, 1 / MIN_MASS), tally.mixing, tally.shortening)
