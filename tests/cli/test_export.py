@@ -105,6 +105,36 @@ def test_a_peer_with_only_old_checkpoints_is_not_in_the_mean(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
+def test_the_final_model_and_the_export_of_unequal_peers_are_the_same_weighted_mean(tmp_path: Path) -> None:
+    unequal = {"straggler": ("1=4x", "2=4x"), "closing": "first", "max_rounds": 16, "checkpoint_every": 1000}
+    rig, models = train(**settings(tmp_path, task=TASK, **unequal))
+    weights = torch.tensor([peer.parts.algorithm.state.weight_in_mean for peer in rig.peers])
+    assert weights[0] > 2 * weights[1]
+    mean = weights @ torch.stack(models) / weights.sum()
+    assert not torch.allclose(mean, torch.stack(models).mean(0), atol=1e-4)
+    for peer in rig.peers:
+        torch.testing.assert_close(peer.final_model()[0], mean)
+    export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
+    exported = load_file(tmp_path / "model")["0.weight"].flatten()
+    torch.testing.assert_close(exported, mean[: exported.numel()])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [{}, {"behind": True}])
+def test_each_checkpoint_has_its_weight_in_the_mean(tmp_path: Path, first: dict[str, bool]) -> None:
+    train(**settings(tmp_path, task=TASK))
+    for peer, (value, more) in enumerate(
+        [(8.0, {"weight in mean": 4.0} | first), (1.0, {"weight in mean": 3.0}), (5.0, {})]
+    ):
+        saved = read(file := files_of(tmp_path, peer)[-1])
+        saved = replace(saved, settings={**saved.settings, **more}, model=torch.full_like(saved.model, value))
+        file.write_bytes(saved.pack().numpy().tobytes())
+    export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
+    exported = load_file(tmp_path / "model")["0.weight"]
+    torch.testing.assert_close(exported, torch.full_like(exported, (3 + 5) / 4 if first else (4 * 8 + 3 + 5) / 8))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("faulty", "flag"), [(0, "quarantined"), (1, "quarantined"), (0, "behind")])
 def test_a_quarantined_or_old_model_is_not_in_the_mean(tmp_path: Path, faulty: int, flag: str) -> None:
     _, models = train(**settings(tmp_path, task=TASK))

@@ -26,15 +26,17 @@ class Network:
         graph = build(topology, num_peers, seed=1)
         self.links = [set(graph.neighbors(peer)) for peer in range(num_peers)]
         self.models = torch.randn(num_peers, size, generator=torch.Generator().manual_seed(0))
-        self.peers = [
-            MeanModel(peer, size, cast(Transport, Links(self, peer)), partial(self.read, peer), 60.0)
-            for peer in range(num_peers)
-        ]
+        self.weights = torch.ones(num_peers)
+        self.peers = [self.mean_model(peer, size) for peer in range(num_peers)]
         self.num_bytes = Counter[tuple[int, int]]()
         self.piece_seconds = defaultdict[tuple[int, int], float](float)
         self.free_at = defaultdict[tuple[int, int], float](float)
         self.silent: set[int] = set()
         self.most_queued = 0.0
+
+    def mean_model(self, peer: int, size: int) -> MeanModel:
+        links = cast(Transport, Links(self, peer))
+        return MeanModel(peer, size, links, partial(self.read, peer), 60.0, weight=lambda: float(self.weights[peer]))
 
     def have(self, mean: torch.Tensor, *peers: int) -> bool:
         return all((own := self.peers[j].received) is not None and own.equal(mean) for j in peers)
@@ -79,6 +81,27 @@ async def test_all_get_the_mean_and_a_link_carries_one_model_in_each_direction(t
     assert max(network.num_bytes.values()) < 1.01 * 4 * SIZE
 
 
+@pytest.mark.parametrize("quarantined", [(), (0,), (1, 3)])
+@in_virtual_time
+async def test_each_healthy_model_has_its_weight(quarantined: tuple[int, ...]) -> None:
+    network = Network("ring", 5, size=9)
+    network.weights = torch.tensor([0.5, 5.0, 1e-6, 1.0, 2.0])
+    network.peers[0].quarantined = lambda: quarantined
+    mean = await network.peers[0].compute(range(1, 5), 0)
+    healthy = [j for j in range(5) if j not in quarantined]
+    weights = network.weights[healthy]
+    torch.testing.assert_close(mean, weights @ network.models[healthy] / weights.sum())
+    assert network.have(mean, *range(5))
+
+
+@in_virtual_time
+async def test_a_peer_with_a_negative_weight_is_left_out() -> None:
+    network = Network("star", 4, size=9)
+    network.weights[2] = -1.0
+    mean = await network.peers[0].compute(range(1, 4), 0)
+    torch.testing.assert_close(mean, network.models[[0, 1, 3]].mean(0))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_silent", [False, True])
 @pytest.mark.parametrize("hops", range(0, 18, 2))
@@ -99,7 +122,7 @@ async def test_a_peer_that_is_lost_meanwhile_is_in_all_pieces_or_in_none(hops: i
 @in_virtual_time
 async def test_a_peer_that_breaks_each_attempt_is_left_out() -> None:
     network = Network("ring", 5)
-    network.peers[2] = MeanModel(2, 7, cast(Transport, Links(network, 2)), partial(network.read, 2), 60.0)
+    network.peers[2] = network.mean_model(2, 7)
     mean = await network.peers[0].compute(range(1, 5), 0)
     torch.testing.assert_close(mean, network.models[[0, 1, 3, 4]].mean(0))
 

@@ -27,8 +27,10 @@ class ServedPeer:
         dies_at: Returns whether the peer dies when it gets this request.
     """
 
-    def __init__(self, model: Tensor, round: int = 3, service: ReplicaService | None = None) -> None:
-        self.model, self.round, self._service = model, round, service
+    def __init__(
+        self, model: Tensor, round: int = 3, service: ReplicaService | None = None, weight: float = 1.0
+    ) -> None:
+        self.model, self.round, self._service, self.weight = model, round, service, weight
         self.is_free = asyncio.Event()
         self.is_free.set()
         self.is_hung: bool | None = False
@@ -43,7 +45,7 @@ class ServedPeer:
         channel = await Channel.open(end)
         self.models = ModelService(Mock(snapshot=self.snapshot, final_model=lambda: (self.model, {})), channel)
         self.models._peer.runner.master.rounds = self.round
-        self.models._peer.parts.algorithm.state.weight_in_mean = 1.0
+        self.models._peer.parts.algorithm.state.weight_in_mean = self.weight
         beating = asyncio.create_task(self._beat(channel))
         try:
             async for kind, content in channel.messages():

@@ -80,6 +80,16 @@ async def test_the_pieces_give_the_mean_and_the_distances_and_do_not_grow_with_t
     assert max(each["stop"] - each["start"] for each in peers[0].requests[1:]) * count <= observing.ELEMENTS
 
 
+async def test_each_model_has_its_weight_also_after_a_peer_has_died() -> None:
+    peers = [ServedPeer(torch.full((SIZE,), value), weight=weight) for value, weight in ((8.0, 4), (1.0, 3), (5.0, 1))]
+    async with launcher_of(*peers) as launcher:
+        assert await (observer := observer_of(launcher)).fetch([0, 1, 2])
+        assert value_of(observer) == (4 * 8 + 3 * 1 + 5) / 8
+        peers[0].dies_at = lambda request: request.get("start", 0) > 20
+        assert await observer.fetch([0, 1, 2])
+        assert value_of(observer) == (3 * 1 + 5) / 4
+
+
 async def test_a_peer_that_dies_in_the_middle_is_in_no_piece_and_the_last_mean_outlives_all_peers() -> None:
     peers = constant(1.0, 2.0, 6.0)
     async with launcher_of(*peers) as launcher:
