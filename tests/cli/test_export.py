@@ -47,6 +47,22 @@ def test_the_export_is_the_mean_of_all_peers_and_fits_the_model(tmp_path: Path) 
         assert 0 < int(file.metadata()["rounds"]) < ROUNDS
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_joined_late", [False, True])
+def test_the_export_has_the_last_models_of_peers_that_stop_in_different_rounds(
+    tmp_path: Path, has_joined_late: bool
+) -> None:
+    _, models = train(**settings(tmp_path, task=TASK))
+    *earlier, last = files_of(tmp_path, 1)
+    saved = read(last)
+    last.write_bytes(replace(saved, round=saved.round + 1).pack().numpy().tobytes())
+    for file in earlier if has_joined_late else ():
+        file.unlink()
+    export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
+    exported = load_file(tmp_path / "model")["0.weight"].flatten()
+    torch.testing.assert_close(exported, torch.stack(models).mean(dim=0)[: exported.numel()])
+
+
 class Adapted(Normalized):
     def model(self) -> torch.nn.Module:
         model = super().model()
@@ -169,8 +185,9 @@ async def test_the_export_of_running_peers_is_their_mean(tmp_path: Path) -> None
     model = Normalized().model()
     model.load_state_dict(load_file(tmp_path / "model"))
     exported = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
-    mean = torch.stack([peer.runner.master.params for peer in rig.peers]).mean(dim=0)[: exported.numel()]
-    torch.testing.assert_close(exported, mean)
+    weights = torch.tensor([peer.parts.algorithm.state.weight_in_mean for peer in rig.peers])
+    mean = weights @ torch.stack([peer.runner.master.params for peer in rig.peers]) / weights.sum()
+    torch.testing.assert_close(exported, mean[: exported.numel()])
 
 
 def test_a_folder_without_checkpoints_is_an_error(tmp_path: Path) -> None:

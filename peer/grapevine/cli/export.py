@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -15,7 +15,6 @@ from grapevine.checkpoints.checkpoints import CheckpointFile, files_of
 from grapevine.checkpoints.phases import folder_of, last_phase
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader, read, read_facts
 from grapevine.cli.options import allowed_task
-from grapevine.members.records import Checkpoint, choose_start
 from grapevine.monitoring.report.model_file import ModelFile, NotSaved, pack_model, restore_replica
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.crawl import Crawl
@@ -189,8 +188,7 @@ def export_checkpoints(
 ) -> None:
     """Write the mean of the models in the checkpoints of a run to a file. Raise ConfigError and Fatal.
 
-    It uses the newest round of which all peers have a checkpoint. If there is none, it leaves out the peers whose checkpoints are too
-    old. With `shared-batch`, it uses only the newest checkpoint."""
+    With `shared-batch`, it uses only the newest checkpoint."""
     mean, reporter = Mean(task, options), Reporter(console)
     if of_script := checkpoints_in(folders):
         write_weights(newest_state(of_script, reporter), path, reporter)
@@ -204,20 +202,34 @@ def export_checkpoints(
     newest = max((file for files in checkpoints.values() for file in files), key=lambda file: file.samples_clock)
     if _shares_batches(facts := _read(newest.path, read_facts)):
         checkpoints = {facts.peer: [newest]}
-    offers = {peer: [Checkpoint(*own[:2]) for own in found] for peer, found in checkpoints.items()}
-    start = choose_start(offers, common=True, parameter_server=None)
+    chosen = _choose(checkpoints, newest)
     for peer in sorted(checkpoints):
-        file = next((own.path for own in reversed(checkpoints[peer]) if own.round == start.round), None)
-        if file is None:
+        if peer in chosen:
+            mean.add(_read(chosen[peer].path, partial(read, values=mean.parts_needed)))
+        else:
             reporter.emit(
-                f"peer {peer} has no checkpoint of round {start.round}, so the model is the mean of the others",
+                f"peer {peer} has no checkpoint of round {newest.round}, so the model is the mean of the others",
                 "checkpoint-missing",
                 member=peer,
-                round=start.round,
+                round=newest.round,
             )
-            continue
-        mean.add(_read(file, partial(read, values=mean.parts_needed)))
     mean.write(path, reporter)
+
+
+def _choose(checkpoints: Mapping[int, Sequence[CheckpointFile]], newest: CheckpointFile) -> dict[int, CheckpointFile]:
+    """Return the checkpoints to average, by the id of their peer.
+
+    Unequal peers stop a few rounds apart. So a peer's last checkpoint counts if it is nearer to `newest` than to the one before that. If
+    this leaves out a peer, an earlier round of which all have a checkpoint is preferred.
+    """
+    (foremost,) = (files for files in checkpoints.values() if newest in files)
+    before = max((file.round for file in foremost if file.round < newest.round), default=0)
+    last = {peer: max(files, key=lambda file: file.samples_clock) for peer, files in checkpoints.items()}
+    recent = {peer: file for peer, file in last.items() if 2 * file.round >= before + newest.round}
+    common = set.intersection(*({file.round for file in files} for files in checkpoints.values()))
+    if len(recent) == len(checkpoints) or not common:
+        return recent
+    return {peer: file for peer, files in checkpoints.items() for file in files if file.round == max(common)}
 
 
 def _read(file: Path, how: Callable[[Path], Snapshot]) -> Snapshot:
