@@ -26,6 +26,7 @@ from grapevine.options.plan import Workload, resolve
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.tasks.launch.results import Results
+from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.replica import Replica
 from tests.daemon.tasks import Linear
 
@@ -91,6 +92,9 @@ class Host:
     @property
     def replica(self) -> Replica:
         return Replica(self.task)
+
+    def make_evaluator(self) -> Evaluator:
+        return Evaluator(self.replica)
 
     def load_final_state(self) -> None:
         pass

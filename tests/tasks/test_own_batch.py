@@ -49,6 +49,14 @@ class Padded(Linear):
         return nn.functional.cross_entropy(outputs, (targets > 5).long().masked_fill(targets < -3, -100))
 
 
+class Contrastive(Linear):
+    """Its loss grows with the batch size."""
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        distances = (outputs.reshape(-1, 1) - targets.reshape(1, -1)).abs()
+        return nn.functional.cross_entropy(-distances, torch.arange(len(targets)))
+
+
 def options(**values: object) -> Config:
     return config(**{"peers": 2, "batch_size": BATCH, "chunks": 0, "chunk_seconds": 0.01, "max_rounds": 30, **values})
 
@@ -124,6 +132,15 @@ def test_no_pass_exceeds_a_smaller_batch(values: dict[str, object], size: int) -
     Measured.largest[0] = 0
     run_peers(main)
     assert 0 < Measured.largest[0] <= size
+
+
+@pytest.mark.slow
+def test_a_smaller_batch_does_not_change_a_contrastive_test_loss() -> None:
+    peers = run(options(task=f"{__name__}:Contrastive", max_rounds=3), 4)
+    model = peers[0].final_model()[0]
+    host, friend = (peer.validator.validate_final(model, 3, 0, lambda: False).loss for peer in peers)
+    assert friend == pytest.approx(host)
+    assert peers[1].make_evaluator().test(model, lambda: False)[0] == pytest.approx(host)
 
 
 def test_a_pass_exceeds_the_batch_of_the_run_only_while_it_ends_in_time() -> None:

@@ -20,7 +20,7 @@ from grapevine.options.config import Config
 from grapevine.system.event_loop import Background, IsCancelled, first_of
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.stopping import detached
-from grapevine.tasks.launch.results import Results, loss_of, make_evaluator, save_hangs, save_seconds
+from grapevine.tasks.launch.results import Results, loss_of, save_hangs, save_seconds
 from grapevine.tasks.peer import TaskPeer
 from grapevine.training.task import TaskError
 
@@ -140,7 +140,7 @@ async def _check_final_loss(peer: TaskPeer, results: Results, reporter: Reporter
         return
 
     def check(cancelled: IsCancelled) -> None:
-        evaluator = make_evaluator(config, peer.replica)
+        evaluator = peer.make_evaluator()
         loss = loss_of(evaluator, peer.final_model()[0], cancelled)
         results.check_target(loss, peer.seconds())
         results.check_loss(loss, evaluator, cancelled)

@@ -38,7 +38,7 @@ from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
 from grapevine.system.user_errors import describe_error
 from grapevine.tasks.device_choice import with_default_device
-from grapevine.tasks.launch.results import Results, loss_of, make_evaluator
+from grapevine.tasks.launch.results import Results, loss_of
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.validation.evaluation import pause_after
 
@@ -237,7 +237,7 @@ async def _watch_loss(peer: TaskPeer, results: Results) -> None:
         return
     peer.health.watch("evaluation", background.current_work)
     try:
-        evaluator = make_evaluator(config, peer.replica)
+        evaluator = peer.make_evaluator()
         elapsed = 0.0
         while True:
             await asyncio.sleep(config.eval_every)

@@ -115,6 +115,7 @@ class TaskPeer(Peer):
         self._num_passes = 0  # only the trainer's thread writes it
         self._stopped_at = math.inf
         self._rehearsed: Mapping[str, float] | None = None
+        self._eval_batch_size = config.pass_samples
         self._position: int | None = None  # in the data, after the last round
         self._clock: RunClock | None = None  # a plug-in may read the time in its constructor
         # The parts come first, because they may fork.
@@ -184,12 +185,19 @@ class TaskPeer(Peer):
         self.health.watch("optimizer", runner.current_work)
         return self.validator
 
+    def make_evaluator(self) -> Evaluator:
+        """Return an evaluator whose losses are comparable with those of the other peers."""
+        return Evaluator(self.replica, self.config.eval_samples, self._eval_batch_size)
+
     # life cycle
 
     def prepare(self) -> None:
         """Warm up the model, and warn about the task. Call this before the process starts threads. Raises TaskError."""
         config, parts = self.config, self.parts
         checked = warm_up(config, parts)
+        if checked is not None and checked.warning:  # the test loss may depend on the batch size too
+            self._eval_batch_size = config.batch_size
+            self.validator.use_batch_size(config.batch_size)
         self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.pass_samples)
         if not (self._shares_log and self.peer):
             warn_about_split(config, checked)
@@ -309,7 +317,7 @@ class TaskPeer(Peer):
         """Deliver the last events of a complete run. Raises Fatal."""
         if self._events is None or not self._is_complete or self._fatal is not None or self._is_trainer_hung():
             return
-        evaluator, config = Evaluator(self.replica, self.config.eval_samples, self.config.pass_samples), self.config
+        evaluator, config = self.make_evaluator(), self.config
         until = time.monotonic() + config.round_timeout
         try:
             is_behind = self._steps is not None and self._steps.is_behind

@@ -18,6 +18,7 @@ from grapevine.monitoring.report.divergence import Lowest, divergence, has_colla
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.launch.results import Results
+from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.replica import Replica
 from tests.daemon.rig import TASK, config
 from tests.daemon.tasks import Linear
@@ -47,6 +48,7 @@ def test_a_peer_evaluates_the_final_model_after_a_large_batch_loss(weight: float
     host = Mock(
         replica=Replica(Linear()), outcome=Outcome(batch_loss=1e8), final_model=lambda: (torch.full((7,), weight), {})
     )
+    host.make_evaluator = lambda: Evaluator(host.replica)
     with Results(config(save=tmp_path / "model"), Mock()) as results:
         asyncio.run(_check_final_loss(host, results, Mock()))
     assert (results.fatal is not None and results.fatal.code is ExitCode.NONFINITE) == fails

@@ -154,6 +154,10 @@ class Validator:
 
     # life cycle
 
+    def use_batch_size(self, size: int) -> None:
+        """Evaluate as a host with this batch size does. Call this before the first evaluation."""
+        self._evaluator = Evaluator(self._replica, self._config.eval_samples, size)
+
     async def rehearse(self, values: Mapping[str, float], rule: OwnRule | None) -> None:
         """Call `Task.evaluate` briefly, and look for the monitored metrics among its results and these `values`. Raises Fatal."""
         metrics: Mapping[str, float] | None = {}
