@@ -76,19 +76,21 @@ def speedup(row: Row, run: Result, tuned: Mapping[str, Result]) -> str:
 
 
 def rate_lines(run: Measure, tuned: Mapping[str, Result]) -> list[list[str]]:
-    """Compare one machine's rate with the suggested one."""
+    """Compare one machine's rate of SGD with --scale-lr, and with the factor that Grapevine suggests for a script."""
     lines = []
-    near = (row for row in ROWS.values() if row.round_trip == NEAR)
-    for row in sorted(near, key=lambda row: (not row.is_iid, row.peers, row.model)):
+    near = (row for row in ROWS.values() if row.round_trip == NEAR and row.model == "CNN")
+    for row in sorted(near, key=lambda row: (not row.is_iid, row.peers)):
         cell, lr, factor = cell_of(row, DEFAULTS, {}), rate_alone(row, tuned), rate_factor(row.compute)
-        runs = tuned[cell_of(row, UNTUNED, {}).key], run(cell, factor * lr), tuned[cell.key]
+        untuned, scaled = tuned[cell_of(row, UNTUNED, {}).key], run(changed(cell, scale_lr=True), lr)
+        runs = untuned, scaled, run(cell, factor * lr), tuned[cell.key]
         lines.append([row.title, f"{factor:g}", *(speedup(row, each, tuned) for each in runs)])
     row = Row("CNN", 4, LARGE_BATCH.options["max_rounds"])
     cell = changed(cell_of(row, DEFAULTS, {}), batch_size=LARGE_BATCH.options["batch_size"])
     lr, factor = tuned[LARGE_BATCH.key]["lr"], rate_factor(row.compute)
     title = f"{row.title}, batches of {cell.options['batch_size']}"
     for name, start in ((title, lr), ("the same, from a rate that is already doubled", factor * lr)):
-        losses = (fmean(run(cell, each)["loss"]) for each in (start, factor * start))
+        results = run(cell, start), run(changed(cell, scale_lr=True), start), run(cell, factor * start)
+        losses = (fmean(each["loss"]) for each in results)
         lines.append(
             [name, f"{factor:g}", *(f"({loss:.3f})" if loss < math.inf else "diverges" for loss in losses), ""]
         )
@@ -123,7 +125,7 @@ def main() -> None:
     run = partial(measure, file)
     tables = {
         "link advice": ([SLOW_ROW.title], link_lines(run, tuned)),
-        "rate advice": (["factor", "one machine's rate", "times the factor", "tuned"], rate_lines(run, tuned)),
+        "rate advice": (["factor", "one machine's rate", "`--scale-lr`", "times the factor", "tuned"], rate_lines(run, tuned)),
     }
     date = max(each["date"] for each in file.runs.values())
     for name, (head, lines) in tables.items():
