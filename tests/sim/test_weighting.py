@@ -84,6 +84,17 @@ def test_on_a_slow_link_a_fast_peer_keeps_its_rate_and_the_model_of_the_run(tmp_
 
 
 @pytest.mark.slow
+def test_a_quarantined_fast_peer_does_not_outweigh_the_healthy_ones(tmp_path: Path) -> None:
+    (scenario := tmp_path / "fault.toml").write_text("[[fault]]\npeer = 0\ninput_scale = 255\n")
+    run = Simulation(config(**MOST_ARE_SLOW, scenario=str(scenario), max_rounds=40, eval_every=1e6))
+    run.run()
+    faulty, *healthy = (peer.algorithm.state for peer in run.peers)
+    assert run.peers[0].coordination.members.own.is_quarantined
+    assert all(faulty.model_mass < 0.6 * state.model_mass for state in healthy)
+    assert [state.relative_weight(2) for state in healthy] == pytest.approx([1.0] * 5, abs=0.1)
+
+
+@pytest.mark.slow
 def test_a_lost_peer_does_not_raise_the_learning_rate(tmp_path: Path) -> None:
     (scenario := tmp_path / "crash.toml").write_text("[[crash]]\npeer = 2\nat = '0.5s'\n")
     assert trained(scenario=str(scenario))[0] == pytest.approx(1.0, abs=0.02)

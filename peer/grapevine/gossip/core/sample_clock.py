@@ -75,6 +75,7 @@ class SampleClock:
         self._sent: Tally | None = None  # what the others assume about this peer
         self._num_changes = 0
         self._absent: set[int] = set()
+        self._quarantined: set[int] = set()
         self._applied: dict[int, Tally] = {}
         self._paces: Mapping[int, Pace] | None = None
         coordination.on_tally = self.receive
@@ -104,11 +105,17 @@ class SampleClock:
         return rate / self._num_training if self._num_training > 0 else 0.0
 
     def paces(self) -> Mapping[int, Pace]:
-        """Return the pace of each running peer. The result is the same object until a pace changes."""
-        if self._paces is None:
-            own = self._coordination.peer
-            slots = {*range(self._num_peers), *self._counts, own} - self._absent
-            self._paces = {slot: _pace(self._count_of(slot).rate, self._applied.get(slot)) for slot in slots}
+        """Return the pace of each running peer. The result is the same object until a pace changes.
+
+        The samples of a quarantined peer do not count, or a fast one would outweigh the healthy peers.
+        """
+        members = self._coordination.members
+        quarantined = {slot for slot, held in members.held.items() if held.member.is_quarantined}
+        if self._paces is None or quarantined != self._quarantined:
+            slots = {*range(self._num_peers), *self._counts, self._coordination.peer} - self._absent
+            rates = {slot: 0.0 if slot in quarantined else self._count_of(slot).rate for slot in slots}
+            self._paces = {slot: _pace(rate, self._applied.get(slot)) for slot, rate in rates.items()}
+            self._quarantined = quarantined
         return self._paces
 
     def close_round(self, round: int) -> None:

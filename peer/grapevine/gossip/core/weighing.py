@@ -40,9 +40,11 @@ class Weighing:
             return
         state.step_limit = step_limit(self._mixing)
         is_due = not self._num_rounds or not round % (1 + len(self._paces) // PEERS_PER_ROUND)
-        if not is_due or paces() is self._paces:
+        if not is_due:
             return
-        self._paces = paces()
+        before, self._paces = self._paces, paces()
+        if self._paces is before:
+            return
         if self._has_masses:
             self._weights = weigh(self._paces, partial(self._links, round))
             own = self._weights.peers.get(state.peer)
