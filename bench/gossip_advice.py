@@ -125,7 +125,10 @@ def main() -> None:
     run = partial(measure, file)
     tables = {
         "link advice": ([SLOW_ROW.title], link_lines(run, tuned)),
-        "rate advice": (["factor", "one machine's rate", "`--scale-lr`", "times the factor", "tuned"], rate_lines(run, tuned)),
+        "rate advice": (
+            ["factor", "one machine's rate", "`--scale-lr`", "times the factor", "tuned"],
+            rate_lines(run, tuned),
+        ),
     }
     date = max(each["date"] for each in file.runs.values())
     for name, (head, lines) in tables.items():

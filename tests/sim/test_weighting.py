@@ -6,7 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from torch import Tensor
+from torch.utils.data import TensorDataset
 
 from grapevine.monitoring.report.observation import model_of
 from grapevine.sim.simulator import Simulation
@@ -23,7 +25,9 @@ class Slope(Bowl):
 
 def trained(**options: Any) -> tuple[float, Simulation]:
     """Return how far the run's model has moved, in steps of one machine per round, and the run."""
-    run = Simulation(config(task=f"{__name__}:Slope", lr=0.01, max_rounds=200, eval_every=1e6, **options))
+    run = Simulation(
+        config(**{"task": f"{__name__}:Slope", "lr": 0.01, "max_rounds": 200, "eval_every": 1e6, **options})
+    )
     before = float(run.models().mean())
     run.run()
     return (before - float(model_of(run.models(), run.weights(), None).mean())) / 0.01 / 200, run
@@ -68,11 +72,29 @@ def test_each_sample_counts_the_same_and_the_learning_rate_stays(options: dict[s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
-def test_a_batch_that_is_several_rounds_late_counts_less_and_the_learning_rate_stays(algorithm: str) -> None:
-    steps, run = trained(algorithm=algorithm, chunks=1, straggler=("0=4x", "1=2x"), **FAST)
+def test_a_batch_that_is_several_rounds_late_counts_less_and_the_learning_rate_stays() -> None:
+    steps, run = trained(chunks=1, straggler=("0=4x", "1=2x"), **FAST)
     assert steps == pytest.approx(1.0, abs=0.06)
     assert weights_of_samples(run) == pytest.approx([1 / 4, 1 / 2, 1, 1], abs=0.06)
+
+
+class Signs(Bowl):
+    """The gradient is 1 for the first half of the samples, and -1 for the second half."""
+
+    def train_data(self) -> TensorDataset:
+        return TensorDataset(torch.zeros(64, dtype=torch.long), (torch.arange(64) >= 32).long())
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return (outputs.sum(1) * (1 - 2 * targets)).mean()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("weighting", "late_weight"), [("samples", 1), ("relative", 1 / 4)])
+def test_the_ring_gives_a_late_batch_less_weight(weighting: str, late_weight: float) -> None:
+    """The straggler has the gradient -1, and contributes a batch to every fourth round."""
+    options = {"peers": 2, "partition": "sorted", "straggler": "1=3.99x", "chunks": 1, "weighting": weighting}
+    steps, _ = trained(task=f"{__name__}:Signs", algorithm="ring-all-reduce", **options, **FAST)
+    assert steps == pytest.approx((3 + (1 - late_weight) / (1 + late_weight)) / 4, abs=0.03)
 
 
 @pytest.mark.slow

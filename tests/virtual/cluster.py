@@ -393,7 +393,11 @@ class VirtualCluster:
                 members.setdefault((round, id), []).append(daemon.reports[round][0])
         for (round, _), reports in members.items():
             share, is_whole = sum(report.weight for report in reports), len(reports) > reports[0].num_received
-            if share > 1 + 1e-6 or (is_whole and 0 < share < 1 - 1e-6):
+            expected, config = 1.0, self.schedule.config
+            if is_whole and config.weighting == "samples" and config.algorithm != "ring-all-reduce":
+                # A mean of displacements also divides by the peers that have finished less than a batch.
+                expected = sum(report.num_samples for report in reports) / config.batch_size / len(reports)
+            if share > max(expected, 1) + 1e-6 or (is_whole and share > 0 and abs(share - expected) > 1e-6):
                 raise InvariantViolated(
                     f"the shares of {len(reports)} members in the sum of round {round} add up to {share}"
                 )

@@ -78,7 +78,8 @@ def end_of(cluster: VirtualCluster, peer: int) -> TaskEnd:
 
 
 def assert_mean(peers: list[TaskPeer]) -> None:
-    mean = torch.stack([peer.runner.master.params for peer in peers]).mean(0)
+    weights = torch.tensor([peer.parts.algorithm.state.weight_in_mean for peer in peers])
+    mean = weights @ torch.stack([peer.runner.master.params for peer in peers]) / weights.sum()
     torch.testing.assert_close(peers[0].final_model()[0], mean)
 
 

@@ -47,7 +47,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | message | effect on the others | bound or quorum |
 |---|---|---|
 | CLOSED | ends their round | the closing policy. They keep their unfinished work, and may use an allowance |
-| tally | the sample clock, the weights, and the factor of the rate | only its own count and pace. run_weights.py bounds a step |
+| tally | the sample clock, the weights, and the factor of the rate | only its own count and pace; the weight of a step has a limit |
 | a slice's `is_short`, `is_unstable`, sizes | the format of one edge | the other end's limits; a wait of at most one step per round |
 | `outer_momentum`, `drift_gain` of a slice | the mixing on one edge | the lower value of both ends |
 | a model | is mixed | finite, and no outlier (gossip/core/outliers.py) |

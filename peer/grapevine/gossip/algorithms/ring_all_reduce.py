@@ -59,9 +59,10 @@ class RingAllReduce(RingAlgorithm):
         weight = math.ceil(unit * done.num_samples * stale_worth(delay(done.staleness, state.descent)))
         if weight < unit * done.num_samples:
             sums = scaled(sums, weight / (unit * done.num_samples))
+        clock = state.samples_clock
         total, total_weight = yield from self.sum(sums if len(sums) else zeros(len(state.params)), done, weight)
         if total is not None and total_weight:
             state.optimizer.step(total if sums.is_cpu else sums.copy_(total), state.samples_clock, unit / total_weight)
-        share = weight / total_weight if weight and total is not None else 0.0
-        divisor = done.num_samples / state.batch_size / share if share else 1.0
+        # The report has the share of the samples, because a peer that has copied the result knows no other total.
+        divisor = (state.samples_clock - clock) / state.batch_size or 1.0
         return Update(done, num_received=len(self.ring.view.members) - 1, divisor=divisor)
