@@ -33,9 +33,9 @@ from time_to_loss import FIRST_SEED, STEP_SECONDS, TUNING_SEED, model_bytes, pre
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
-STEPS, BATCH_SIZE = 400, 16
+STEPS, BATCH_SIZE, EVAL_SAMPLES = 400, 16, 4000
 #: The number of seeds of each model. The loss of the CNN varies most.
-SEEDS = {"GPT": 2, "CNN": 4, "GRU": 2}
+SEEDS = {"GPT": 2, "CNN": 3, "GRU": 2}
 #: The rate at which the tuning of each optimizer starts.
 OPTIMIZERS = {"momentum": 0.1, "adamw": 0.02, "muon": 0.02}
 #: A run for `ResultFile.complete`.
@@ -103,7 +103,7 @@ def train(recipe: Recipe, lr: float, seed: int, cluster: Cluster, changes: Mappi
     task, link = f"support.user_tasks:{recipe.model}", cluster.link
     options: dict[str, Any] = {"task": task, "optimizer": recipe.optimizer, "lr": lr, "seed": seed}
     options |= {"algorithm": cluster.algorithm, "peers": 1 + cluster.others, "batch_size": BATCH_SIZE}
-    options |= {"max_rounds": STEPS, "eval_every": 1e6, "eval_samples": 100, **changes}
+    options |= {"max_rounds": STEPS, "eval_every": 1e6, "eval_samples": EVAL_SAMPLES, **changes}
     if cluster.slowdown > 1:
         options["straggler"] = [f"{peer}={cluster.slowdown}x" for peer in range(1, 1 + cluster.others)]
     step_seconds = link.step_seconds if link else STEP_SECONDS
@@ -201,7 +201,7 @@ def main() -> None:
     parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--insert", action="store_true")
     given = parser.parse_args()
-    file = ResultFile(given.out, {"steps": STEPS, "batch_size": BATCH_SIZE})
+    file = ResultFile(given.out, {"steps": STEPS, "batch_size": BATCH_SIZE, "eval_samples": EVAL_SAMPLES})
     recipes = [recipe for recipe in RECIPES if recipe.name in given.only]
     rates = {
         f"{each.name} rate {compute:g}": (tuned, (each, compute)) for each in recipes for compute in computes(each)
