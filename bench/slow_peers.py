@@ -34,8 +34,8 @@ from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
 STEPS, BATCH_SIZE, EVAL_SAMPLES = 400, 16, 4000
-#: The number of seeds of each model. The loss of the CNN varies most.
-SEEDS = {"GPT": 2, "CNN": 3, "GRU": 2}
+MODELS = ("GPT", "CNN", "GRU")
+SEEDS = (FIRST_SEED, FIRST_SEED + 1)
 #: The rate at which the tuning of each optimizer starts.
 OPTIMIZERS = {"momentum": 0.1, "adamw": 0.02, "muon": 0.02}
 #: A run for `ResultFile.complete`.
@@ -49,10 +49,6 @@ class Recipe(NamedTuple):
     @property
     def name(self) -> str:
         return f"{self.model} {self.optimizer}"
-
-    @property
-    def seeds(self) -> range:
-        return range(FIRST_SEED, FIRST_SEED + SEEDS[self.model])
 
 
 class Cluster(NamedTuple):
@@ -78,7 +74,7 @@ class Cluster(NamedTuple):
         return f"{peers}, {self.link.title if self.link else 'local'}, `{self.algorithm}`"
 
 
-RECIPES = [Recipe(model, optimizer) for model in SEEDS for optimizer in OPTIMIZERS]
+RECIPES = [Recipe(model, optimizer) for model in MODELS for optimizer in OPTIMIZERS]
 #: Most slowdowns are no divisors of a batch's chunks, so that chunks are carried into the next round, as on real peers.
 CLUSTERS = (
     Cluster(1, 2.1),
@@ -147,7 +143,7 @@ def computes(recipe: Recipe) -> list[float]:
 
 def jobs(recipe: Recipe, runs: Mapping[str, Result]) -> Iterator[tuple[str, Job]]:
     lr = runs[f"{recipe.name} rate 1"]["lr"]
-    for seed in recipe.seeds:
+    for seed in SEEDS:
         for steps in lengths(recipe):
             yield f"{recipe.name} alone {steps} seed={seed}", (train_alone, (recipe, lr, seed, steps))
         for compute in computes(recipe)[1:]:
@@ -159,7 +155,7 @@ def jobs(recipe: Recipe, runs: Mapping[str, Result]) -> Iterator[tuple[str, Job]
 
 def speedup(runs: Mapping[str, Result], recipe: Recipe, name: str) -> str:
     def mean(name: str, field: str) -> float:
-        return fmean(runs[f"{recipe.name} {name} seed={seed}"][field] for seed in recipe.seeds)
+        return fmean(runs[f"{recipe.name} {name} seed={seed}"][field] for seed in SEEDS)
 
     try:
         curve = [(steps, mean(f"alone {steps}", "loss")) for steps in lengths(recipe)]
