@@ -25,7 +25,8 @@ WINDOW: Final = 20
 SMOOTHING: Final = 10
 #: The lengths are computed once in this many rounds, because the host has to wait for them.
 INTERVAL: Final = 4
-SAMPLES: Final = 4096
+#: The sample needs 24 bytes for each of these elements on the device.
+SAMPLES: Final = 2048
 
 
 class StepLength:
