@@ -76,6 +76,12 @@ def test_fast_peers_still_mix_through_a_slow_one_which_counts_little_in_the_mean
     assert result.peers[1].in_mean < 0.01
 
 
+def test_a_slow_peer_on_a_slow_link_does_not_count_among_the_averaged_ones() -> None:
+    fast, slow = Pace(16, mixing=0.005), Pace(2, mixing=0.005)
+    assert weigh({0: fast, 1: fast}, ring(2)).num_averaged == 2
+    assert weigh({0: fast, 1: slow}, ring(2)).num_averaged == pytest.approx(1, abs=0.01)
+
+
 def test_a_peer_without_samples_takes_but_does_not_give() -> None:
     result = weigh({0: Pace(16), 1: Pace(0, steps=0)}, ring(2))
     assert result.mixing_factor(1, 0) == 1

@@ -103,6 +103,8 @@ def test_on_a_slow_link_a_fast_peer_keeps_its_rate_and_the_model_of_the_run(tmp_
     steps, run = trained(peers=2, straggler="1=4x", scenario=str(scenario), **FAST)
     assert steps == pytest.approx(1.0, abs=0.1)
     assert run.peers[0].totals.weight / 200 < 1.1
+    assert run.peers[0].totals.bottleneck is not None
+    assert run.peers[0].totals.bottleneck.momentum == 0
 
 
 @pytest.mark.slow

@@ -93,6 +93,12 @@ class RunWeights(NamedTuple):
     peers: Mapping[int, PeerWeights] = MappingProxyType({})
     rate_factor: float = 1.0
 
+    @property
+    def num_averaged(self) -> float:
+        """The number of equal peers whose mean has as little noise as the run's model. It is infinite if no peer supplies samples."""
+        weights = [peer.in_mean for peer in self.peers.values()]
+        return sum(weights) ** 2 / sum(weight**2 for weight in weights) if weights else math.inf
+
     def mixing_factor(self, peer: int, neighbor: int) -> float:
         """Return the factor for the weight that a peer gives to the model of a neighbour."""
         own, other = (self.peers[j].mass if j in self.peers else MIN_MASS for j in (peer, neighbor))

@@ -51,6 +51,7 @@ class Weighing:
             state.sample_weight = own.per_sample if own else 0.0
             state.model_mass = own.mass if own else MIN_MASS
             state.weight_in_mean = own.in_mean if own else MIN_MASS
+            state.num_averaged = self._weights.num_averaged
             factor = self._weights.rate_factor
         else:
             factor = rate_factor(self._paces, {j: 1.0 for j, pace in self._paces.items() if pace.samples})

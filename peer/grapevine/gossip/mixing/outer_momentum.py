@@ -31,11 +31,12 @@ MIN_STEPS, HALF_STEPS = 12, 10
 MIN_SECONDS: Final = 1.0
 
 
-def proposal(edge: SlicedEdge, given: float | None, num_peers: int, local_steps: int) -> float:
+def proposal(edge: SlicedEdge, given: float | None, num_peers: float, local_steps: int) -> float:
     """Return the momentum that a peer proposes for the next exchange on an edge.
 
     Args:
         given: The value of --outer-momentum, or None for the default.
+        num_peers: How many models the run averages. A slow peer whose model counts little removes little noise.
     """
     if not edge.is_quantized:
         return 0.0

@@ -186,7 +186,7 @@ class SliceMixing:
         if header.allows_quantized and references is not None and not references.reserve():
             header = header._replace(allows_quantized=False)
         if state.plan.outer_momentum:
-            num_peers = state.num_peers + state.num_added
+            num_peers = min(state.num_peers + state.num_added, state.num_averaged)
             momentum = outer_momentum.proposal(edge, self._options.outer_momentum, num_peers, state.local_steps)
             header = header._replace(outer_momentum=momentum)
         if self._drift is not None:
