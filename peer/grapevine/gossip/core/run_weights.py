@@ -36,7 +36,7 @@ MAX_STEP_WEIGHT: Final = 2.0
 MAX_EXTRA_MASS: Final = 5.0
 #: The mixing is slow if it replaces less than this fraction of a model per round.
 FAST_MIXING: Final = 0.2
-#: The worth of a slow peer falls with at most this power of its speed. bench/slow_peers.py measures the effect of both constants.
+#: The worth of a slow peer falls with at most this power of its speed.
 MAX_POWER: Final = 3.0
 #: A peer that supplies no samples has this mass, so that a mean of such peers is defined.
 MIN_MASS: Final = 1e-6
