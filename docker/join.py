@@ -17,11 +17,9 @@ The program runs at every start of a container, so it imports little.
 
 from __future__ import annotations
 
-import os
 import re
 import socket
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping
@@ -187,7 +185,3 @@ def page_options(peer: int, environment: Mapping[str, str]) -> list[str]:
     first, _, last = environment.get("METRICS_PORTS", "").partition("-")
     port = int(first or 0) + peer
     return ["--page", f"http://127.0.0.1:{port}/"] if first and port <= int(last or first) else []
-
-
-if __name__ == "__main__":  # the entry point in compose files up to release 0.4
-    os.execv(sys.executable, [sys.executable, "-P", "-m", "grapevine_docker.task", *sys.argv[1:]])

@@ -55,11 +55,6 @@ def peer_environment(given: Mapping[str, str], in_file: Mapping[str, str], demo:
         if {**in_file, **given}.get("GRAPEVINE_OPTIMIZER", "sgd") not in ("sgd", "momentum"):
             defaults.pop("GRAPEVINE_LR", None)  # the demo's rate is for SGD
         return {**defaults, **given}
-    # Up to release 0.4, the demo's settings were in cluster.toml.
-    kept = [name for name, text in demo.items() if in_file.get(name) == text and name not in given]
-    if "GRAPEVINE_TASK" not in kept and {"GRAPEVINE_STRAGGLER", "GRAPEVINE_CHUNK_SECONDS"}.intersection(kept):
-        names = ", ".join(name.removeprefix("GRAPEVINE_").lower() for name in kept)
-        print(f"grapevine: docker/cluster.toml slows your task with the demo's settings: {names}", file=sys.stderr)
     return dict(given)
 
 

@@ -15,8 +15,7 @@ from grapevine.system.exit_codes import ConfigError
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "algorithms.md"
 ROWS = (
-    *("", "--topology ring", "--topology ring --optimizer momentum", "--topology ring --optimizer adam"),
-    *("--topology complete", "--topology base", "--closing barrier", "--wire-dtype int8", "--max-staleness 8"),
+    *("", "--topology ring", "--closing barrier", "--wire-dtype int8", "--max-staleness 8"),
     *("--no-mix-moments", "--local-steps 16", "--partition own", "--partition own --topology ring"),
 )
 EXAMPLE = "--topology ring --optimizer adam --partition sorted --wire-dtype bf16"

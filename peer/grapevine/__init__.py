@@ -11,11 +11,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from grapevine.system import former_names
 from grapevine.system.exit_codes import UntestedTorch
 from grapevine.system.version import __version__
-
-former_names.install("grapevine")
 
 __all__ = [
     "Cluster",

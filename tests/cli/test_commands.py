@@ -13,7 +13,7 @@ from typer.main import get_command
 
 from grapevine import __version__
 from grapevine.cli.app import app
-from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config, choices, flag
+from grapevine.options.config import OPTIONS, Config, choices, flag
 from tests.conftest import Grapevine
 
 GRAPH_0 = [[[1, 5], [6, 7], [0, 4], [2, 3]], [[1, 7], [3, 6]], [[1, 0], [3, 7], [5, 6]], [[1, 2], [7, 0]], [[3, 1]]]
@@ -174,7 +174,6 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
             "the topology base already changes in every round",
         ),
         (["up", "--seed", str(2**63)], 2, "--seed: input should be less than 9223372036854775808, not"),
-        (["up", "--algorithm", "al-matcha"], 2, "--algorithm: al-matcha was removed; use al-dsgd,"),
         (
             ["up", "--algorithm", "dpsgd", "--topology", "ring", "--random-graph-every", "5"],
             2,
@@ -324,7 +323,7 @@ def test_the_help_fits_a_terminal_and_shows_every_option(
     assert max(map(len, text.splitlines())) <= 80
     assert "…" not in text
     declared = get_command(app).commands[command].params  # type: ignore[attr-defined]
-    options = {each.opts[0] for each in declared if each.name not in (*REMOVED_OPTIONS, "help_all")}
+    options = {each.opts[0] for each in declared if each.name != "help_all"}
     shown = {*re.findall(r"│ --(?:no-)?([a-z-]+) ", text)} - {"help"}
     assert shown == {each[2:].removeprefix("no-") for each in options if each.startswith("--")}
     if command == "peer":

@@ -105,7 +105,7 @@ def test_plan_shows_plug_in_topologies(grapevine: Grapevine) -> None:
 def test_edge_weights_are_used_or_rejected(algorithm: str | None) -> None:
     Path("edges.json").write_text("[[0, 1, 0.1]]")
     config = validated({"topology": "edges.json", "peers": 2, **({"algorithm": algorithm} if algorithm else {})})
-    if algorithm in ("dpsgd", "choco-sgd", "qg-dsgdm", "gradient-tracking", "al-dsgd"):
+    if algorithm in (None, "dpsgd", "choco-sgd", "qg-dsgdm", "gradient-tracking", "al-dsgd"):
         assert make_schedule(config).plan(0, 0).weights == (0.1,)
     else:
         with pytest.raises(ConfigError, match="can't use the edge weights"):
@@ -136,7 +136,7 @@ def test_a_topology_file_may_be_named_like_a_class(grapevine: Grapevine) -> None
     Path("mine:Path").write_text("[[0, 1], [0, 2], [0, 3]]")
     assert json.loads(grapevine("plan", "--json", "--topology", "mine:Path").out)["num_peers"] == 4
     config = validated({"topology": "mine:Path", "peers": 4})
-    assert config.algorithm == "relay"
+    assert config.algorithm == "dpsgd"
     assert make_schedule(config).links(0, 0) == (1, 2, 3)
     check_named_locally({"topology": "mine:Path"}, {})
     with pytest.raises(ConfigError, match="add --algorithm"):
@@ -268,7 +268,7 @@ async def test_a_plug_in_may_keep_and_modify_received_vectors(module: Path) -> N
         ("--algorithm mine:Periodic", "raise SystemExit", "on import: SystemExit"),
         ("--algorithm mine:Path", "", "subclass of grapevine.algorithms.Algorithm"),
         ("--algorithm mine:Algorithm", "", "must implement round"),
-        ("--algorithm mine:Matcha", "from grapevine.gossip.algorithms import Matcha", "extends matcha"),
+        ("--algorithm mine:Matcha", "from grapevine.gossip.algorithms.matcha import Matcha", "extends matcha"),
         ("--algorithm mine:Periodic --topology mine:EvenOdd", "", "set supports_varying_topology"),
         ("--algorithm mine:Periodic --local-steps 2", "Periodic.plain_sgd = True", "gradient of every step"),
         ("--algorithm matcha --topology mine:EvenOdd", "", "matcha needs a fixed graph"),

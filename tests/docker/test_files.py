@@ -205,7 +205,7 @@ def test_the_configuration_of_the_peers_is_valid_and_has_a_straggler() -> None:
 
 @pytest.mark.parametrize(
     ("variables", "algorithm"),
-    [({}, "shared-batch"), ({"GRAPEVINE_TOPOLOGY": "ring"}, "relay"), ({"GRAPEVINE_CLOSING": "barrier"}, "dpsgd")],
+    [({}, "shared-batch"), ({"GRAPEVINE_TOPOLOGY": "ring"}, "dpsgd"), ({"GRAPEVINE_CLOSING": "barrier"}, "dpsgd")],
 )
 def test_released_compose_commands_keep_their_algorithm(variables: dict[str, str], algorithm: str) -> None:
     """Their volumes hold the checkpoints of this algorithm."""

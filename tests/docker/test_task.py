@@ -30,11 +30,10 @@ def config_of(folder: Path, edit: str, variables: dict[str, str]) -> Config:
         ("lr = 0.2", {"GRAPEVINE_STRAGGLER": ""}, (64, 0.2, 0.03, ())),
         ("", {"GRAPEVINE_TASK": "own:Task"}, (24, 0.01, 0, ())),
         ('task = "digits"\nlr = 0.3', {}, (16, 0.3, 0, ())),
-        (DEMO.read_text(), {}, (64, 0.3, 0.03, ("0=4x",))),
         ("", {"GRAPEVINE_OPTIMIZER": "adam"}, (64, 0.001, 0.03, ("0=4x",))),
         ('optimizer = "adam"', {"GRAPEVINE_LR": "0.3"}, (64, 0.3, 0.03, ("0=4x",))),
     ],
-    ids=["demo", "changed demo", "own task", "task in the file", "file of 0.4", "adam", "adam with a rate"],
+    ids=["demo", "changed demo", "own task", "task in the file", "adam", "adam with a rate"],
 )
 def test_the_settings_of_the_demo_apply_only_without_a_task(
     edit: str, variables: dict[str, str], expected: object, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -42,11 +41,6 @@ def test_the_settings_of_the_demo_apply_only_without_a_task(
     config = config_of(tmp_path, edit, variables)
     assert (config.batch_size, config.lr, config.chunk_seconds, config.straggler) == expected
     assert not capsys.readouterr().err
-
-
-def test_an_old_file_keeps_its_meaning_with_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert config_of(tmp_path, DEMO.read_text(), {"GRAPEVINE_TASK": "own:Task"}).straggler == ("0=4x",)
-    assert "batch_size, lr, chunk_seconds, straggler" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", ["PEER", "LISTEN", "ADDRESSES", "METRICS_PORT"])

@@ -114,15 +114,6 @@ def test_a_missing_file_and_an_unknown_variable_are_errors(tmp_path: Path) -> No
         load({}, {"GRAPEVINE_CLOSINGS": "first"})
 
 
-def test_options_that_were_removed_cause_only_a_warning(grapevine: Grapevine, tmp_path: Path) -> None:
-    file = tmp_path / "old.toml"
-    file.write_text('mixing = "metropolis"\nreflection = false\npeers = 4\n')
-    assert load({}, {"GRAPEVINE_DATA_PORT": "0"}, file) == validated({"peers": 4})
-    done = grapevine("plan", "--config", str(file), "--data-plane", "grpc", "--reflection")
-    assert done.code == 0
-    assert re.findall(r"--[a-z-]+", done.err) == ["--mixing", "--reflection", "--data-plane"]
-
-
 def test_variables_that_kubernetes_sets_for_a_service_are_ignored() -> None:
     """Kubernetes sets such variables in each pod if there are Services with the names grapevine and grapevine-metrics. They look like
     options. One of them, GRAPEVINE_METRICS_PORT, even has the name of an option."""
@@ -249,8 +240,8 @@ def test_the_set_of_options_is_an_interface() -> None:
     ("given", "algorithm"),
     [
         ({}, "shared-batch"),
-        ({"topology": "complete"}, "shared-batch"),
-        ({"topology": "torus"}, "relay"),
+        ({"topology": "complete"}, "dpsgd"),
+        ({"topology": "torus"}, "dpsgd"),
         ({"algorithm": "relay"}, "relay"),
         ({"local_steps": 1, "closing": "none"}, "shared-batch"),
         ({"closing": "barrier"}, "dpsgd"),
@@ -258,7 +249,7 @@ def test_the_set_of_options_is_an_interface() -> None:
         ({"local_steps": 4}, "dpsgd"),
         ({"wire_dtype": "bf16"}, "dpsgd"),
         ({"task": "timing", "topology": "torus"}, "dpsgd"),
-        ({"topology": "one-peer-exponential"}, "dpsgd"),
+        ({"topology": "base"}, "dpsgd"),
         ({"topology": "random-regular", "random_graph_every": 10}, "dpsgd"),
     ],
 )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -36,11 +35,6 @@ OF_SCRIPTS = ({"peers": 2, "algorithm": "ring-all-reduce"}, {"peers": 2, "local_
 class PlainTask(DigitsMLP):
     def model(self) -> nn.Module:
         return nn.Linear(64, 10)
-
-
-class OwnOptimizer(DigitsMLP):
-    def optimizer(self, params: Mapping[str, nn.Parameter], name: str, lr: float) -> torch.optim.Optimizer:
-        return torch.optim.SGD(params.values(), lr, momentum=0.9)
 
 
 def typed(**options: Any) -> Config:
@@ -137,43 +131,35 @@ def test_a_state_without_a_plan_waits_for_whole_models(order: Any, resolved: str
     assert not any(getattr(plan, name) for name in FEATURES)
 
 
-@pytest.mark.parametrize(
-    ("options", "algorithm", "reason"),
-    [
-        ({}, "relay", "plain SGD"),
-        ({"optimizer": "momentum"}, "dpsgd", "--optimizer is momentum"),
-        ({"task": f"{__name__}:PlainTask"}, "relay", "plain SGD"),
-        ({"task": f"{__name__}:OwnOptimizer"}, "dpsgd", "its own optimizer"),
-        ({"mix_moments": False}, "dpsgd", "--mix-moments is off"),
-        ({"optimizer": "adam", "closing": "none"}, "relay", "--closing is none"),
-    ],
-    ids=str,
-)
-def test_the_algorithm_on_a_fixed_graph(options: dict[str, Any], algorithm: str, reason: str) -> None:
-    config = typed(topology="ring", **options)
+@pytest.mark.parametrize("topology", ["ring", "complete", "base"])
+@pytest.mark.parametrize("options", [{}, {"optimizer": "momentum"}, {"task": f"{__name__}:PlainTask"}], ids=str)
+def test_a_graph_selects_dpsgd(topology: str, options: dict[str, Any]) -> None:
+    config = typed(topology=topology, **options)
     of_joining_host = validated(config.model_dump(exclude_unset=True))
-    assert config.algorithm == of_joining_host.algorithm == algorithm
-    assert reason in plan_of(config).describe()
+    assert config.algorithm == of_joining_host.algorithm == "dpsgd"
+    assert f"--topology is {topology}" in plan_of(config).describe()
 
 
-def test_an_unknown_optimizer_selects_dpsgd() -> None:
-    assert validated({"topology": "ring", "task": "not_imported:Task"}).algorithm == "dpsgd"
-
-
-def test_a_resumed_run_keeps_its_algorithm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    options = {"topology": "ring", "optimizer": "adam", "checkpoint": tmp_path}
+@pytest.mark.parametrize(("topology", "algorithm"), [("ring", "relay"), ("complete", "shared-batch")])
+def test_a_resumed_run_keeps_its_algorithm(
+    topology: str, algorithm: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = {"topology": topology, "checkpoint": tmp_path}
     (file := tmp_path / "peer-0" / "1.safetensors").parent.mkdir()
     file.write_text("damaged")
     assert typed(**options).algorithm == "dpsgd"
-    saved = SimpleNamespace(settings={"run": "grapevine", "algorithm": "relay", "optimizer": "adam"})
+    saved = SimpleNamespace(settings={"run": "grapevine", "algorithm": algorithm, "optimizer": "sgd"})
     monkeypatch.setattr("grapevine.checkpoints.snapshot.read", Mock(return_value=saved))
     for resume in ("auto", file, tmp_path):
-        assert typed(**options, resume=resume).algorithm == "relay"
+        assert typed(**options, resume=resume).algorithm == algorithm
+    assert validated(typed(**options).model_dump(exclude_unset=True)).algorithm == algorithm, "on a host that joins"
     for other in ({"resume": "never"}, {"run": "new"}, {"optimizer": "momentum"}, {"algorithm": "dpsgd"}):
         assert typed(**options | other).algorithm == "dpsgd"
     Restarts(typed(**options, resume="never"), 0).note_start()
     restarted = Restarts(typed(**options, resume="never"), 0).config()
-    assert (restarted.algorithm, restarted.resume) == ("relay", "auto")
+    assert (restarted.algorithm, restarted.resume) == (algorithm, "auto")
+    del saved.settings["optimizer"]  # the first releases did not record it
+    assert typed(**options).algorithm == algorithm
 
 
 def accuracy(**options: Any) -> float:

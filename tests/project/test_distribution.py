@@ -35,12 +35,12 @@ def files_in(home: Path, *folders: str) -> set[str]:
     return {path.relative_to(home).as_posix() for path in paths if path.is_file() and "__pycache__" not in path.parts}
 
 
-def test_the_wheel_has_both_packages_with_their_data_and_former_names(tmp_path: Path) -> None:
+def test_the_wheel_has_both_packages_with_their_data(tmp_path: Path) -> None:
     (path,) = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with zipfile.ZipFile(path) as wheel:
         names = {name for name in wheel.namelist() if ".dist-info/" not in name}
     packages = files_in(ROOT / "peer", "grapevine") | files_in(ROOT / "topology", "grapevine_topology")
-    assert names == packages | {"peer.py", "topology.py"}
+    assert names == packages
     assert names >= DATA
 
 

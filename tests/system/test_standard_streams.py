@@ -33,7 +33,9 @@ def test_closed_standard_streams_are_replaced(closed: str) -> None:
 
 
 def test_a_stream_prints_characters_that_its_encoding_lacks() -> None:
-    program = "from grapevine import own_process\nown_process.repair_streams()\nprint('wrote /home/Jürgen/модель')"
+    program = (
+        "from grapevine.system import own_process\nown_process.repair_streams()\nprint('wrote /home/Jürgen/модель')"
+    )
     environment = {**os.environ, "PYTHONIOENCODING": "latin-1"}
     done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, check=True)
     assert done.stdout.decode("latin-1").startswith("wrote /home/Jürgen/\\u043c")

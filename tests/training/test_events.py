@@ -157,6 +157,11 @@ def unfreeze(self: Any, progress: grapevine.Progress) -> None:
         ({"on_validation_end": grapevine.hook(lambda self, trainer, module: None)}, r"\(self, progress\) or \(self\)"),
         ({"evaluate": lambda self: {}}, r"must take the arguments \(self, model\)"),
         ({"before_optimizer_step": lambda self: None}, r"must take the arguments \(self, params\)"),
+        ({"learning_rate_factor": lambda self, samples: 1.0}, r"must take the arguments \(self, samples, planned\)"),
+        ({"saved_state": {"best": 0.0}}, r"hides Task.saved_state\(\); give it another name"),
+        ({"before_optimizer_step": torch.nn.Identity()}, "hides Task.before_optimizer_step"),
+        ({"shard_stream": property(lambda self: True)}, "hides Task.shard_stream"),
+        ({"eval_batch_size": "all"}, "is 'all'; use a positive integer"),
         (
             {"test_data": lambda self: [Small().test_data()] * 2},
             "the validation of task 'Changed' fails before the training",

@@ -70,7 +70,7 @@ def test_the_error_names_the_first_difference(
     assert check_hello(LOCAL, remote, expected) == Refusal(field, sentence)
 
 
-@pytest.mark.parametrize(("sent", "named"), [("7.0", "7.0"), ("", "0.1.0")])
+@pytest.mark.parametrize(("sent", "named"), [("7.0", "7.0"), ("", "''")])
 def test_another_version_of_grapevine_is_named(sent: str, named: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grapevine.transport.handshake.__version__", "8.0")
     refusal = check_protocol(wire.Hello(peer=1, protocol=PROTOCOL, release=sent))

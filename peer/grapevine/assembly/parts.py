@@ -130,7 +130,7 @@ def _conflicts(config: Config) -> Iterator[str]:
     if kind.shares_batches and is_named_graph and config.topology != "complete":
         yield (
             f"--topology: {name} connects all peers with each other, not on topology {config.topology}; leave it out, or choose another "
-            "--algorithm, for instance relay"
+            "--algorithm, for instance dpsgd"
         )
     if config.compression and not (kind.shares_batches or config.task == SCRIPT):
         yield f"--compress: with {name}, only a script has this option; use --algorithm shared-batch, or --wire-dtype int8"

@@ -14,7 +14,7 @@ from grapevine.cli.app import NOT_OF_UP, run_cluster
 from grapevine.cli.entry import run_command
 from grapevine.cli.options import load_config, set_error_format
 from grapevine.cli.task_flags import options_of_task
-from grapevine.options.config import OPTIONS, REMOVED_OPTIONS, Config
+from grapevine.options.config import OPTIONS, Config
 from grapevine.options.plug_ins import overridden
 from grapevine.system.caller_code import FOLDER_VARIABLE
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -62,7 +62,7 @@ def _train(request: Request, folder: Path, outcome: Outcome) -> None:
 
 def _config_of(request: Request) -> Config:
     """Return the config for the arguments of `fit`. Raise ConfigError or Fatal."""
-    known = {*OPTIONS, *REMOVED_OPTIONS, "config"}
+    known = {*OPTIONS, "config"}
     given = {name: value for name, value in request.options.items() if name in known and value is not None}
     own = {name: value for name, value in request.options.items() if name not in known}
     file = Path(given.pop("config")) if "config" in given else None

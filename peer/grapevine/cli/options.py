@@ -24,7 +24,6 @@ from grapevine.options.config import (
     CHOICE_OPTIONS,
     HOST_OPTIONS,
     OPTIONS,
-    REMOVED_OPTIONS,
     TIMING,
     Config,
     choices,
@@ -106,7 +105,7 @@ def with_options(
         def run(**arguments: Any) -> None:
             file: Path | None = arguments.pop("config", None)
             arguments.pop("help_all")
-            chosen = _take_typed(arguments, (*names, *REMOVED_OPTIONS)) | always
+            chosen = _take_typed(arguments, names) | always
             config = load_config(
                 chosen,
                 file,
@@ -118,7 +117,7 @@ def with_options(
             command(config=config, **arguments)
 
         options = (made for name in names for made in _parameters(name))
-        return with_parameters(run, [*own, *_common(), *_removed(), *options])
+        return with_parameters(run, [*own, *_common(), *options])
 
     return decorate
 
@@ -303,11 +302,6 @@ def _show_help(context: typer.Context, wanted: bool) -> None:
         context.meta[ALL_HELP] = True
         typer.echo(context.get_help())
         raise typer.Exit
-
-
-def _removed() -> list[inspect.Parameter]:
-    removed: dict[str, Any] = dict.fromkeys(REMOVED_OPTIONS, str) | {"reflection": bool}
-    return [keyword(name, Annotated[kind | None, typer.Option(hidden=True)]) for name, kind in removed.items()]
 
 
 def described(name: str, left_out: Collection[str] | None = None) -> str:

@@ -1,4 +1,4 @@
-"""Complete the selection of a task's algorithm and graph with the facts that the options lack: its optimizer, and its checkpoints."""
+"""Complete the selection of a task's algorithm and graph with the settings in its checkpoints."""
 
 from __future__ import annotations
 
@@ -7,21 +7,18 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from grapevine.options.config import Config
-from grapevine.options.selection import Selection, depends_on_optimizer, select_for_task
-from grapevine.options.task_names import is_own_task
+from grapevine.options.request import SHARED_BATCH
+from grapevine.options.selection import Selection, is_selected_by_graph
 
 
 def select(config: Config) -> Selection:
-    """Return the algorithm of a command. A run that resumes on a fixed graph keeps `relay` or `dpsgd`, unless its optimizer changes."""
-    given = config.model_dump(exclude_unset=True)
-    if not depends_on_optimizer(given):
-        return Selection(config.algorithm, config.origins.selection)
-    selected = select_for_task(given, has_own_optimizer=_has_own_optimizer(config.task))
-    saved = _resumed_settings(config)
-    algorithm, has_same_optimizer = saved.get("algorithm"), saved.get("optimizer") == config.optimizer
-    if algorithm in ("relay", "dpsgd") and algorithm != selected.algorithm and has_same_optimizer:
-        return Selection(str(algorithm), "the run resumes from a checkpoint of this algorithm")
-    return selected
+    """Return the algorithm of a command. A resumed run keeps the one that its graph selected up to 0.7, unless its optimizer changes."""
+    if is_selected_by_graph(config.model_dump(exclude_unset=True)):
+        saved = _resumed_settings(config)
+        algorithm = SHARED_BATCH if config.topology == "complete" else "relay"
+        if saved.get("algorithm") == algorithm and saved.get("optimizer", config.optimizer) == config.optimizer:
+            return Selection(algorithm, "the run resumes from a checkpoint of this algorithm")
+    return Selection(config.algorithm, config.origins.selection)
 
 
 def kept_graph(config: Config) -> str | None:
@@ -31,16 +28,6 @@ def kept_graph(config: Config) -> str | None:
     from grapevine.checkpoints.resumed import resumed_graph  # it imports torch
 
     return resumed_graph(config, saved)
-
-
-def _has_own_optimizer(task: str) -> bool:
-    if not is_own_task(task):
-        return False  # this avoids the import of torch
-    from grapevine.training.loading import load_task_class
-    from grapevine.training.task import Task, mentions
-
-    kind = load_task_class(task)
-    return kind.optimizer is not Task.optimizer or mentions(kind, "optimizer")  # an instance may replace the method
 
 
 def _resumed_settings(config: Config) -> Mapping[str, object]:

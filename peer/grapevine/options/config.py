@@ -91,17 +91,6 @@ MONITOR_MODES = {"loss": "min", "accuracy": "max", "acc": "max"}
 HOST_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
 
 
-#: Options that earlier versions had, and what Grapevine does now instead. They cause a warning.
-REMOVED_OPTIONS = {
-    "mixing": "weights are always Metropolis",
-    "nonfinite_limit": "it is always 10",
-    "deadline_mads": "it is always 4",
-    "reflection": "there is no gRPC reflection",
-    "data_plane": "tensors use shared memory within a host, and gRPC between hosts",
-    "data_port": "one port is enough",
-}
-
-
 def default_monitor_mode(monitor: object) -> str | None:
     """Return "min" or "max" for a name of the loss or the accuracy, such as val_loss or Test/Acc. Return None for other metrics."""
     return MONITOR_MODES.get(re.sub(r"^(val|valid|validation|test|eval)[_/]", "", str(monitor).lower()))
@@ -137,7 +126,7 @@ class Config(BaseModel):
     algorithm: Alike[str] = Field(
         "shared-batch",
         description="How the peers combine their models or gradients. Use module:Class for a plug-in, or a built-in algorithm (default: "
-        "shared-batch; relay with a fixed --topology and plain SGD; otherwise dpsgd with --topology or round options such as --closing)",
+        "shared-batch; dpsgd with --topology or round options such as --closing)",
     )
     topology: Alike[str] = Field(
         "ring",
@@ -401,8 +390,6 @@ class Config(BaseModel):
     @field_validator("algorithm")
     @classmethod
     def _algorithm(cls, value: str) -> str:
-        if value == "al-matcha":
-            raise ValueError("al-matcha was removed; use al-dsgd, which follows the same leaders on the whole graph")
         if value not in METHODS and not is_class_spec(value):
             raise PydanticCustomError("literal_error", "no such algorithm")
         return value
@@ -455,8 +442,6 @@ class Config(BaseModel):
         defaults of an algorithm or optimizer do not count as set by the user."""
         if not isinstance(values, Mapping):
             return handler(values)
-        if values.get("topology") == "one-peer-exponential":  # an earlier name
-            values = {**values, "topology": "base"}
         algorithm, reason = select_for_task(values)
         defaults = {"algorithm": algorithm, **METHODS.get(algorithm, Options).shared_defaults(values)}
         defaults["weighting"] = default_weighting(algorithm, values)

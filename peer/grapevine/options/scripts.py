@@ -36,7 +36,7 @@ from grapevine.options.request import (
     ClusterRequest,
 )
 from grapevine.options.selection import select_for_script
-from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file, without_removed
+from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file
 from grapevine.options.topology_file import static_graph
 from grapevine.security.keyring import is_loopback
 from grapevine.system.exit_codes import ConfigError
@@ -222,7 +222,7 @@ def read_options(
     typed = {name: value for name, value in typed.items() if value is not None}
     values = from_file(file, (*ONLY_OF_SCRIPTS, *others)) if file else {}
     in_file = {name: value for name, value in values.items() if name not in (*typed, *others)}
-    given = without_removed(overridden({name: values[name] for name in values if name not in others}, typed))
+    given = overridden({name: values[name] for name in values if name not in others}, typed)
     # `grapevine init` writes these values, so they are no error where they have no effect.
     unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
     unchanged.discard("mix_gradients")  # off is the default only for tasks

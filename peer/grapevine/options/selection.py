@@ -12,7 +12,6 @@ from grapevine.options.methods import METHODS, DPSGDOptions
 from grapevine.options.plan import stated
 from grapevine.options.plug_ins import is_plug_in
 from grapevine.options.request import SHARED_BATCH
-from grapevine.options.task_names import is_own_task
 from grapevine_topology import VARYING
 
 #: With one of these options, the sites of a script mix with their neighbours instead of all sites.
@@ -34,44 +33,24 @@ class Selection(NamedTuple):
     reason: str = ""
 
 
-def select_for_task(given: Mapping[str, object], *, has_own_optimizer: bool | None = None) -> Selection:
-    """Return the first of `shared-batch`, `relay` and `dpsgd` that suits the `given` options.
-
-    The weights of relay are tuned for plain SGD. With momentum, its stale updates can ruin the model.
-
-    Args:
-        has_own_optimizer: Whether the task overrides `optimizer()`. If this is unknown, only a built-in task can get relay.
-    """
+def select_for_task(given: Mapping[str, object]) -> Selection:
+    """Return the algorithm of a task: `dpsgd` with a graph or an option of rounds, and otherwise `shared-batch`."""
     if "algorithm" in given:
         return Selection(str(given["algorithm"]))
     if cause := next(_needing_rounds(given), None):
         return Selection("dpsgd", stated(cause, given[cause]))
-    if given.get("topology", "complete") == "complete":
-        return Selection(SHARED_BATCH)
-    graph = stated("topology", given["topology"])
-    if given.get("task") == "timing":
-        return Selection("dpsgd", f"{graph} and the task has no model")
-    if given.get("closing") == "none":  # dpsgd would refuse it
-        return Selection("relay", f"{graph} and --closing is none (relay is tuned only for plain SGD)")
-    if given.get("partition") == "own":  # relay has no rounds that could wait for a slow site
-        return Selection("dpsgd", f"{graph} and {stated('partition', 'own')}")
-    if given.get("optimizer", "sgd") != "sgd":
-        return Selection("dpsgd", f"{graph} and {stated('optimizer', given['optimizer'])}")
-    if has_own_optimizer:
-        return Selection("dpsgd", f"{graph} and the task has its own optimizer")
-    if has_own_optimizer is None and is_own_task(given.get("task")):
-        return Selection("dpsgd", f"{graph} and the optimizer is unknown")
-    return Selection("relay", f"{graph} and the optimizer is plain SGD")
+    if "topology" in given:
+        return Selection("dpsgd", stated("topology", given["topology"]))
+    return Selection(SHARED_BATCH)
 
 
-def depends_on_optimizer(given: Mapping[str, object]) -> bool:
-    """Return whether these options of a task leave the choice between `relay` and `dpsgd` to its optimizer."""
-    with_sgd = select_for_task({**given, "optimizer": "sgd"}, has_own_optimizer=False)
-    return with_sgd.algorithm != select_for_task(given, has_own_optimizer=True).algorithm
+def is_selected_by_graph(given: Mapping[str, object]) -> bool:
+    """Return whether a fixed graph is the only one of these options that selects the algorithm of a task."""
+    return "topology" in given and "algorithm" not in given and not any(_needing_rounds(given))
 
 
 def select_for_script(given: Mapping[str, object]) -> Selection:
-    """Return the algorithm of a script. Its optimizer is still unknown, so a graph selects `dpsgd`, never `relay`."""
+    """Return the algorithm of a script."""
     if "algorithm" in given:
         return Selection(str(given["algorithm"]))
     if given.get("partition") == "own" and not given.keys() & _OF_GRAPHS:

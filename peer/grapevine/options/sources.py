@@ -15,7 +15,6 @@ from grapevine.options.config import (
     ADAPTIVE_RATES,
     CHOICE_OPTIONS,
     OPTIONS,
-    REMOVED_OPTIONS,
     Config,
     default_monitor_mode,
     flag,
@@ -95,7 +94,6 @@ def load(
     in_environment = _from_environment(environment, lambda: names_of_task(in_file))
     given = overridden(in_file, in_environment, command_line)
     seen(given)
-    given = without_removed(given)
     given |= placed(given) if placed else {}
     task = given.get("task", Config.model_fields["task"].default)
     is_read = isinstance(task, str) and ("task" in given or not joined_task)
@@ -156,13 +154,6 @@ def _suitable(of_task: Mapping[str, object], given: Mapping[str, object]) -> dic
     return defaults
 
 
-def without_removed(given: Mapping[str, object]) -> dict[str, object]:
-    """Return the options without those that only earlier versions had, and log a warning about these."""
-    if removed := [f"{flag(name)} ({why})" for name, why in REMOVED_OPTIONS.items() if given.get(name) is not None]:
-        log.warning("these options were removed and have no effect: %s", ", ".join(removed))
-    return {name: value for name, value in given.items() if name not in REMOVED_OPTIONS}
-
-
 def from_file(
     path: Path,
     further: Collection[str] = (),
@@ -182,7 +173,7 @@ def from_file(
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
     for name, value in values.items():
-        if name not in (*OPTIONS, *REMOVED_OPTIONS, *further) and name.replace("-", "_") in names_of_task(values):
+        if name not in (*OPTIONS, *further) and name.replace("-", "_") in names_of_task(values):
             raise ConfigError(
                 f"{path}: {name!r} is an option of the task; move it to the end of the file, below a line [task_options]"
             )
@@ -192,7 +183,7 @@ def from_file(
             raise ConfigError(f"{path}: unknown option {name!r}; {suggest(name, OPTION_TABLES)}")
         if isinstance(value, dict) and name not in (*Scenario.model_fields, *OPTION_TABLES):
             raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
-        if name in OPTIONS or name in REMOVED_OPTIONS or name in further:
+        if name in OPTIONS or name in further:
             continue
         if name in (*ONLY_OF_SCRIPTS, *OF_LAUNCHERS):
             raise ConfigError(f"{path}: {name!r} is an option of `grapevine run`; use that command, or leave it out")
@@ -205,7 +196,7 @@ def from_file(
 def _from_environment(
     environment: Mapping[str, str], names_of_task: Callable[[], Collection[str]]
 ) -> dict[str, object]:
-    known = {ENV_PREFIX + name.upper(): name for name in (*OPTIONS, *REMOVED_OPTIONS)}
+    known = {ENV_PREFIX + name.upper(): name for name in OPTIONS}
     environment = {name: text for name, text in environment.items() if not _is_from_kubernetes(name, text)}
     for name in environment:
         # The secret is no option, because reports and logs contain all options.

@@ -28,5 +28,4 @@ def _is_task_command() -> bool:
     words = sys.argv[1:]
     if not words or words[0] not in TASK_COMMANDS or sys.orig_argv[1:][-len(words) :] != words:
         return False
-    program = os.path.basename(sys.orig_argv[-len(words) - 1]).removeprefix("-m")
-    return program in ("grapevine", "peer")  # `peer` is a former name of the package
+    return os.path.basename(sys.orig_argv[-len(words) - 1]).removeprefix("-m") == "grapevine"

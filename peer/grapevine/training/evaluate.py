@@ -32,7 +32,7 @@ from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import SMALL, Rollback
 from grapevine.training.moving import moved, tensors_of
 from grapevine.training.seeding import preserved_generators, seeded
-from grapevine.training.task import Batch, Task, TaskError, hook, num_samples, overrides, share_attribute
+from grapevine.training.task import Batch, Task, TaskError, num_samples, overrides, share_attribute
 
 #: The largest default batch size. It is small, because an evaluation can be cancelled only between two batches.
 BATCH = 128
@@ -105,11 +105,10 @@ class Evaluator:
     """
 
     def __init__(self, replica: Replica, max_samples: int = 0, batch_size: int = BATCH) -> None:
-        size: object = replica.task.eval_batch_size  # an older task may use this name for something else
-        self._batch_size = size if isinstance(size, int) and size > 0 else min(batch_size, BATCH)
+        self._batch_size = int(replica.task.eval_batch_size or min(batch_size, BATCH))
         self._replica, self._task, self._seed = replica, replica.task, replica.seed
         self._device = replica.device
-        self._loss_and_outputs = hook(self._task, "loss_and_outputs")
+        self._loss_and_outputs = self._task.loss_and_outputs
         self._max_samples, self._may_interrupt = max_samples, False
         self.held_seconds = 0.0  # how long it has kept the module from the training
         self.num_batches = 0  # shows another thread that an evaluation makes progress
@@ -323,10 +322,11 @@ class Evaluator:
     def _batch(self, batch: Batch, *, with_accuracy: bool) -> tuple[float | None, float | None]:
         """Return the loss and the accuracy of a batch. The loss is None if it is 0 / 0, because the batch has no labels."""
         loss, outputs = self._loss_and_outputs(self._replica.module, batch)
-        if math.isnan(mean := loss.item()):
-            predictions = [each for each in tensors_of(outputs) if each.dim()]
-            mean = None if all(each.isfinite().all() for each in predictions) else mean
-        return mean, self._accuracy(outputs, batch.targets) if with_accuracy else None
+        mean = loss.item()
+        accuracy = self._accuracy(outputs, batch.targets) if with_accuracy else None
+        if math.isnan(mean) and all(each.isfinite().all() for each in tensors_of(outputs) if each.dim()):
+            return None, accuracy
+        return mean, accuracy
 
 
 def _rates(replica: Replica) -> list[object]:

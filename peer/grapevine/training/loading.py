@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from grapevine.checkpoints.registered import Registry
-from grapevine.options.config import OPTIONS, REMOVED_OPTIONS
+from grapevine.options.config import OPTIONS
 from grapevine.options.plug_in_options import declarations, option_values
 from grapevine.options.sources import OF_LAUNCHERS, ONLY_OF_SCRIPTS
 from grapevine.options.task_names import MAIN, is_own_task, split_task
@@ -177,8 +177,6 @@ def _advice_for_key(key: str, task_class: type[Task]) -> str:
         return f"which is an option of the task; set its default with {key} = option(VALUE)."
     if key == "task":
         return "but only --task selects the task; remove the key."
-    if key in REMOVED_OPTIONS:
-        return f"an option that was removed ({REMOVED_OPTIONS[key]}); remove the key."
     if key in (*ONLY_OF_SCRIPTS, *OF_LAUNCHERS):
         return "which is an option of `grapevine run`; remove the key."
     if key in vars(Task) and key not in _USUAL_NAMES:

@@ -11,7 +11,7 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property, partial
+from numbers import Integral
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
@@ -48,11 +48,12 @@ BUILT_IN: Mapping[str, str] = MappingProxyType(
         "cifar100": "grapevine.training.tasks.vision:CIFAR100",
     }
 )
-#: The hooks that a task can have used as names for something else, before they existed, with their numbers of arguments. Do not add
-#: another method to `Task`: use a registration, or the return value of an existing method.
-_LATER_HOOKS: Final = {"loss_and_outputs": 2, "before_optimizer_step": 1, "saved_state": 1, "shard_stream": 3}
-#: The methods that only an evaluation calls, likewise.
-_OF_EVALUATION: Final = {"accuracy": 2, "evaluate": 1}
+#: The optional methods that Grapevine calls with positional arguments. Do not add another method to `Task`, because existing tasks may
+#: use its name: use a registration, or the return value of an existing method.
+_OPTIONAL_METHODS: Final = (
+    *("loss_and_outputs", "before_optimizer_step", "learning_rate_factor", "saved_state", "shard_stream"),
+    *("accuracy", "evaluate"),
+)
 #: The advice for a program that does not fit a task.
 AS_SCRIPT: Final = "train the program as a script, with `grapevine run train.py`"
 
@@ -411,34 +412,29 @@ def stream_shard(task: Task, dataset: IterableDataset[Any], index: int, count: i
 
 
 def overrides(task: Task, method: str) -> bool:
-    """Return whether a task has its own version of a method of `Task`. Another attribute with that name does not count."""
-    own = inspect.getattr_static(task, method)
-    if own is vars(Task)[method] or method not in _LATER_HOOKS:
-        return own is not vars(Task)[method]
-    if isinstance(own, property | cached_property | nn.Module) or not callable(own := getattr(task, method)):
-        return False
-    try:
-        inspect.signature(own).bind(*range(_LATER_HOOKS[method]))
-    except TypeError:
-        return False
-    return not (method == "loss_and_outputs" and uses(task, "loss", method))  # a helper of `loss`
+    """Return whether a task has its own version of a method of `Task`."""
+    return inspect.getattr_static(task, method) is not vars(Task)[method]
 
 
-def check_signatures(task: Task) -> None:
-    """Raise TaskError if a method can't take the arguments of its namesake in `Task`, unless it is a helper that the task calls."""
-    for method, count in (_LATER_HOOKS | _OF_EVALUATION).items():
-        is_helper = method in _LATER_HOOKS and mentions(type(task), method)
-        if inspect.isfunction(inspect.getattr_static(task, method)) and not is_helper:
-            try:
-                inspect.signature(getattr(task, method), follow_wrapped=False).bind(*range(count))
-            except TypeError:
-                arguments = ", ".join(inspect.signature(getattr(Task, method)).parameters)
-                raise TaskError(f"{method}() of task {task.name!r} must take the arguments ({arguments}).") from None
-
-
-def hook(task: Task, method: str) -> Callable[..., Any]:
-    """Return the task's version of a method of `Task`, or else the default."""
-    return getattr(task, method) if overrides(task, method) else partial(getattr(Task, method), task)
+def check_attributes(task: Task) -> None:
+    """Raise TaskError if an attribute of a task can't take the place of its namesake in `Task`."""
+    for method in _OPTIONAL_METHODS:
+        own: object = getattr(task, method)
+        is_submodule = isinstance(own, nn.Module) and method != "accuracy"  # a metric of TorchMetrics is a module
+        if is_submodule or not callable(own):
+            raise TaskError(
+                f"the attribute {method} of task {task.name!r} hides Task.{method}(); give it another name."
+            )
+        arguments = list(inspect.signature(getattr(Task, method)).parameters)
+        try:
+            inspect.signature(own, follow_wrapped=False).bind(*arguments[1:])
+        except TypeError:
+            raise TaskError(
+                f"{method}() of task {task.name!r} must take the arguments ({', '.join(arguments)}), or have another name."
+            ) from None
+    size: object = task.eval_batch_size
+    if size is not None and not (isinstance(size, Integral) and int(size) >= 0):
+        raise TaskError(f"eval_batch_size of task {task.name!r} is {size!r}; use a positive integer, or None.")
 
 
 def has_step_code(task: Task) -> bool:

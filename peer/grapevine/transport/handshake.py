@@ -104,7 +104,7 @@ class Refusal:
 
 def other_release(release: str) -> str:
     """Describe a version mismatch with a remote peer, as the end of an error message. Return "" if the versions match."""
-    if (release := release or "0.1.0") == __version__:  # 0.1.0 does not send its version
+    if release == __version__:
         return ""
     return f"has Grapevine {_quote(release)} instead of {__version__}; install the same version on all hosts"
 

@@ -252,7 +252,7 @@ class Hello(_message.Message):
     process: _builtins.int
     """A number that identifies the process of the sender. It is the same for all links of one process, and changes when the peer restarts."""
     release: _builtins.str
-    """Version of Grapevine. Both peers must have the same one. Empty for 0.1.0."""
+    """Version of Grapevine. Both peers must have the same one."""
     forwarder: _builtins.str
     """From the connecting peer: the name of the forwarder of this connection. Empty if it is direct."""
     @_builtins.property

@@ -284,7 +284,7 @@ def test_a_run_continues_without_killed_or_stopped_peers(tmp_path: Path) -> None
     """One peer is killed. Of another peer, only the process that computes gradients is killed. A third peer is stopped with SIGTERM. The
     remaining two peers must complete all rounds, and lose only their exchanges with these three."""
     report = tmp_path / "report.json"
-    words = ["--peers", "5", "--topology", "complete", "--chunk-seconds", "0.003", "--trainer", "process"]
+    words = ["--peers", "5", "--algorithm", "shared-batch", "--chunk-seconds", "0.003", "--trainer", "process"]
     words += ["--partition", "iid-fixed"]  # with common data, peer 2 could go idle, and never miss its trainer
     words += [*HELD_TASK, "--max-rounds", str(ROUNDS), "--report", str(report)]
     with start_command("up", *words, HOLD_FOLDER=str(tmp_path)) as process:

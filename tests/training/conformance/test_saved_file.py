@@ -13,7 +13,7 @@ import pytest
 import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
-from torch import Tensor, nn
+from torch import Tensor
 
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import unpack
@@ -175,44 +175,6 @@ async def test_a_checkpoint_of_format_1_resumes_with_written_parameters(tmp_path
     (peer,) = await train(settings := settings_of(idioms.ConstrainedWeights, 1, **options))
     assert peer.totals.first_round == 3
     assert_same(file_of(peer), plain_file(settings))
-
-
-# tasks of 0.4, which had none of the later hooks
-
-
-class ValuesNamedLikeHooks(idioms.Layers):
-    def __init__(self) -> None:
-        vars(self).update(
-            saved_state={"best": 0.0},
-            loss_and_outputs=[],
-            before_optimizer_step=nn.Identity(),
-            shard_stream=True,
-            eval_batch_size="all",
-        )
-
-
-class MethodsNamedLikeHooks(idioms.Layers):
-    def loss(self, outputs: Any, targets: Any) -> Tensor:
-        return self.loss_and_outputs(outputs, targets)[0] * self.saved_state() * self.before_optimizer_step
-
-    def loss_and_outputs(self, outputs: Any, targets: Any) -> tuple[Tensor, Any]:
-        return super().loss(outputs, targets), outputs
-
-    def saved_state(self) -> int:  # type: ignore[override]
-        return 1
-
-    @property
-    def before_optimizer_step(self) -> int:  # type: ignore[override]
-        return 1
-
-    def eval_batch_size(self) -> int:  # type: ignore[override]
-        return 4
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("task", [ValuesNamedLikeHooks, MethodsNamedLikeHooks])
-async def test_a_hook_does_not_capture_an_attribute(task: type[Task], tmp_path: Path) -> None:
-    await check(task, tmp_path, like=idioms.Layers)
 
 
 class RemembersItsStart(idioms.Layers):

@@ -80,19 +80,14 @@ def test_the_learning_rate_depends_on_the_number_of_samples() -> None:
     assert torch.equal(x, -0.375 * ones)
 
 
-def test_a_schedule_need_not_take_the_planned_number_of_samples() -> None:
-    class ForVersion01(DigitsMLP):
-        def learning_rate_factor(self, samples: int) -> float:  # type: ignore[override]
-            return 0.5 * super().learning_rate_factor(samples)
-
+def test_a_schedule_gets_the_planned_number_of_samples() -> None:
     class AnyArguments(DigitsMLP):
         def learning_rate_factor(self, *arguments: int | None) -> float:
             return float(arguments == (7, 100))
 
     layout = FlatModel(build_model(DigitsMLP(), seed=0)).layout
-    for task, factor in ((ForVersion01(), 0.5), (AnyArguments(), 1.0)):
-        master = MasterOptimizer(task, layout, torch.zeros(layout.dim), planned=100)
-        assert master.learning_rate_factor(7) == factor
+    master = MasterOptimizer(AnyArguments(), layout, torch.zeros(layout.dim), planned=100)
+    assert master.learning_rate_factor(7) == 1.0
 
 
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS))

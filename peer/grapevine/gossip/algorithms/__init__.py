@@ -17,7 +17,6 @@ def _built_in(name: str) -> type[Algorithm]:
 
 
 ALGORITHMS: Mapping[str, type[Algorithm]] = {name: _built_in(name) for name in METHODS}
-globals().update({each.__name__: each for each in ALGORITHMS.values()})  # earlier releases exported the classes here
 
 
 def traits_of(name: str) -> type[Algorithm]:

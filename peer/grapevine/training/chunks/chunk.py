@@ -29,7 +29,7 @@ from grapevine.training.loss_scale import LossScale
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
-from grapevine.training.task import Batch, Task, TaskError, hook, num_samples
+from grapevine.training.task import Batch, Task, TaskError, num_samples
 from grapevine.training.usage import Marks
 from grapevine.training.vector_pool import VectorPool
 
@@ -108,7 +108,7 @@ class LocalGradientWorker:
         self._order, self.pool, self._is_closed = order, pool, False
         self._gradient: Tensor | None = None  # taken from the pool, and not yet kept by a receiver
         self._deferred: Tensor | None = None  # the parameters of a `load` during an evaluation
-        self._loss_and_outputs = hook(task, "loss_and_outputs")
+        self._loss_and_outputs = task.loss_and_outputs
         self.use(model)
 
     def use(self, model: FlatModel) -> None:

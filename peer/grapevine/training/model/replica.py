@@ -44,10 +44,9 @@ from grapevine.training.task import (
     Task,
     TaskError,
     build_model,
-    check_signatures,
+    check_attributes,
     explained,
     has_step_code,
-    hook,
     uses,
 )
 
@@ -92,7 +91,7 @@ class Replica:
         self._host_integers: dict[str, Tensor] = {}
         self._randomness, self._registry = setup or Setup(SetupRandomness(seed), Registry())
         self._before_data = copy.copy(self._randomness)
-        check_signatures(task)
+        check_attributes(task)
         self.hooks, self.is_trained, self._order_seed = hooks_of(task), False, seed
         self._build()
         self.findings, self.lr = Findings(), 0.0
@@ -293,7 +292,7 @@ class Replica:
         model, device = self.model, self.device
         with preserved_generators(), seeded(seed, device), selected(device), self._registry.active():
             with explained(f"task {self.task.name!r} fails on its first batch"):
-                hook(self.task, "loss_and_outputs")(self.module, first_batch().to(device))
+                self.task.loss_and_outputs(self.module, first_batch().to(device))
             model.store()
         self.note_integers()
 

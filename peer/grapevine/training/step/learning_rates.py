@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from types import MappingProxyType
@@ -54,12 +53,8 @@ class RateSchedule:
 
     def __init__(self, task: Task, planned: int | None, num_steps: int | None, clock: ScheduleClock) -> None:
         self.clock, self.num_own_steps, self.takes_steps = clock, 0, takes_num_steps(task)
-        self._task, self._takes_planned, self._totals = task, True, clock.totals or (lambda: (planned, num_steps))
-        try:
-            inspect.signature(task.learning_rate_factor).bind(0, planned)
-        except TypeError:  # the schedule of a task for Grapevine 0.1 has no parameter `planned`
-            self._takes_planned = False
-        self.follows_length = self.takes_steps or (self._takes_planned and overrides(task, "learning_rate_factor"))
+        self._task, self._totals = task, clock.totals or (lambda: (planned, num_steps))
+        self.follows_length = self.takes_steps or overrides(task, "learning_rate_factor")
 
     @property
     def num_steps(self) -> int:
@@ -74,8 +69,6 @@ class RateSchedule:
     def factor(self, samples_clock: int, ticks: int) -> float:
         by_time = ticks and (round(samples_clock * TICKS / ticks) or TICKS)
         with explained("learning_rate_factor() of the task failed"):
-            if not self._takes_planned:
-                return self._task.learning_rate_factor(samples_clock)
             if planned := self.clock.planned() or self._totals()[0] or by_time:
                 return self._task.learning_rate_factor(min(samples_clock, planned), planned)
             return self._task.learning_rate_factor(samples_clock, None)

@@ -128,7 +128,7 @@ def test_a_host_that_is_lost_until_the_end_gives_an_error_and_the_model(lab: Lab
     for name in NAMES[1:]:  # the sites would wait a minute for its return
         (lab.home(name) / "modules").mkdir()
         (lab.home(name) / "modules/sitecustomize.py").write_text(
-            "from grapevine.scripts.gossip.protocol import ending\nending.RETURN_SECONDS = 2.0"
+            "from grapevine.gossip import ending\nending.RETURN_SECONDS = 2.0"
         )
     lab.start_sshd()
     shutil.copy(TRAIN, lab.project / "train.py")
