@@ -75,9 +75,7 @@ def measure(layout: str, layers: int, local_steps: int) -> tuple[float, int]:
         ranks = [start(layout, rank) for rank in range(LAYOUTS[layout])]
         peaks = [PeakMemory(each.pid) for each in ranks]
         if local_steps:
-            while (
-                not is_used(*address.split(":")) and ranks[0].poll() is None
-            ):  # the measured site supplies the weights
+            while not is_used(address) and ranks[0].poll() is None:  # the measured site supplies the weights
                 time.sleep(0.2)
             start("idle", 0)
         assert ranks[0].stdout is not None

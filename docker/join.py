@@ -20,12 +20,12 @@ from __future__ import annotations
 import re
 import socket
 import subprocess
-import tempfile
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from grapevine.security.secret import VARIABLE, private_file, read_token, split_secrets
+from grapevine.system.output import write_atomically
 from grapevine.system.text_file import read_text
 
 TOKEN_FILE = Path("/token/read")  # Prometheus reads it
@@ -167,14 +167,9 @@ def secret_options(environment: Mapping[str, str], token_file: Path = TOKEN_FILE
         if not file and not environment.get(VARIABLE):
             file = str(private_file())
             options = ["--secret-file", file]
-        secret = split_secrets(read_text(Path(file), errors="replace") if file else environment[VARIABLE])
+        secret = split_secrets(read_text(Path(file)) if file else environment[VARIABLE])
         if secret:
-            with tempfile.TemporaryDirectory(
-                dir=token_file.parent
-            ) as folder:  # several containers write this file at the same time
-                new_file = Path(folder) / token_file.name
-                new_file.write_text(read_token(secret[0]))
-                new_file.replace(token_file)
+            write_atomically(token_file, read_token(secret[0]).encode())
     except OSError as error:
         raise CannotJoin(CONFIG, f"{error.filename}: {error.strerror}") from None
     return options

@@ -74,7 +74,7 @@ def test_a_machine_announces_an_address_that_other_machines_reach(monkeypatch: p
     monkeypatch.setattr(addresses, "_source", source)
     assert own_host("127.0.0.1:7000", "trainbox:7000", "nowhere:7000", "other:7000") == "10.0.0.1"
     assert own_host("127.0.0.1:7000", "trainbox:7000") == "127.0.1.1"
-    assert own_host("v6:7000", "other:7000") == "[fd00::1]"
+    assert own_host("v6:7000", "other:7000") == "fd00::1"
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from grapevine.assembly.parts import make_schedule
 from grapevine.assembly.planning import memory_of, plan_of
 from grapevine.gossip.mixing.references import MAX_EDGES
 from grapevine.options.config import SCRIPT, validated
-from grapevine.options.memory import MAX_REFERENCES, OTHER_ALGORITHMS, Footprint, MemoryNeed, size_text
+from grapevine.options.memory import MAX_REFERENCES, OTHER_ALGORITHMS, Footprint, MemoryNeed
 from grapevine.options.methods import CHOICES
 from grapevine.options.plan import Workload
 from grapevine.system.host_memory import host_bytes
@@ -90,19 +90,14 @@ def test_the_constants_match_the_algorithms() -> None:
     assert {*OTHER_ALGORITHMS, "dpsgd", "matcha"} == {*CHOICES["algorithm"]}
 
 
-@pytest.mark.parametrize(
-    ("size", "text"), [(200, "0.2 kB"), (999_600, "1 MB"), (1_236e6, "1.24 GB"), (1.2e12, "1200 GB")]
-)
-def test_a_size_has_three_digits(size: float, text: str) -> None:
-    assert size_text(size) == text
-
-
 def test_the_peers_of_a_device_and_of_a_host_count_together() -> None:
     need = MemoryNeed(10**9, 2 * 10**9, device="cuda:1")
     assert not [*need.shortages(2e9, 6e9, on_device=2, on_host=3), *need.shortages(0, 0, 9, 9)]
     (device,), (host,) = need.shortages(0.9e9, 6e9), need.shortages(2e9, 6e9, on_host=4)
-    assert device.startswith("this peer needs about 1 GB on cuda:1 without activations, but only 900 MB are available")
-    assert host.startswith("4 peers need about 8 GB on the host without activations, but only 6 GB are available")
+    assert device.startswith(
+        "this peer needs about 1.0 GB on cuda:1 without activations, but only 900.0 MB are available"
+    )
+    assert host.startswith("4 peers need about 8.0 GB on the host without activations, but only 6.0 GB are available")
 
 
 @pytest.mark.parametrize(
@@ -148,7 +143,7 @@ def test_a_peer_warns_before_its_first_pass(monkeypatch: pytest.MonkeyPatch, cap
 @pytest.mark.slow
 def test_the_command_plan_shows_the_memory(grapevine: Grapevine) -> None:
     words = ["plan", "--peers", "4", "--parameters", "1e9", "--optimizer", "adamw", "--device", "cuda"]
-    assert "with adamw, memory per peer: about 20 GB on cuda and " in grapevine(*words, "--topology", "base").out
+    assert "with adamw, memory per peer: about 20.0 GB on cuda and " in grapevine(*words, "--topology", "base").out
     assert json.loads(grapevine(*words, "--json").out)["memory"]["device_bytes"] == 20e9
     for size in ("1B", "1000m", "0.001T", "1_000_000_000"):
         assert grapevine(*words, "--json", "--parameters", size).out == grapevine(*words, "--json").out

@@ -91,7 +91,7 @@ def test_no_small_undirected_graph_is_ambiguous(file: Path) -> None:
     ],
 )
 def test_labels_and_explicit_formats(file: Path, text: str, format: str) -> None:
-    for encoding in ("utf-8", "utf-16"):
+    for encoding in ("utf-8", "utf-8-sig"):
         file.write_text(text, encoding)
         np.testing.assert_allclose(mixing(file, format), PUSH, atol=1e-3)
 
@@ -116,7 +116,7 @@ def test_labels_and_explicit_formats(file: Path, text: str, format: str) -> None
         ("0 1 {'weight': 1/4}", "line 1: expected a weight"),
         ("a b\nb c", "found no numbers"),
         ("source,target,latency\n0,1,.1", "unexpected column 'latency'"),
-        ("\0\1\2", "binary format"),
+        ("\0\1\2", "not a text file"),
         pytest.param(f"0,1\n1,{'x' * 200_000}", "line 2 has a cell of more than", id="long cell"),
     ],
 )

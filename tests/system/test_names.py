@@ -86,12 +86,13 @@ def test_processes_of_grapevine_ignore_the_modules_in_the_current_folder(folder:
 
 @pytest.mark.slow
 def test_a_joined_program_imports_no_other_modules_of_python_than_torch_and_numpy_do() -> None:
-    """The program of the user searches its own folder first. So such a module could be a file of the user. torch imports numpy.random as
-    soon as the program makes an optimizer."""
+    """The program of the user searches its own folder first. So such a module could be a file of the user. torch imports numpy.random
+    and fractions as soon as the program makes an optimizer. The only exception is zoneinfo, which pydantic needs."""
     program = (
-        "import json, numpy.random, sys, torch; before = set(sys.modules)\n"
+        "import fractions, json, numpy.random, sys, torch, zoneinfo; before = set(sys.modules)\n"
         "import grapevine.scripts.own_loop, grapevine.scripts.gossip.hooks.gossip_loop\n"
         "import grapevine.scripts.forward.hooks.call_loop, grapevine.scripts.loader.hooks.shared_loop\n"
+        "grapevine.Gossip\n"
         "print(json.dumps(sorted((sys.modules.keys() - before) & sys.stdlib_module_names)))"
     )
     assert json.loads(python(Path.cwd(), "-c", program)) == []

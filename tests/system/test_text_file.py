@@ -8,27 +8,38 @@ from pathlib import Path
 import pytest
 
 from docker.join import secret_options
+from grapevine.options.config import Config
 from grapevine.options.scenario import load_scenario
 from grapevine.options.sources import load
+from grapevine.options.topology_file import static_graph
 from grapevine.security.keyring import FILES, find_keyring
 from grapevine.security.secret import VARIABLE, new_secret, read_token, split_secrets
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.text_file import NotText, decoded
 from grapevine.training.stragglers import parse
-from grapevine_topology import build
+from grapevine_topology import Topology
 
 SECRET = new_secret()
 SAVED: dict[str, Callable[[str], bytes]] = {
     "Linux": str.encode,
     "Notepad": lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
-    "PowerShell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
     "old Mac": lambda text: text.replace("\n", "\r").encode(),
 }
+
+
+def edges_in(path: Path) -> object:
+    graph = static_graph(Config.model_validate({"topology": str(path)}), None)
+    assert isinstance(graph, Topology)
+    return graph.edges
+
+
 #: For each kind of file: its text, and a function that reads it.
 KINDS: dict[str, tuple[str, Callable[[Path], object]]] = {
     "config": ('# Büro\npeers = 4\nrun = "Büro"\n', lambda path: load({}, {}, path).model_dump(exclude_unset=True)),
     "scenario": ('description = "Büro"\nchunk_seconds = "2ms"\n', lambda path: load_scenario(str(path), 4)),
-    "edges": ("[[0, 1],\n [1, 2]]\n", lambda path: build(str(path), None).edges),
+    "edges": (
+        "[[0, 1],\n [1, 2]]\n",
+        lambda path: edges_in(path),
+    ),
     "trace": ("# Büro\n0.25\n0.5\n", lambda path: parse([f"0=trace:{path}"], 1)[0].chunk_seconds(1, 0, 1)),
     "secret": (f"{SECRET}\n", lambda path: find_keyring(None, path, {})),
 }
@@ -83,9 +94,25 @@ def test_certificates_can_have_a_byte_order_mark(tmp_path: Path) -> None:
     assert keyring.credentials().key == b"-----BEGIN tls.key-----\n"
 
 
-def test_another_encoding_and_a_file_without_text_are_errors(tmp_path: Path) -> None:
-    with pytest.raises(NotText, match="line 2 is not valid UTF-8; save the file with the encoding UTF-8"):
-        decoded("peers = 4\n# Büro\n".encode("cp1252"))
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("encoding", "cause"),
+    [
+        ("cp1252", "line 2 is not valid UTF-8"),
+        ("utf-16", "line 1 is not valid UTF-8"),
+        ("utf-16-le", "not a text file"),
+    ],
+)
+def test_another_encoding_is_an_error_with_the_file_and_the_remedy(
+    tmp_path: Path, kind: str, encoding: str, cause: str
+) -> None:
+    path = tmp_path / "file.txt"
+    path.write_bytes(("\n# Büro" if encoding == "cp1252" else "1\n").encode(encoding))
+    with pytest.raises(ValueError, match=rf"file\.txt: {cause}; save .* with the encoding UTF-8\.?$"):
+        KINDS[kind][1](path)
+
+
+def test_a_file_without_text_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     path.write_bytes(b"PK\x03\x04\x00\x00")
     with pytest.raises(ConfigError, match=r"cluster\.toml: not a text file"):

@@ -1,8 +1,11 @@
-"""Medians without importing `statistics`: in the script's process, a `statistics.py` of the user can shadow that module."""
+"""Medians without importing `statistics`: in the user's process, a `statistics.py` of the user can shadow that module."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TypeVar
+
+N = TypeVar("N", bound=float)
 
 
 def median(values: Iterable[float]) -> float:
@@ -10,6 +13,6 @@ def median(values: Iterable[float]) -> float:
     return (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]) / 2
 
 
-def median_low(values: Iterable[float]) -> float:
+def median_low(values: Iterable[N]) -> N:
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2]

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.system.output import write_whole
+from grapevine.system.output import write_atomically
 
 #: The options of the command that last trained in this folder.
 START: Final = "start.json"
@@ -84,7 +84,7 @@ def forget_ends(folder: Path) -> None:
 
 def write_note(path: Path, values: Mapping[str, Any]) -> None:
     """Write a note atomically. Raises OSError."""
-    write_whole(path, path.with_suffix(".partial"), memoryview(json.dumps(values).encode()))
+    write_atomically(path, json.dumps(values).encode())
 
 
 def read_note(path: Path) -> object:

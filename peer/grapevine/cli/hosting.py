@@ -15,6 +15,7 @@ from grapevine.members.records import State
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import joined
 from grapevine.security.keyring import is_local
+from grapevine.system.address import Address, host_of
 from grapevine.system.exit_codes import ConfigError
 from grapevine.tasks.peer import TaskPeer
 
@@ -32,8 +33,8 @@ def check_growth(peer: TaskPeer) -> None:
 def print_invitation(run: OpenRun, reporter: Reporter) -> None:
     """Print how to join and how to end the run. Only a terminal gets the secret."""
     config, address = run.slot.config, run.slot.addresses[0]
-    host, port = address.rpartition(":")[0], config.listen.rpartition(":")[2]
-    near = address if is_here(host) else address_here(config.listen, port)  # a router may not forward from the inside
+    host, port = host_of(address), Address.parse(config.listen).port
+    near = address if is_here(host) else address_here(config.listen)  # a router may not forward from the inside
     classes, is_seen = named_classes(config), sys.stdout.isatty() and not reporter.as_json
     files = f"copy {joined(files_to_copy(classes))} there and " if classes else ""
     how = "to join from this host, " if is_local(address) else f"to join from another host, {files}"

@@ -7,6 +7,7 @@ import math
 from collections.abc import Sequence
 
 from google.protobuf.json_format import MessageToDict
+from rich import filesize
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -16,7 +17,6 @@ from grapevine.members.links import format_round_trip
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.terminal.table import (
     by_reason,
-    format_bytes,
     format_gain,
     format_progress,
     printable,
@@ -79,7 +79,9 @@ def _facts(reply: StatusReply) -> Table:
         table.add_row("batch loss", f"{reply.train_loss:.4f}")
     age = "" if shared else f"; gradient staleness at most {reply.max_staleness} updates"
     table.add_row("idle", f"{reply.idle_fraction:.1%} of {reply.seconds:.1f} s{age}")
-    table.add_row("bytes", f"{format_bytes(reply.bytes_sent)} sent, {format_bytes(reply.bytes_received)} received")
+    table.add_row(
+        "bytes", f"{filesize.decimal(reply.bytes_sent)} sent, {filesize.decimal(reply.bytes_received)} received"
+    )
     if reply.rounds_alone >= ALONE_ROUNDS:
         why = (
             "all other peers are lost"
@@ -116,7 +118,7 @@ def _neighbors(reply: StatusReply) -> Table:
     for column in table.columns:
         column.overflow = "fold"
     for j in reply.neighbors:
-        moved = format_bytes(j.bytes_sent), format_bytes(j.bytes_received)
+        moved = filesize.decimal(j.bytes_sent), filesize.decimal(j.bytes_received)
         route = f"forwarded through {printable(j.forwarder)}" if j.forwarder else printable(j.route) or "-"
         link = Text(route, style="red" if j.route == "missing" else ""), format_round_trip(j.round_trip_seconds)
         table.add_row(str(j.peer), j.address, j.state, *link, j.data_plane, *moved, *(str(j.missed) for _ in exchanges))

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from grapevine.gossip.algorithms import traits_of
-from grapevine.system.output import write_whole
+from grapevine.system.output import write_atomically
 
 #: The subfolder of a comparison with the graphs for algorithms that can't use edge weights.
 UNWEIGHTED = "without-edge-weights"
@@ -86,7 +86,7 @@ def save(result: CellResult, folder: Path) -> None:
     path = folder / "cells" / f"{result.cell.key}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
     content = {"cell": asdict(result.cell), "report": result.report, "theory": result.theory}
-    write_whole(path, path.with_suffix(".partial"), memoryview(json.dumps(content).encode()))
+    write_atomically(path, json.dumps(content).encode())
 
 
 def load(cell: Cell, folder: Path) -> CellResult | None:

@@ -16,6 +16,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Rectangle
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+from rich import filesize
 
 from grapevine.compare import drawing
 from grapevine.compare.cells import ALONE, CellResult, short_name
@@ -34,7 +35,6 @@ from grapevine.compare.drawing import (
     Method,
 )
 from grapevine.compare.tables import format_number, grouped, median_run, median_seconds, seconds_text, seconds_to_target
-from grapevine.monitoring.terminal.table import format_bytes
 
 # Sizes are in points. ROW: the height of a label. LEFT, RIGHT: the margins of a figure. GUTTER: the width of the column with the names of
 # the methods. WIDTH: the width of the axes beside this column, if there is another column with numbers.
@@ -316,7 +316,7 @@ def bytes_per_peer(scenario: str, methods: Sequence[Method]) -> Figure | None:
         _marks(axes, method, [row["bytes_sent"] / 1e6 for row in rows], y - 5)
         _marks(axes, method, [row["bytes_received"] / 1e6 for row in rows], y + 5, markerfacecolor=PAPER)
         drawing.beside(axes, 2 - GUTTER, y, method.label)
-        mean = format_bytes(statistics.fmean(row["bytes_sent"] for row in rows)) if rows else "unknown"
+        mean = filesize.decimal(round(statistics.fmean(row["bytes_sent"] for row in rows))) if rows else "unknown"
         drawing.beside(axes, WIDTH + 58, y, mean, ha="right")
     _x_axis(axes, "MB per peer, whole run")
     return figure

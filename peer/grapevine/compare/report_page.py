@@ -15,7 +15,7 @@ from grapevine.compare.plots import Plot, write_plots
 from grapevine.compare.tables import REFERENCE, TIE, Entry, Summary, factor_text, format_number, seconds_text
 from grapevine.options.scenario import load_scenario
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.output import write_whole
+from grapevine.system.output import write_atomically
 
 _DECIDED_BY_CELL = {"scenario", "algorithm", "closing", "seed"}
 _SECTIONS = {
@@ -101,7 +101,7 @@ def write_comparison(folder: Path, trials: Sequence[CellResult]) -> list[Path]:
     tables.write_csv(rows, folder / "results.csv")
     tables.write_json(rows, summaries, folder / "results.json")
     page = folder / "report.html"
-    write_whole(page, page.with_suffix(".partial"), memoryview(render(trials, summaries, plots).encode()))
+    write_atomically(page, render(trials, summaries, plots).encode())
     written = [path for plot in plots for path in plot.paths]
     return [page, folder / "results.csv", folder / "results.json", *written]
 

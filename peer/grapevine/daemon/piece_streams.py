@@ -18,7 +18,7 @@ from torch import Tensor
 
 from grapevine.gossip.core.algorithm import is_finite
 from grapevine.transport.base import Transport
-from grapevine.wire.encoding import Encoding, Number
+from grapevine.wire.encoding import Encoding, Items, Number
 
 #: Begins each message, and distinguishes it from those of a broadcast.
 PREFIX: Final = b"\xfe"
@@ -30,7 +30,7 @@ MAX_STREAMS: Final = 32
 HEARTBEATS: Final = 4
 
 Kind: TypeAlias = Literal["survey", "reduce", "gather", "interim", "fetch", "data", "read", "heartbeat", "end"]
-Rows: TypeAlias = tuple[tuple[Number, ...], ...]
+Rows: TypeAlias = Items[Items[Number]]
 
 
 class Message(NamedTuple):

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import errno
-import ipaddress
 import os
-import re
 import socket
 import sys
 from collections.abc import Sequence
@@ -13,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from grapevine.security.keyring import Keyring, is_local, is_loopback
+from grapevine.system.address import Address
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
 LAST_PORT: Final = 65535
@@ -20,12 +19,7 @@ LAST_PORT: Final = 65535
 
 def check_address(address: str, option: str = "") -> None:
     """Raise ConfigError if the address is not HOST:PORT. The message starts with the option's name, if given."""
-    host, _, port = address.rpartition(":")
-    if not host or not port.isdecimal() or not 0 < int(port) <= LAST_PORT:
-        example = {"--announce": "203.0.113.5:7000", "--listen": "0.0.0.0:7000"}.get(option, "127.0.0.1:7000")
-        shown = re.sub(r"(?<=/)[\w-]{16,}|[\w-]{40,}", "...", address)  # the secret of an invitation
-        message = f"{shown!r} is not an address of a peer; write HOST:PORT, as in {example}"
-        raise ConfigError(f"{option}: {message}" if option else message)
+    Address.parse(address, option, needs_port=True)
 
 
 def free_address() -> str:
@@ -67,18 +61,18 @@ def can_listen(address: str) -> bool:
 def is_here(host: str) -> bool:
     """Return whether a name or an IP address belongs to the local host."""
     try:
-        return can_listen(f"{host}:0")
+        return can_listen(str(Address(host, 0)))
     except Fatal:
         return False
 
 
-def is_used(host: str, port: str) -> bool:
+def is_used(address: str) -> bool:
     """Return whether a process of the local host listens at this address.
 
     A test with `bind` would disturb processes that join at the same time.
     """
-    with suppress(OSError):
-        socket.create_connection((host.strip("[]"), int(port)), timeout=1.0).close()
+    with suppress(OSError, ValueError):
+        socket.create_connection(Address.parse(address), timeout=1.0).close()
         return True
     return False
 
@@ -91,7 +85,7 @@ def address_to_listen_at(address: str) -> str:
     """
     with suppress(OSError):  # the peer reports the error when it tries to listen there
         if not is_local(address) and all(is_loopback(found[0]) for _, found in _look_up(address)):
-            return f"0.0.0.0:{address.rpartition(':')[2]}"
+            return f"0.0.0.0:{Address.parse(address).port}"
     return address
 
 
@@ -110,7 +104,7 @@ def own_host(address: str, *others: str) -> str:
             break
         with suppress(Fatal):
             own = _source(other)
-    return f"[{own}]" if ipaddress.ip_address(own.partition("%")[0]).version == 6 else own
+    return own
 
 
 def unlisted_address(listed: Sequence[str], listen: str | None) -> tuple[str, str]:
@@ -122,15 +116,15 @@ def unlisted_address(listed: Sequence[str], listen: str | None) -> tuple[str, st
         listed: The addresses of the other peers.
         listen: The value of `--listen`, if the user has set it.
     """
-    host, _, port = (listen or ":0").rpartition(":")
-    if host not in ("", "0.0.0.0", "[::]"):
-        return f"{host}:{port}", f"{host}:{port}"
+    wanted = Address.parse(listen or "0.0.0.0:0")
+    if not wanted.is_wildcard:
+        return str(wanted), str(wanted)
     for number, address in enumerate(listed):
         with suppress(Fatal):
-            own = f"{own_host(address, *listed[number + 1 :])}:{port}"
+            own = str(Address(own_host(address, *listed[number + 1 :]), wanted.port))
             return own, listen or own
     # A name may not resolve until its host has started, as with a pod.
-    return f"{socket.gethostname()}:{port}", listen or f"0.0.0.0:{port}"
+    return f"{socket.gethostname()}:{wanted.port}", str(wanted)
 
 
 def _source(address: str) -> str:
@@ -144,15 +138,10 @@ def _source(address: str) -> str:
         raise Fatal(ExitCode.ABSENT, f"can't reach {address}: {error.strerror}") from None
 
 
-def address_here(listen: str, port: int | str) -> str:
-    """Return the HOST:PORT with which a client on the local host reaches a peer.
-
-    Args:
-        listen: The HOST:PORT on which the peer listens.
-    """
-    host = listen.rpartition(":")[0].strip("[]")
-    host = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+def address_here(listen: str, port: int | None = None) -> str:
+    """Return the HOST:PORT with which a client on the local host reaches a peer that listens at `listen`, or another `port` of it."""
+    host, own_port = Address.parse(listen)
+    return str(Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port or own_port))
 
 
 def page_address(listen: str, port: int, keyring: Keyring, page: str | None = None) -> str:
@@ -185,8 +174,10 @@ def check_page_ports(first: int, num_peers: int) -> None:
 
 def _look_up(address: str) -> Sequence[tuple[socket.AddressFamily, Any]]:
     """Return the family and the socket address for each IP address of a host. Raise OSError."""
-    host, _, port = address.rpartition(":")
-    return [
-        (family, found)
-        for family, *_, found in socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    ]
+    try:
+        return [
+            (family, found)
+            for family, *_, found in socket.getaddrinfo(*Address.parse(address), type=socket.SOCK_STREAM)
+        ]
+    except ValueError as error:  # another peer can send any text
+        raise OSError(errno.EINVAL, str(error)) from None

@@ -10,7 +10,9 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+
+from pydantic import Field, StrictInt, TypeAdapter
 
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.validation import MAX_METRICS
@@ -19,6 +21,9 @@ from grapevine.members.validation import MAX_METRICS
 Head: TypeAlias = tuple[float, ...]
 #: A peer accepts a log of at most this size, which holds about a million validations.
 MAX_BYTES: Final = 1 << 27
+_Count: TypeAlias = Annotated[StrictInt, Field(ge=0, le=MAX_COUNT)]
+_Metrics: TypeAlias = Annotated[tuple[tuple[str, float], ...], Field(max_length=MAX_METRICS + 2, fail_fast=True)]
+_FIELDS: Final = TypeAdapter[Any](Annotated[list[tuple[_Count, _Count, _Count, _Metrics]], Field(fail_fast=True)])
 
 
 class Entry(NamedTuple):
@@ -77,14 +82,6 @@ def encode(entries: Sequence[Entry]) -> str:
 def decode(text: str | bytes) -> list[Entry]:
     """Invert `encode`. Raises ValueError."""
     try:
-        entries = [
-            Entry(samples, round, peers, tuple((name, float(value)) for name, value in metrics))
-            for samples, round, peers, metrics in json.loads(text)
-        ]
-    except (TypeError, OverflowError, RecursionError) as error:
-        raise ValueError(f"the log of the validations is invalid: {error}") from None
-    for *numbers, metrics in entries:
-        has_counts = all(type(each) is int and 0 <= each <= MAX_COUNT for each in numbers)
-        if not has_counts or len(metrics) > MAX_METRICS + 2 or not all(isinstance(name, str) for name, _ in metrics):
-            raise ValueError("the log of the validations has an invalid entry")
-    return entries
+        return [Entry(*fields) for fields in _FIELDS.validate_python(json.loads(text))]
+    except (ValueError, RecursionError):
+        raise ValueError("the log of the validations is invalid") from None

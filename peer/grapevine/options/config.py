@@ -51,6 +51,7 @@ from grapevine.options.plan import Origins, default_weighting, has_iid_data, sta
 from grapevine.options.plug_ins import OPTION_TABLES, is_class_spec, option_texts
 from grapevine.options.selection import select_for_task
 from grapevine.options.task_names import is_own_task
+from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import TOPOLOGIES, VARYING
@@ -415,8 +416,7 @@ class Config(BaseModel):
     @field_validator("listen")
     @classmethod
     def _listen(cls, value: str) -> str:
-        host, _, port = value.rpartition(":")
-        if not host or not port.isdecimal() or int(port) > 65535:
+        if not host_of(value):
             raise ValueError("write HOST:PORT; 0.0.0.0 means all addresses of this host, and port 0 any free port")
         return value
 

@@ -32,7 +32,7 @@ log = logging.getLogger("grapevine.scenario")
 
 
 def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArray[np.float64]:
-    """Return the [n, n] latencies in seconds from peer i (row) to peer j (column). Raise OSError, NotText or ConfigError.
+    """Return the [n, n] latencies in seconds from peer i (row) to peer j (column). Raise OSError or ConfigError.
 
     Args:
         unit: A key of `UNITS`. If None, use the unit in the table's header, or else seconds.

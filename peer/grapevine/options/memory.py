@@ -9,6 +9,8 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
+from rich import filesize
+
 from grapevine.options.plan import TrainingPlan
 from grapevine.options.request import MIXING_GRADIENTS
 
@@ -78,11 +80,11 @@ class MemoryNeed(NamedTuple):
 
     def describe(self) -> str:
         """Return the line of the plan."""
-        device = f"{size_text(self.device_bytes)} on {self.device} and " if self.device_bytes else ""
-        join = f" ({size_text(self.join_bytes)} more while a peer joins)" if self.join_bytes else ""
+        device = f"{filesize.decimal(self.device_bytes)} on {self.device} and " if self.device_bytes else ""
+        join = f" ({filesize.decimal(self.join_bytes)} more while a peer joins)" if self.join_bytes else ""
         assumed = ", if the optimizer's state is as large as Adam's" if self.is_state_assumed else ""
         return (
-            f"memory per peer: {self._about} {device}{size_text(self.host_bytes)} on the host{join}, "
+            f"memory per peer: {self._about} {device}{filesize.decimal(self.host_bytes)} on the host{join}, "
             f"without activations, data and libraries{assumed}"
         )
 
@@ -101,20 +103,14 @@ class MemoryNeed(NamedTuple):
             if count * need > (total or math.inf):
                 who = "this peer needs" if count == 1 else f"{count} peers need"
                 yield (
-                    f"{who} {self._about} {size_text(count * need)} {place} without activations, but only {size_text(total)} "
-                    f"are available there, so the training may {effect}; {'run fewer peers here, ' * (count > 1)}{fixes}"
+                    f"{who} {self._about} {filesize.decimal(count * need)} {place} without activations, but only "
+                    f"{filesize.decimal(int(total))} are available there, so the training may {effect}; "
+                    f"{'run fewer peers here, ' * (count > 1)}{fixes}"
                 )
 
     @property
     def _about(self) -> str:
         return "at least" if self.is_lower_bound else "about"
-
-
-def size_text(num_bytes: float) -> str:
-    """Return a size with three digits, such as "1.24 GB"."""
-    rounded = float(f"{num_bytes:.3g}")
-    unit, name = next((each for each in ((1e9, "GB"), (1e6, "MB")) if rounded >= each[0]), (1e3, "kB"))
-    return f"{rounded / unit:g} {name}"
 
 
 def estimate(

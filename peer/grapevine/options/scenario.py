@@ -60,7 +60,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationEr
 from grapevine.options.config import OPTIONS, message_of, split_list
 from grapevine.options.latency_file import LONGEST, read_latencies, warn_once
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.text_file import NotText, parse_toml, read_text
+from grapevine.system.text_file import parse_toml, read_text
 from grapevine_topology.suggestion import suggest
 
 _UNITS = {"us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "": 1.0}
@@ -282,9 +282,9 @@ def latencies(network: Network, num_peers: int, source: ScenarioFile | None = No
     path = Path(network.matrix)
     try:
         return read_latencies(path, num_peers, network.matrix_unit)
-    except (OSError, NotText) as error:
+    except OSError as error:
         where = f"{source.file}, matrix: " if source else ""
-        raise ConfigError(f"{where}{path}: {getattr(error, 'strerror', None) or error}") from None
+        raise ConfigError(f"{where}{path}: {error.strerror}") from None
 
 
 def _folder() -> Any:
@@ -300,8 +300,8 @@ def _source(name: str) -> ScenarioFile:
         raise ConfigError(f"--scenario: unknown scenario {name!r}; {suggest(name, names())}, or name a TOML file")
     try:
         text = read_text(path)
-    except (OSError, NotText) as error:
-        raise ConfigError(f"--scenario: {path}: {getattr(error, 'strerror', None) or error}") from None
+    except OSError as error:
+        raise ConfigError(f"--scenario: {path}: {error.strerror}") from None
     return ScenarioFile(path, text)
 
 

@@ -39,6 +39,7 @@ from grapevine.options.selection import select_for_script
 from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file
 from grapevine.options.topology_file import static_graph
 from grapevine.security.keyring import is_loopback
+from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology import VARYING, TopologyError, build_varying
 from grapevine_topology.suggestion import suggest
@@ -149,7 +150,7 @@ class ScriptOptions:
             is_open: Whether other hosts can join.
         """
         given = self.given
-        is_local = all(is_loopback(address.rpartition(":")[0]) for address in addresses)
+        is_local = all(is_loopback(host_of(address)) for address in addresses)
         options = {**_NO_TASK, "preset": "local" if is_local else "lan", **self.implied, **_of_config(given)}
         if self.is_gossip:
             options = self._size(total, is_open=is_open) | options

@@ -6,6 +6,7 @@ defaults of the options. A command builds the config once and passes it on. No o
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 from collections.abc import Callable, Collection, Mapping
@@ -169,7 +170,8 @@ def from_file(
     try:
         values = parse_toml(read_text(path))
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; `grapevine init` writes a new config file") from None
+        advice = "" if error.errno == errno.EILSEQ else "; `grapevine init` writes a new config file"
+        raise ConfigError(f"{path}: {error.strerror}{advice}") from None
     except ValueError as error:
         raise ConfigError(f"{path}: {error}") from None
     for name, value in values.items():

@@ -16,16 +16,7 @@ from grapevine.options.config import Config, joined
 from grapevine.options.latency_file import split_header, without_names
 from grapevine.options.plug_ins import option_texts
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.text_file import (
-    LongCell,
-    NotText,
-    TableRow,
-    check_rows,
-    numbers,
-    parse_table,
-    read_bytes,
-    read_lines,
-)
+from grapevine.system.text_file import TableRow, check_rows, numbers, parse_table, read_bytes, read_lines, read_text
 from grapevine_topology import TOPOLOGIES, Topology, TopologyError, build
 from grapevine_topology.directed import DirectedSchedule
 from grapevine_topology.graph import Matrix
@@ -57,10 +48,6 @@ def static_graph(
             table = _read(Path(name), has_format=format is not None, needs_direction=needs_direction)
         except OSError as error:
             raise TopologyError(f"{name}: {error.strerror}") from None
-        except LongCell as error:
-            raise TopologyError(f"{name}: {error}") from None
-        except NotText:
-            raise TopologyError(f"{name}: unknown binary format; save the graph as plain text or as .npy") from None
         if table is not None:
             graph = from_table(name, table, format, needs_direction=needs_direction)
             if num_peers not in (None, found := graph.num_peers):
@@ -79,14 +66,11 @@ def _format(options: Sequence[str]) -> str | None:
 
 def _read(path: Path, *, has_format: bool, needs_direction: bool) -> Matrix | None:
     """Return the numbers in a file. Return None for a JSON list of undirected edges or matchings, which `build` reads."""
-    content = read_bytes(path)
-    start = content[:4096]
-    is_npy = start.startswith(np.lib.format.MAGIC_PREFIX)
-    text = start.decode(json.detect_encoding(start), "replace")
+    is_npy = read_bytes(path).startswith(np.lib.format.MAGIC_PREFIX)
+    text = "" if is_npy else read_text(path)
     if not is_npy and path.suffix != ".json" and not text.lstrip().startswith(("[", "{")):
         return _read_text(path)
-    if not is_npy:
-        check_rows(path, content.count(b"[") - 1)
+    check_rows(path, text.count("[") - 1)
     if is_npy or has_format:
         return _read_array(path, is_npy=is_npy)
     try:

@@ -11,7 +11,6 @@ Its folder contains:
 from __future__ import annotations
 
 import hashlib
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -23,6 +22,7 @@ from grapevine.security.keyring import FILES
 from grapevine.security.revocation import CRL_FILE, RevocationList, read_lists
 from grapevine.security.secret import InvalidSecret, check_secret, create_secret
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.output import write_atomically
 
 SECRET_FILE: Final = "ca.secret"
 
@@ -103,6 +103,4 @@ def _read_authority(folder: Path) -> Authority:
 def _write(path: Path, content: bytes) -> None:
     """Atomically write a file that only this user can read."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
-        file.write(content)
-    Path(file.name).replace(path)
+    write_atomically(path, content, 0o600)

@@ -28,7 +28,9 @@ from grapevine.security.secret import (
     split_secrets,
     state_folder,
 )
+from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.output import write_atomically
 from grapevine.system.text_file import read_text
 
 if TYPE_CHECKING:  # the scripts of `grapevine run` would wait for the import of cryptography
@@ -78,7 +80,7 @@ def is_loopback(host: str) -> bool:
 
 def is_local(address: str) -> bool:
     """Return whether only processes on the local host can reach an address HOST:PORT."""
-    host = address.rpartition(":")[0].strip("[]")
+    host = host_of(address)
     return host == "localhost" or is_loopback(host)
 
 
@@ -149,8 +151,7 @@ def shared_with_user(keyring: Keyring) -> Iterator[None]:
     with suppress(OSError):
         path = state_folder() / "runs" / str(os.getpid())
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        path.touch(mode=0o600)
-        path.write_text("\n".join(keyring.secrets))
+        write_atomically(path, "\n".join(keyring.secrets).encode(), 0o600)
     try:
         yield
     finally:
@@ -190,7 +191,7 @@ def keyrings_of_runs() -> list[Keyring]:
 
 def _read(path: Path, option: str) -> str:
     try:
-        return read_text(path, errors="replace")
+        return read_text(path)
     except OSError as error:
         raise ConfigError(f"{option}: can't read {path}: {error.strerror}") from None
 

@@ -9,6 +9,7 @@ from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import numpy as np
 import torch
+from pydantic import AfterValidator
 from torch import Tensor
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
@@ -18,8 +19,7 @@ from grapevine.wire.encoding import Amount, Number, valid
 from grapevine.wire.protobuf import ProtobufEncoding
 
 
-def _parts(value: dict[int, ShardRange]) -> dict[int, ShardRange]:
-    parts = {int(peer): ShardRange(*part) for peer, part in value.items()}
+def _parts(parts: dict[int, ShardRange]) -> dict[int, ShardRange]:
     valid(parts, parts and all(0 <= part.start <= part.stop <= 1 for part in parts.values()))
     return parts
 
@@ -66,7 +66,7 @@ class Plan(NamedTuple):
             count as equally fast.
     """
 
-    parts: Annotated[dict[Number, ShardRange], _parts]
+    parts: Annotated[dict[Number, ShardRange], AfterValidator(_parts)]
     delay: Number
     resting: tuple[Number, ...] = ()
     too_far: dict[Number, Amount] = {}  # noqa: RUF012

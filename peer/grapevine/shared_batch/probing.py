@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import math
 from itertools import pairwise
+from statistics import median
 from typing import Final
 
 import torch
 
 from grapevine.balancing.links import MIN_PROBED
-from grapevine.balancing.medians import median
 from grapevine.shared_batch.messages import Join, Probe
 
 #: A link is slow below this many bytes per second.

@@ -6,9 +6,8 @@
 `peer` is the id of the peer that writes the line, null for the launcher. `event` is the kind of the event, or "log" for messages without
 one. `traceback` contains the traceback of an exception.
 
-This module has its own formatter, because the formatters of libraries do not guarantee two things. First, NaN and infinite values must
-become null, because they are not valid JSON. Second, no line may be longer than LINE_BYTES. Otherwise the lines of several processes that
-write to the same pipe could mix.
+NaN and infinite values become null, because they are not valid JSON. No line is longer than LINE_BYTES, so the lines of several processes
+that write to the same pipe do not mix.
 """
 
 from __future__ import annotations
@@ -19,16 +18,17 @@ import math
 import sys
 import threading
 from collections.abc import Mapping
-from datetime import UTC, datetime
 from typing import Any, Final
+
+from pythonjsonlogger.core import BaseJsonFormatter
 
 from grapevine.system.own_process import without_controls
 
 #: The maximum line length, including the newline. On Linux, pipe writes up to this size are atomic (PIPE_BUF).
 LINE_BYTES: Final = 4096
 KEYS: Final = ("time", "level", "logger", "peer", "event", "message")
-#: If a line is too long, its strings are truncated to the first of these lengths that makes it fit.
-_LONGEST: Final = (2048, 1024, 512, 128)
+#: The values of a line are truncated to the first of these lengths that makes it fit.
+_LONGEST: Final = (LINE_BYTES, 2048, 1024, 512, 128)
 _TEXT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 log = logging.getLogger("grapevine.run")
 
@@ -83,32 +83,25 @@ class TextLines(logging.Formatter):
         return without_controls(super().format(record))
 
 
-class JsonLines(logging.Formatter):
-    """Formats each log record as one JSON object.
-
-    Args:
-        peer: The id of the peer that logs.
-    """
+class JsonLines(BaseJsonFormatter):
+    """Formats each log record of the peer with this id as one JSON object."""
 
     def __init__(self, peer: int | None = None) -> None:
-        super().__init__()
-        self._peer = peer
+        names = {"levelname": "level", "name": "logger", "exc_info": "traceback"}
+        super().__init__(
+            "time,levelname,name,peer,event,message",
+            style=",",
+            rename_fields=names,
+            static_fields={"peer": peer},
+            timestamp="time",
+        )
 
-    def format(self, record: logging.LogRecord) -> str:
-        given = getattr(record, "event", None)
-        fields = given if isinstance(given, Mapping) else {}
-        entry: dict[str, Any] = {
-            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="microseconds"),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "peer": self._peer,
-            "event": "log",
-            "message": record.getMessage(),
-        }
-        entry.update({name: value for name, value in fields.items() if name == "event" or name not in entry})
-        if record.exc_info:
-            entry["traceback"] = self.formatException(record.exc_info)
-        return line(entry)
+    def jsonify_log_record(self, entry: dict[str, Any]) -> str:
+        fields = entry["event"] if isinstance(entry["event"], Mapping) else {}
+        entry["time"] = entry["time"].isoformat(timespec="microseconds")
+        entry["level"] = entry["level"].lower()
+        entry["event"] = fields.get("event", "log")
+        return line(entry | {name: value for name, value in fields.items() if name not in entry})
 
 
 def line(entry: Mapping[str, Any]) -> str:
@@ -116,19 +109,16 @@ def line(entry: Mapping[str, Any]) -> str:
 
     If the entry is too long, this function first removes the middle of long texts. If that is not enough, it also removes all fields except
     KEYS."""
-    full = {name: plain(value) for name, value in entry.items()}
-    text = _dumped(full)
+    full = plain(entry)
     for longest in _LONGEST:
+        text = json.dumps({name: _cut(value, longest) for name, value in full.items()})
         if len(text) < LINE_BYTES:
             return text
-        text = _dumped({name: _cut(value, longest) for name, value in full.items()})
-    if len(text) < LINE_BYTES:
-        return text
-    return _dumped({name: _cut(full[name], _LONGEST[-1]) for name in KEYS if name in full})
+    return json.dumps({name: _cut(full[name], _LONGEST[-1]) for name in KEYS if name in full})
 
 
 def _cut(value: Any, longest: int) -> Any:
-    text = value if isinstance(value, str) else _dumped(value)
+    text = value if isinstance(value, str) else json.dumps(value)
     if len(text) <= longest:
         return value
     return f"{text[: longest // 2]} ... {text[-longest // 2 :]}"
@@ -145,10 +135,6 @@ def plain(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [plain(entry) for entry in value]
     return str(value)
-
-
-def _dumped(value: Any) -> str:
-    return json.dumps(value, allow_nan=False)
 
 
 def _thread_failed(failed: threading.ExceptHookArgs) -> None:

@@ -18,11 +18,6 @@ from typing import IO, Final
 
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
-try:
-    import fcntl
-except ImportError:  # on Windows
-    fcntl = None  # type: ignore[assignment]
-
 #: The maximum number of symlinks to follow in a path. Linux has the same limit.
 MAX_LINKS: Final = 40
 
@@ -190,6 +185,16 @@ def write_whole(path: Path, temporary: Path, *data: memoryview | Iterable[memory
                 left = left[file.write(left) :]
 
 
+def write_atomically(path: Path, content: bytes, mode: int = 0o666) -> None:
+    """Call `write_whole` with a new temporary file, so that several processes may write `path` at the same time. Raises OSError."""
+    temporary = path.with_name(f".{os.urandom(8).hex()}.partial")
+    try:
+        temporary.touch(mode, exist_ok=False)
+        write_whole(path, temporary, memoryview(content))
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
 def _pieces_of(data: memoryview | Iterable[memoryview]) -> Iterable[memoryview]:
     return [data] if isinstance(data, memoryview) else data
 
@@ -214,12 +219,8 @@ def lock(descriptor: int) -> bool:
     """Lock an open file or folder for this process. Return False if another process has locked it.
 
     If the system or the file system has no such locks, do nothing and return True."""
-    if fcntl is None:
-        return True
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    except OSError:
-        pass  # this file system has no locks
+    from filelock import lock_descriptor  # slow to import, and a user's training loop takes no lock
+
+    with suppress(OSError):
+        return lock_descriptor(descriptor, blocking=False)
     return True

@@ -1,13 +1,13 @@
-"""Read the text files, TOML files and tables of users, whatever editor, spreadsheet or system has saved them.
+"""Read the text files, TOML files and tables of users. An unreadable file raises OSError, whose `strerror` has the cause and the remedy.
 
 This module imports only the standard library, because docker/join.py uses it before it imports anything else.
 """
 
 from __future__ import annotations
 
-import codecs
 import csv
 import errno
+import io
 import re
 import tomllib
 import unicodedata
@@ -21,22 +21,8 @@ MAX_BYTES: Final = 32_000_000
 MAX_ROWS: Final = 1_000_000
 #: A cell of a table is a number or a name. Error messages quote it.
 MAX_CELL: Final = 1000
-#: The byte-order marks with which Notepad, PowerShell and Excel begin a file, and the encoding that each one stands for.
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "UTF-8"),
-    (codecs.BOM_UTF16_LE, "UTF-16-LE"),
-    (codecs.BOM_UTF16_BE, "UTF-16-BE"),
-)
 #: A path such as "D:\runs" or ".\new", in which TOML would read \r and \n as line ends.
 _WINDOWS_PATH: Final = re.compile(r"""^[^#'\n]*"([A-Za-z]:|\.\.?|~)\\(?!\\)""", re.MULTILINE)
-
-
-class NotText(ValueError):
-    """The file is binary, or has an unsupported encoding. Callers prefix the message with the file's path."""
-
-
-class LongCell(NotText):
-    """A cell of a table exceeds MAX_CELL."""
 
 
 def read_bytes(path: Path) -> bytes:
@@ -54,34 +40,18 @@ def check_rows(path: Path, count: int) -> None:
         raise OSError(errno.EFBIG, f"the file exceeds the limit of {MAX_ROWS:,} rows", str(path))
 
 
-def read_text(path: Path, errors: str = "strict") -> str:
-    """Read a text file, removing its byte-order mark and normalizing its newlines. Raises OSError or NotText."""
-    text = decoded(read_bytes(path), errors)
+def read_text(path: Path) -> str:
+    """Read a UTF-8 file, removing its byte-order mark and normalizing its newlines. Raises OSError."""
+    try:
+        text = io.TextIOWrapper(io.BytesIO(read_bytes(path)), "utf-8-sig").read()
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        problem = f"line {line} is not valid UTF-8; save the file as plain text with the encoding UTF-8"
+        raise OSError(errno.EILSEQ, problem, str(path)) from None
+    if "\0" in text:
+        raise OSError(errno.EILSEQ, "not a text file; save it as plain text with the encoding UTF-8", str(path))
     check_rows(path, text.count("\n"))
     return text
-
-
-def decoded(data: bytes, errors: str = "strict") -> str:
-    """Decode a file's bytes, removing the byte-order mark and normalizing newlines.
-
-    The encoding is UTF-8, unless a byte-order mark specifies another.
-
-    Args:
-        errors: "strict", or "replace" to replace undecodable characters.
-
-    Raises:
-        NotText: If the bytes are not text in that encoding.
-    """
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "UTF-8"))
-    data = data.removeprefix(mark)
-    if errors == "strict" and encoding == "UTF-8" and b"\0" in data:
-        raise NotText("not a text file")
-    try:
-        text = data.decode(encoding, errors)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise NotText(f"line {line} is not valid {encoding}; save the file with the encoding UTF-8") from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def parse_toml(text: str) -> dict[str, Any]:
@@ -129,24 +99,21 @@ class TableRow(NamedTuple):
 
 
 def read_lines(path: Path) -> list[tuple[int, str]]:
-    """Return a file's lines with their line numbers, skipping empty lines and comments. Raises OSError or NotText."""
-    text = read_text(path, errors="replace")
-    if "\0" in text:
-        raise NotText("not a text file; save the table as CSV")
+    """Return a file's lines with their line numbers, skipping empty lines and comments. Raises OSError."""
     return [
         (number, line)
-        for number, line in enumerate(text.split("\n"), 1)
+        for number, line in enumerate(read_text(path).split("\n"), 1)
         if (start := line.lstrip()) and (start[0] != "#" or _CELL_ERROR.match(start))
     ]
 
 
 def read_table(path: Path) -> list[TableRow]:
-    """Return the rows of a table, without empty rows and trailing empty columns. Raises OSError or NotText."""
+    """Return the rows of a table, without empty rows and trailing empty columns. Raises OSError."""
     return parse_table(read_lines(path))
 
 
 def parse_table(lines: Sequence[tuple[int, str]]) -> list[TableRow]:
-    """Return the rows of a table, given the result of `read_lines`. Raises NotText."""
+    """Return the rows of a table, given the result of `read_lines`. Raises OSError."""
     separator = None
     if lines and (first := re.fullmatch(r'"?sep=(.)\W*', lines[0][1])):  # written for Excel
         separator = first[1]
@@ -190,7 +157,9 @@ def _row(number: int, line: str, separator: str) -> TableRow:
         cells = [cell.strip() for cell in _cells(line, separator)]
         if max(map(len, cells), default=0) <= MAX_CELL:
             return TableRow(number, cells)
-    raise LongCell(f"line {number} has a cell of more than {MAX_CELL} characters; check its separators and quotes")
+    raise OSError(
+        errno.EFBIG, f"line {number} has a cell of more than {MAX_CELL} characters; check its separators and quotes"
+    )
 
 
 def _cells(line: str, separator: str) -> list[str]:

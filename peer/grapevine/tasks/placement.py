@@ -20,14 +20,16 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+from rich import filesize
 from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.assembly.planning import memory_of, plan_of
 from grapevine.daemon.parts import TrainerKind
 from grapevine.options.config import Config
-from grapevine.options.memory import BESIDE_MODEL, OPTIMIZER_STATES, MemoryNeed, size_text
+from grapevine.options.memory import BESIDE_MODEL, OPTIMIZER_STATES, MemoryNeed
 from grapevine.options.plan import TrainingPlan, Workload
 from grapevine.options.request import MIXING_GRADIENTS
+from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.host_memory import host_bytes
 from grapevine.system.logs import event
@@ -123,7 +125,7 @@ def num_cores(config: Config, peer: int) -> int:
 
 def local_peers(config: Config, peer: int) -> list[int]:
     """Return the peers on the host of this one."""
-    hosts = [address.rpartition(":")[0] for address in config.addresses]
+    hosts = [host_of(address) for address in config.addresses]
     # `grapevine up` gives no addresses, and runs all peers on this host.
     if not hosts:
         return [*range(config.peers)]
@@ -176,7 +178,7 @@ def place_of_model(config: Config, peer: int, replica: Replica, try_pass: Callab
     log.warning(
         "peer %d: %s has no room for a second copy of the model, so the optimizer runs on the host. Each step copies %s between "
         "them, and takes some seconds per billion parameters; to avoid this, use activation checkpointing, or a device with more memory",
-        *(peer, device, size_text(2 * size)),
+        *(peer, device, filesize.decimal(2 * size)),
         extra=event("optimizer-on-host", bytes=2 * size),
     )
     return CPU

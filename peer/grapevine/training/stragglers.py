@@ -28,7 +28,7 @@ from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 
-from grapevine.system.text_file import NotText, numbers, read_lines
+from grapevine.system.text_file import numbers, read_lines
 from grapevine_topology.randomness import stable_uniform
 
 _UNITS = {"ms": 1e-3, "s": 1.0, "": 1.0, "m": 60.0}
@@ -259,8 +259,8 @@ def _above_zero(spec: str, text: str) -> float:
 def _trace(spec: str, file: str) -> Trace:
     try:
         lines = read_lines(Path(file))
-    except (OSError, NotText) as error:
-        raise StragglerError(f"straggler {spec!r}: {file}: {getattr(error, 'strerror', None) or error}.") from None
+    except OSError as error:
+        raise StragglerError(f"straggler {spec!r}: {file}: {error.strerror}.") from None
     texts = [re.sub("(?<=.)#.*", "", line).strip(' \t,;"') for _, line in lines]
     seconds = numbers(texts)
     for (line, _), text, value in zip(lines, texts, seconds, strict=True):

@@ -31,6 +31,7 @@ from grapevine.members.digest import NO_DIGEST
 from grapevine.members.records import Member
 from grapevine.security.certificates import Credentials, peer_name
 from grapevine.security.keyring import is_local
+from grapevine.system.address import Address, host_of
 from grapevine.transport.base import READ_SECONDS, AnnounceExit, Listener, Transport
 from grapevine.transport.client import PeerClient
 from grapevine.transport.codec import DType, ExchangeKey, encode_frames
@@ -156,7 +157,7 @@ class GrpcTransport(Transport):
         self._server, port = await self._start_server(self._listen, self._timeout)
         if self._slow_network is None and sys.platform == "linux":
             await self._local_socket.start()
-        self._listen = f"{self._listen.rpartition(':')[0]}:{port}"
+        self._listen = str(Address(host_of(self._listen), port))
         return self._listen
 
     def set_members(self, addresses: Mapping[int, str]) -> None:
@@ -192,15 +193,14 @@ class GrpcTransport(Transport):
         return peer in self._forwarder.peers or bool(self._registrations.routes(peer))
 
     async def is_silent(self, address: str, peer: int) -> bool:
-        host, _, port = address.rpartition(":")
-        if peer in self._hidden or is_route(address) or not port.isdecimal():  # its address never answered
+        if peer in self._hidden or is_route(address):  # its address never answered
             return False
         try:
             async with asyncio.timeout(self._timeout):
-                _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+                _, writer = await asyncio.open_connection(*Address.parse(address))
         except OSError as error:
             return isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
-        except (ValueError, OverflowError):  # the address is invalid
+        except ValueError:  # the address is invalid
             return False
         writer.close()
         return False

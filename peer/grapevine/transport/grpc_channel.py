@@ -13,6 +13,7 @@ import grpc
 import grpc.aio
 
 from grapevine.security.certificates import ANY_MEMBER, Credentials
+from grapevine.system.address import Address
 from grapevine.transport.codec import FRAME_BYTES, MAX_MESSAGE_BYTES
 from grapevine.transport.handshake import Refusal
 from grapevine.transport.pinning import REVOKED
@@ -134,9 +135,9 @@ def open_channel(
 
 def listen_error(address: str) -> OSError:
     """Return why gRPC can't listen on `address`. gRPC does not report it, so this function tries to bind a normal socket."""
-    host, _, port = address.rpartition(":")
+    host, port = Address.parse(address)
     try:
-        family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)[0]
+        family, kind, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as gRPC does
             probe.bind(target)

@@ -11,6 +11,7 @@ from contextlib import closing
 from typing import Final
 
 from grapevine.security.certificates import Credentials
+from grapevine.system.address import Address
 
 #: The error with which a server answers every call of a revoked client.
 REVOKED: Final = "the certificate of this site is revoked; ask the operator of the cluster for a new one"
@@ -34,12 +35,11 @@ async def certificate_to_pin(address: str, credentials: Credentials, timeout: fl
     context.set_alpn_protocols(["h2"])
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = context.wrap_bio(incoming, outgoing)
-    host, _, port = address.rpartition(":")
     async with asyncio.timeout(timeout):
         try:
-            reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
-        except (ValueError, OverflowError) as error:
-            raise ConnectionError(f"{address!r} is not an address") from error
+            reader, writer = await asyncio.open_connection(*Address.parse(address))
+        except ValueError as error:
+            raise ConnectionError(str(error)) from error
         with closing(writer):
             while True:
                 try:

@@ -1,49 +1,33 @@
 """Turns messages into JSON and back. A message is a named tuple, whose annotations say which values are valid.
 
-pydantic could do this, but it would import additional modules into the user's process.
+pydantic validates, but `json` reads and writes the text, because pydantic's JSON rejects the file names that are not valid UTF-8.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
-from functools import cache
-from operator import call
-from types import UnionType
-from typing import (
-    Annotated,
-    Any,
-    Final,
-    Generic,
-    Literal,
-    NoReturn,
-    TypeAlias,
-    TypeVar,
-    Union,
-    get_args,
-    get_origin,
-    get_type_hints,
-)
+from typing import Annotated, Any, Final, Generic, TypeAlias, TypeVar, get_args
 
-
-def _reject() -> NoReturn:
-    raise ValueError("invalid message")
+from pydantic import AfterValidator, ConfigDict, FailFast, PlainValidator, TypeAdapter
 
 
 def valid(value: Any, is_valid: object) -> Any:
-    return value if is_valid else _reject()
+    if not is_valid:
+        raise ValueError("invalid message")
+    return value
 
 
 MAX_NUMBER: Final = (1 << 53) - 1
 
-# The id of a step, term, batch or peer; -1 for none. The function in an `Annotated` type validates and converts the decoded value.
-Number: TypeAlias = Annotated[
-    int, lambda value: value if type(value) is int and -1 <= value <= MAX_NUMBER else _reject()
-]
-Amount: TypeAlias = Annotated[float, lambda value: float(value) if 0 <= value < math.inf else _reject()]
+#: The id of a step, term, batch or peer; -1 for none. `ProtobufEncoding` calls the function of a validator too.
+Number: TypeAlias = Annotated[int, AfterValidator(lambda value: valid(value, -1 <= value <= MAX_NUMBER))]
+Amount: TypeAlias = Annotated[float, AfterValidator(lambda value: valid(value, 0 <= value < math.inf))]
 #: A bit mask of any length, for fields named `present`. JSON limits the length of numbers, so it is encoded as a hexadecimal string.
-Bits: TypeAlias = Annotated[int, lambda text: int(valid(text, "-" not in text), 16)]
+Bits: TypeAlias = Annotated[int, PlainValidator(lambda text: int(valid(text, "-" not in text), 16))]
+T = TypeVar("T")
+#: A tuple from another peer. Its validation stops at the first error, because each error takes far more memory than its element.
+Items: TypeAlias = Annotated[tuple[T, ...], FailFast()]
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=lambda _: None)
 
@@ -59,6 +43,9 @@ class Encoding(Generic[M]):
 
     def __init__(self, kinds: Any) -> None:
         self._kinds: tuple[type, ...] = get_args(kinds) or (kinds,)
+        self._adapters: list[TypeAdapter[Any]] = [
+            TypeAdapter(each, config=ConfigDict(arbitrary_types_allowed=True)) for each in self._kinds
+        ]
 
     def encode(self, message: M) -> bytes:
         fields = [each._replace(present=hex(each.present)) if hasattr(each, "present") else each for each in message]
@@ -68,31 +55,7 @@ class Encoding(Generic[M]):
         """Decode a message. Raise ValueError if the bytes are invalid."""
         try:
             number, fields = json.loads(data)
-            message: M = _reader(self._kinds[number])(fields)
-        except (TypeError, IndexError, AttributeError, OverflowError, RecursionError):
+            message: M = self._adapters[number].validate_python(fields)
+        except (ValueError, TypeError, IndexError, OverflowError, RecursionError):
             raise ValueError("invalid message") from None
         return message
-
-
-@cache
-def _reader(kind: Any) -> Callable[[Any], Any]:
-    """Return a function that validates a parsed JSON value, and converts it to the type `kind`."""
-    origin, arguments = get_origin(kind), get_args(kind)
-    if origin is Annotated:
-        return arguments[1]  # type: ignore[no-any-return]
-    if origin is Literal:
-        return lambda value: value if value in arguments else _reject()
-    if origin in (Union, UnionType):  # only `X | None` is supported
-        read = _reader(arguments[0])
-        return lambda value: None if value is None else read(value)
-    if origin is dict:
-        read_key, read = _reader(Number), _reader(arguments[1])
-        return lambda value: {read_key(int(key)): read(each) for key, each in value.items()}
-    if origin is list or arguments[1:] == (...,):
-        read = _reader(arguments[0])
-        return lambda value: origin(map(read, value))
-    if origin is tuple or issubclass(kind, tuple):
-        readers = [*map(_reader, arguments or get_type_hints(kind, include_extras=True).values())]
-        made, size = origin or kind, len(readers)
-        return lambda value: tuple.__new__(made, map(call, readers, value)) if len(value) == size else _reject()
-    return float if kind is float else lambda value: value if type(value) is kind else _reject()

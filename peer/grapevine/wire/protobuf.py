@@ -151,7 +151,7 @@ def _value(kind: Any, field: Any) -> _Converter:
         _require(field.type == field.TYPE_BYTES, field, "it must have TYPE_BYTES")
         return _Converter(lambda bits: bits.to_bytes((bits.bit_length() + 7) // 8), int.from_bytes, 0)
     if origin is Annotated:
-        return _checked(_value(arguments[0], field), arguments[1])
+        return _checked(_value(arguments[0], field), arguments[1].func)
     if origin is Literal:
         return _enum(arguments, field)
     if kind in _SCALARS:

@@ -20,7 +20,6 @@ from grapevine.monitoring.terminal.table import (
     SHARES,
     Row,
     Screen,
-    format_bytes,
     format_loss,
     update_rows,
 )
@@ -191,7 +190,6 @@ def test_the_format_of_losses_and_bytes() -> None:
         "-",
         "inf",
     ]
-    assert [format_bytes(x) for x in (7, 1234, 5.5e7, 2e13)] == ["7 B", "1.23 kB", "55 MB", "20 TB"]
 
 
 def test_a_state_of_a_later_version_is_unknown() -> None:

@@ -18,8 +18,7 @@ from grapevine.members.digest import Digest
 from grapevine.members.records import Member, State
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
-from grapevine.monitoring.web.port import listen
-from grapevine.monitoring.web.server import WebServer
+from grapevine.monitoring.web.server import WebServer, listen
 from tests.daemon.rig import config
 from tests.gossip.records import record
 from tests.gossip.test_coordination import NullSender

@@ -11,18 +11,15 @@ import socket
 import time
 from base64 import b64encode
 from hashlib import sha256
-from unittest.mock import Mock
 
 import pytest
 from prometheus_client import generate_latest
 
 from grapevine.members.validation import Validation
-from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web import server as web_server
 from grapevine.monitoring.web.cluster_monitor import PeerEnd
 from grapevine.monitoring.web.page import load_page
-from grapevine.monitoring.web.port import listen, serving
-from grapevine.monitoring.web.server import MAX_CONNECTIONS, MAX_STREAMS, WebServer
+from grapevine.monitoring.web.server import MAX_CONNECTIONS, MAX_STREAMS, listen
 from tests.monitoring.web.rig import (
     RunningServer,
     make_monitor,
@@ -105,6 +102,7 @@ async def test_the_page_loads_nothing_and_runs_only_its_own_script() -> None:
         ("evil.example:9100", 403),
         ("127.0.0.1.evil.example", 403),
         ("intranet", 403),
+        ("[::1", 403),
         ("", 400),
     ],
 )
@@ -178,40 +176,35 @@ async def test_refusals_have_the_common_headers() -> None:
             assert {name: headers[name] for name in COMMON_HEADERS} == COMMON_HEADERS
 
 
-NOT_HTTP = "this request is not valid HTTP\n"
-TOO_LONG = "a line or a header of this request is too long\n"
 REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\n"
 
 
 @pytest.mark.parametrize(
-    ("sent", "expected"),
+    "sent",
     [
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", NOT_HTTP),  # TLS
-        (b"what is <b>this</b>\r\n\r\n", NOT_HTTP),
-        (b"GET / HTTP/9.9\r\nHost: localhost\r\n\r\n", NOT_HTTP),
-        (b"GET / HTTP/1.1\r\n\r\n", NOT_HTTP),
-        (REQUEST + b"Content-Length: some\r\n\r\n", NOT_HTTP),
-        (REQUEST + b"<b>\x00: 1\r\n\r\n", NOT_HTTP),
-        (REQUEST + b"X: " + 9000 * b"x" + b"\r\n\r\n", TOO_LONG),
-        (b"GET /" + 9000 * b"x" + b" HTTP/1.1\r\n\r\n", TOO_LONG),
-        (REQUEST + b"".join(b"X%d: 1\r\n" % i for i in range(200)) + b"\r\n", NOT_HTTP),
+        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",  # TLS
+        b"what is <b>this</b>\r\n\r\n",
+        b"GET / HTTP/9.9\r\nHost: localhost\r\n\r\n",
+        b"GET / HTTP/1.1\r\n\r\n",
+        REQUEST + b"Content-Length: some\r\n\r\n",
+        REQUEST + b"<b>\x00: 1\r\n\r\n",
+        REQUEST + b"X: " + 9000 * b"x" + b"\r\n\r\n",
+        b"GET /" + 9000 * b"x" + b" HTTP/1.1\r\n\r\n",
+        REQUEST + b"".join(b"X%d: 1\r\n" % i for i in range(200)) + b"\r\n",
     ],
     ids=["tls", "garbage", "version", "no host", "length", "header name", "long header", "long line", "many headers"],
 )
-async def test_an_invalid_request_gets_an_explanation_and_is_counted(
-    sent: bytes, expected: str, caplog: pytest.LogCaptureFixture
+async def test_an_invalid_request_is_refused_and_counted_but_not_logged(
+    sent: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "grapevine")
     async with running_server() as server:
-        status, headers, body = parse_response(await server.send(sent))
+        status, headers, _ = parse_response(await server.send(sent))
         counted = generate_latest(server.metrics.registry).decode()
-    assert (status, body) == (400, expected)
-    assert {name: headers[name] for name in COMMON_HEADERS} == COMMON_HEADERS
+    assert status == 400
     assert headers["content-type"] == "text/plain; charset=utf-8"
     assert 'grapevine_http_answers_total{peer="0",run="run",status="400"} 1.0\n' in counted
-    (record,) = (record for record in caplog.records if record.name.startswith("grapevine"))
-    assert (record.levelno, record.exc_info) == (logging.DEBUG, None)
-    assert record.getMessage().startswith("not HTTP, from 127.0.0.1: ")
+    assert not [record for record in caplog.records if record.name.startswith("grapevine")]
 
 
 async def test_an_invalid_or_incomplete_body_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -458,21 +451,6 @@ def test_listen_raises_the_error_of_the_system_if_the_port_is_in_use() -> None:
         other.listen()
         with pytest.raises(OSError, match="Address already in use"):
             listen("127.0.0.1", other.getsockname()[1])
-
-
-@pytest.mark.parametrize("num_clients", [0, 3])
-async def test_a_lazy_server_starts_for_its_first_client_and_answers_all(
-    monkeypatch: pytest.MonkeyPatch, num_clients: int
-) -> None:
-    monkeypatch.setattr(web_server, "WebServer", made := Mock(side_effect=WebServer))
-    listener, metrics = listen("127.0.0.1", 0), PeerMetrics("run", 0)
-    client = RunningServer(made, listener.getsockname()[1], metrics)
-    async with serving(listener, make_monitor(), metrics, (), is_lazy=True):
-        await asyncio.sleep(0.05)
-        made.assert_not_called()
-        responses = await asyncio.gather(*(client.get("/healthz") for _ in range(num_clients)))
-    assert [status for status, _, _ in responses] == [200] * num_clients
-    assert listener.fileno() == -1
 
 
 def test_the_data_of_an_event_is_one_line() -> None:

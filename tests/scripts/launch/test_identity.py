@@ -143,7 +143,9 @@ def test_a_machine_recognises_the_slots_of_its_ended_processes(listening: str) -
     def slots(*peers: tuple[str, str, bool]) -> list[int]:
         addresses, machines, are_lost = zip(*peers, strict=True)
         lost = [slot for slot, is_lost in enumerate(are_lost) if is_lost]
-        return former_slots(Invitation(addresses=addresses, hostnames=machines, lost_slots=lost), own.split(":")[1])
+        return former_slots(
+            Invitation(addresses=addresses, hostnames=machines, lost_slots=lost), int(own.split(":")[1])
+        )
 
     assert slots((copy, NAME, False), (own, NAME, False)) == [1, 0], "the others have not noticed the loss yet"
     assert slots((listening, NAME, True)) == [], "a paused process"

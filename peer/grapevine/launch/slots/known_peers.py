@@ -8,13 +8,13 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import secrets
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from grapevine.launch.addresses import check_address
 from grapevine.security.secret import state_folder
+from grapevine.system.output import write_atomically
 
 #: A run that is killed leaves its file. Only this many of the newest files are kept.
 MAX_FILES: Final = 64
@@ -50,15 +50,7 @@ def remember(first: str, peers: KnownPeers) -> None:
     """Store the peers for `recall`. Several processes may do so at the same time. Raise OSError."""
     path = _file(first)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    new = path.with_suffix(f".{secrets.token_hex(8)}")
-    try:
-        with new.open("w") as file:
-            json.dump(peers, file)
-            file.flush()
-            os.fsync(file.fileno())
-        new.replace(path)
-    finally:
-        new.unlink(missing_ok=True)
+    write_atomically(path, json.dumps(peers).encode())
     with suppress(FileNotFoundError):  # another process has deleted one
         for old in sorted(path.parent.iterdir(), key=os.path.getmtime)[:-MAX_FILES]:
             old.unlink()

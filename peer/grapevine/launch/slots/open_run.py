@@ -18,6 +18,7 @@ from grapevine.options.config import MAX_PEERS, Config
 from grapevine.options.plan import OPEN
 from grapevine.security.keyring import find_keyring
 from grapevine.security.secret import create_secret, state_folder
+from grapevine.system.address import Address
 from grapevine.system.exit_codes import ConfigError
 
 
@@ -38,9 +39,8 @@ class OpenRun:
         (address,) = config.addresses
         if "/" in address:
             raise ConfigError("--address: write only HOST:PORT here; an invitation is for `grapevine join`")
-        check_address(address, "--address")
-        host, _, port = address.rpartition(":")
-        if host in ("0.0.0.0", "[::]"):
+        host, port = parsed = Address.parse(address, "--address", needs_port=True)
+        if parsed.is_wildcard:
             raise ConfigError(
                 f"--address: other hosts can't connect to {host}; write the address at which they reach this one"
             )

@@ -19,10 +19,10 @@ from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.peer import Peer
 from grapevine.launch.slots.start import Slot
 from grapevine.members.deadlines import PRESETS
-from grapevine.monitoring.web.port import listen, serving
-from grapevine.options.config import SCRIPT, Config
+from grapevine.options.config import Config
 from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
+from grapevine.system.address import Address, host_of
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import configure_logs
 from grapevine.transport.grpc import GrpcTransport
@@ -140,17 +140,22 @@ async def serving_web(config: Config, peer: BasePeer, keyring: Keyring) -> Async
     if config.metrics_port < 0:
         yield
         return
-    address = config.listen.rpartition(":")[0] or "127.0.0.1"
+    from grapevine.monitoring.web.server import WebServer, listen  # aiohttp is slow to import
+
+    address = Address(host_of(config.listen), config.metrics_port)
     tokens = () if is_local(config.listen) else keyring.read_tokens()
     try:
-        listener = listen(address, config.metrics_port)
+        listener = listen(*address)
     except OSError:
-        why = listen_error(f"{address}:{config.metrics_port}")
+        why = listen_error(str(address))
         if why.errno == errno.EADDRNOTAVAIL:  # the peer's own port would fail next
             raise Fatal(ExitCode.PORT, f"peer {peer.peer} can't listen: {why.strerror}") from None
         advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
         raise Fatal(ExitCode.PORT, f"peer {peer.peer} can't serve metrics: {why.strerror}{advice}") from None
     peer.bound = BoundPorts(peer.peer, "", listener.getsockname()[1])
-    is_lazy = config.task == SCRIPT and not config.metrics_port  # health checks and scrapes use a fixed port
-    async with serving(listener, peer.monitor, peer.metrics, tokens, is_lazy=is_lazy):
+    server = WebServer(peer.monitor, peer.metrics, tokens)
+    try:
+        await server.start(listener)
         yield
+    finally:
+        await server.stop()

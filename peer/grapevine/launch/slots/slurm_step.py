@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from grapevine.launch.addresses import address_to_listen_at, own_host
 from grapevine.launch.node_lists import expand
 from grapevine.security.secret import create_secret, state_folder
+from grapevine.system.address import Address
 from grapevine.system.exit_codes import ConfigError, Fatal
 
 #: Variables to hide, because they make Lightning and many scripts start DDP or skip writing files. SLURM_JOB_ID and CPU counts are kept.
@@ -71,7 +72,7 @@ class Step(NamedTuple):
         if others and address_to_listen_at(first) != first:
             # The name resolves to loopback on this node only. A second task on this node would advertise that address to other nodes.
             with suppress(Fatal):
-                first = f"{own_host(others[0])}:{port}"
+                first = str(Address(own_host(others[0]), port))
         return [first, *others]
 
     @property

@@ -38,6 +38,7 @@ from grapevine.options.plug_ins import OPTION_TABLES, check_named_locally
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyring_for, keyrings_for
+from grapevine.system.address import Address, host_of
 from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.transport.client import (
@@ -93,8 +94,8 @@ class Slot(NamedTuple):
         Args:
             bound: The address that it is bound to. Its port replaces a configured port of 0.
         """
-        host, _, port = self.addresses.get(self.number, bound).rpartition(":")
-        return f"{host}:{bound.rpartition(':')[2] if port == '0' else port}"
+        host, port = Address.parse(self.addresses.get(self.number, bound))
+        return str(Address(host, port or Address.parse(bound).port))
 
     def address_book(self, bound: str) -> Mapping[int, str]:
         """Return the addresses of all peers, by id."""
@@ -137,7 +138,7 @@ def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
     handles the target loss and the report."""
     own = {
         "peer": peer,
-        "listen": config.listen.rpartition(":")[0] + ":0",
+        "listen": str(Address(host_of(config.listen), 0)),
         "metrics_port": page_port(config.metrics_port, peer),
         "target_loss": None,
         "report": None,
@@ -240,7 +241,7 @@ class SlotSearch:
         others = [each for each in self.addresses if each != slot.addresses.get(slot.number)]
         forwarders = [each for each in others if self._has_forwarder or self.announce or not is_local(each)]
         if (here := self._first_listen) not in (None, slot.config.listen):  # the router may lack hairpin NAT
-            forwarders.append(address_here(str(here), str(here).rpartition(":")[2]))
+            forwarders.append(address_here(str(here)))
         return slot._replace(forwarders=forwarders)
 
     @property
@@ -248,7 +249,7 @@ class SlotSearch:
         """The bind address for connections to the public address."""
         if self.listen or self.announce is None:
             return self.listen
-        return self.announce if is_local(self.announce) else f"0.0.0.0:{self.announce.rpartition(':')[2]}"
+        return self.announce if is_local(self.announce) else f"0.0.0.0:{Address.parse(self.announce).port}"
 
     @property
     def _first_listen(self) -> str | None:
@@ -282,7 +283,7 @@ class SlotSearch:
         while True:
             here = await asyncio.to_thread(lambda: self._first_listen or address_to_listen_at(first))
             # If a router forwards connections to this host, the host itself may not be able to use the address of the router.
-            near = [address_here(here, here.rpartition(":")[2])] if self._first_listen else []
+            near = [address_here(here)] if self._first_listen else []
             is_own = await self._is_free(here)
             found = await (self._ask_as_first(here) if is_own else self._ask_all([*near, *self.addresses]))
             if isinstance(found, _Found):
@@ -294,7 +295,7 @@ class SlotSearch:
             seconds = time.monotonic() - began
             if seconds >= found.patience and found.forwarder is not None:
                 if await _claim(first, found.forwarder):
-                    listen = f"{await asyncio.to_thread(own_host, first)}:0"
+                    listen = str(Address(await asyncio.to_thread(own_host, first), 0))
                     return self._begin(own, found.forwarder, listen, listen)
             elif seconds >= found.patience and is_own:
                 return self._begin(own, keyrings_for(first, self.chosen)[0], here, first)
@@ -420,9 +421,8 @@ class SlotSearch:
         except PeerUnreachable as error:
             if isinstance(error, NotAdmitted) and not is_hint:
                 raise
-            host, _, port = address.rpartition(":")
             is_slow = time.monotonic() - began > CONNECT_SECONDS / 2
-            if is_slow and await asyncio.to_thread(is_used, host, port):
+            if is_slow and await asyncio.to_thread(is_used, address):
                 return _NotFound(f"the process at {address} does not answer; it may be paused", PAUSED_SECONDS)
             return _NotFound(error.message)
         status, invitation = answer.status, answer.invitation
@@ -486,7 +486,7 @@ def _has_run_changed(slot: Slot, fatal: Fatal) -> bool:
 
 def _advice(first: str) -> str:
     """Return what the user can do if no host answers at the first address."""
-    host, _, port = first.rpartition(":")
+    host, port = Address.parse(first)
     if is_here(host):
         problem = f"Another program on this host uses port {port}, so choose another port"
     else:
@@ -498,7 +498,7 @@ def _advice(first: str) -> str:
 
 
 def _what_to_check(address: str) -> str:
-    host, _, port = address.rpartition(":")
+    host, port = Address.parse(address)
     if is_local(address):
         return "check that `grapevine peer` runs with this address"
     return f"check that `grapevine peer` runs on {host}, that its firewall allows TCP port {port}, and that its router forwards this port"
@@ -566,7 +566,7 @@ def take_slot(
         raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
     addresses, former = list(answer.invitation.addresses), list[int]()
     if place is not None:
-        former = former_slots(answer.invitation, place.first.rpartition(":")[2], place.listen and place.first)
+        former = former_slots(answer.invitation, Address.parse(place.first).port, place.listen and place.first)
         # Hosts behind different routers can have the same name and address, but these peers are alive.
         former = [slot for slot in former if slot not in answer.status.forwarded_peers]
     elif ticket is not None and ticket.is_of(answer.status.run):
@@ -586,16 +586,17 @@ def take_slot(
     tried.add(number)
     addresses += [""] * (number + 1 - len(addresses))
     others = {i: each for i, each in enumerate(addresses) if each and i != number}
-    host, _, port = str(own.get("listen", ":0")).rpartition(":")
     if place is not None and place.listen is not None:
         listen, addresses[number] = place.listen, place.first
     else:
-        if host in ("", "0.0.0.0", "[::]"):
+        host, port = given_listen = Address.parse(str(own.get("listen", "0.0.0.0:0")), "--listen")
+        if given_listen.is_wildcard:
             host = own_host(address, *others.values())
         if place is not None:
-            wanted = (addresses[number] if number in former else place.first).rpartition(":")[2]
-            port = wanted if not is_used(host, wanted) and can_listen(f"{host}:{wanted}") else port
-        listen = addresses[number] = f"{host}:{port}"
+            wanted = Address(host, Address.parse(addresses[number] if number in former else place.first).port)
+            if not is_used(str(wanted)) and can_listen(str(wanted)):
+                port = wanted.port
+        listen = addresses[number] = str(Address(host, port))
     # Take only the options of the run from the other peer, and not those of its host. It must not decide which files this process writes.
     of_run = options_of_run(given := json.loads(answer.invitation.options))
     if not is_script and given.get("resume") == "never":

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from statistics import fmean
 from typing import Any, Self, TypeAlias
 
+from rich import filesize
 from rich.console import Console, Group
 from rich.live import Live
 from rich.padding import Padding
@@ -29,7 +30,6 @@ from grapevine.monitoring.terminal.table import (
     Row,
     Screen,
     by_reason,
-    format_bytes,
     on_topology,
     update_rows,
     warnings_in,
@@ -417,7 +417,7 @@ def _costs(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     if report["peers"]:
         yield "idle time", f"{report['idle_fraction']:.1%}", "of the trainers' time"
     if report["peers"] and report["config"]["peers"] > 1:
-        yield "bytes sent", format_bytes(report["bytes_sent"]), "by all peers"
+        yield "bytes sent", filesize.decimal(report["bytes_sent"]), "by all peers"
 
 
 def advice(report: Mapping[str, Any]) -> list[str]:

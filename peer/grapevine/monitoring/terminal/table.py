@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from rich import filesize
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
@@ -247,7 +248,7 @@ def _cells(row: Row, mark: str, width: int, *, plain: bool) -> dict[str, str | T
             "round": str(status.round),
             "loss": format_loss(status.train_loss),
             "age": str(status.max_staleness),
-            "sent": format_bytes(status.bytes_sent),
+            "sent": filesize.decimal(status.bytes_sent),
             "neighbours": _neighbors(status, 14 + width - WIDE if width >= WIDE else 12 + width - MEDIUM),
         }
         if not row.computes_nothing:
@@ -395,14 +396,6 @@ def format_loss(value: float) -> str:
 
 def _rate(samples: float) -> str:
     return f"{samples:.0f}" if samples >= 10 or not samples else f"{samples:.1f}"
-
-
-def format_bytes(num_bytes: float) -> str:
-    for unit in ("B", "kB", "MB", "GB"):
-        if num_bytes < 1000:
-            return f"{num_bytes:.3g} {unit}"
-        num_bytes /= 1000
-    return f"{num_bytes:.3g} TB"
 
 
 def by_reason(rounds: Mapping[str, int]) -> str:

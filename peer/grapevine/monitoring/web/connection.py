@@ -18,11 +18,14 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from aiohttp import web
-from aiohttp.http_exceptions import HttpProcessingError, LineTooLong
+from aiohttp.http_exceptions import HttpProcessingError
 
-log = logging.getLogger("grapevine.web")
+log = logging.getLogger("grapevine.web.http")
+# Anyone can send an invalid request, and it may contain a token.
+log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
 
 #: The name of the token in the query of an address.
 TOKEN: Final = "token"
@@ -37,17 +40,17 @@ HEADERS: Final = {
 
 
 class Connection(web.RequestHandler):
-    """An HTTP connection that answers malformed requests with a short explanation instead of logging a traceback.
+    """An HTTP connection that the server can close while it is idle.
 
     Args:
-        count: Called with the status of each error response that this class creates.
+        count: Called with the status of each response to an invalid request, for which the hooks of the application do not run.
         options: Passed to `web.RequestHandler`.
     """
 
     __slots__ = ("_count", "_responding", "waiting_since")
 
     def __init__(self, manager: web.Server, count: Callable[[int], None], **options: Any) -> None:
-        super().__init__(manager, logger=log.getChild("http"), **options)
+        super().__init__(manager, logger=log, **options)
         self._count = count
         self._responding = False
         self.waiting_since = self._loop.time()  # since when it waits for a complete request
@@ -67,19 +70,11 @@ class Connection(web.RequestHandler):
         return not self._responding and self.transport is not None and not self.transport.get_write_buffer_size()
 
     def handle_error(
-        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+        self, request: web.BaseRequest, status: int = 500, *args: Any, **kwargs: Any
     ) -> web.StreamResponse:
-        """Return the response to a request that is not valid HTTP, or whose handler failed."""
-        if not isinstance(exc, HttpProcessingError):
-            return super().handle_error(request, status, exc, message)
-        log.debug("not HTTP, from %s: %s", request.remote, type(exc).__name__)
-        # The explanation repeats no part of the request.
-        too_long = "a line or a header of this request is too long"
-        response = text_response(400, too_long if isinstance(exc, LineTooLong) else "this request is not valid HTTP")
-        response.force_close()
-        response.headers.update(HEADERS)  # the hooks of the application do not run for this response
-        self._count(response.status)
-        return response
+        if status == 400:
+            self._count(status)
+        return super().handle_error(request, status, *args, **kwargs)
 
 
 def text_response(status: int, text: str) -> web.Response:
@@ -145,12 +140,10 @@ def _is_this_host(host: str) -> bool:
 
     IP addresses, `localhost` and `*.localhost` qualify, because no site can register them.
     """
-    name = host.rpartition(":")[0] if host.count(":") == 1 or "]:" in host else host
-    name = name.strip("[]").rstrip(".").lower()
-    if name == "localhost" or name.endswith(".localhost"):
-        return True
     try:
-        ipaddress.ip_address(name.partition("%")[0])
+        name = (urlsplit(f"//{host}").hostname or "").rstrip(".")
+        if name != "localhost" and not name.endswith(".localhost"):
+            ipaddress.ip_address(name)
     except ValueError:
         return False
     return True

@@ -56,6 +56,13 @@ GRACE_SECONDS: Final = 0.5
 SCRAPE_SECONDS: Final = 7.0
 
 
+def listen(host: str, port: int) -> socket.socket:
+    """Return a socket that listens on this port, or on any free port if it is 0. Raises OSError."""
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+    is_dual = family == socket.AF_INET6 and socket.has_dualstack_ipv6()
+    return socket.create_server(address, family=family, dualstack_ipv6=is_dual)
+
+
 class Metrics(Protocol):
     """The metrics of the peer, which `/metrics` exports."""
 
@@ -89,14 +96,11 @@ class WebServer:
         self._scraped = asyncio.Event()
         self._next_scrape = 0.0  # the time before which the next request of Prometheus is expected
 
-    async def start(self, listener: socket.socket, client: socket.socket | None = None) -> None:
-        """Serve the clients of a listening socket, including one that it has already accepted."""
+    async def start(self, listener: socket.socket) -> None:
+        """Serve the clients of a listening socket. `stop` closes it."""
         await self._runner.setup()
         self._listener = await self._loop.create_server(self._accept, sock=listener)
         self._tick()
-        if client is not None:
-            with suppress(OSError):  # it may have disconnected
-                await self._loop.connect_accepted_socket(self._accept, client)
 
     async def stop(self) -> None:
         """Send the final state to all pages, wait up to GRACE_SECONDS for responses in progress, then close all connections."""

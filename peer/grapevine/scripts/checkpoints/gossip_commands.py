@@ -6,14 +6,15 @@ from __future__ import annotations
 
 import json
 import os
-import secrets
 import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from grapevine.system.output import write_whole
+from pydantic import TypeAdapter
+
+from grapevine.system.output import write_atomically
 
 
 class Command(NamedTuple):
@@ -25,8 +26,8 @@ class Command(NamedTuple):
 
 def record_command(folder: Path, command: Command, *, is_only: bool) -> None:
     """Write the file of a command. If it `is_only` one of its run, delete the others. Raises OSError."""
-    path, data = _path(folder, command.words), json.dumps(command._asdict()).encode()
-    write_whole(path, folder / f"script-command-{secrets.token_hex(8)}.partial", memoryview(data))
+    path = _path(folder, command.words)
+    write_atomically(path, json.dumps(command._asdict()).encode())
     if is_only:
         for other in set(folder.glob("script-command-*.json")) - {path}:
             other.unlink(missing_ok=True)
@@ -35,9 +36,8 @@ def record_command(folder: Path, command: Command, *, is_only: bool) -> None:
 def recorded_command(folder: Path, words: Sequence[str]) -> Command | None:
     """Return the record with these words, or else any other. Folders of version 0.3 and earlier have none."""
     for path in (_path(folder, words), *folder.glob("script-command-*.json")):
-        with suppress(OSError, ValueError, LookupError, TypeError):
-            found = json.loads(path.read_bytes())
-            return Command([*map(str, found["words"])], dict(found["sources"]))
+        with suppress(OSError, ValueError):
+            return TypeAdapter(Command).validate_python(json.loads(path.read_bytes()))
     return None
 
 

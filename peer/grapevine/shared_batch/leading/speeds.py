@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
+from statistics import median
 from typing import Final
 
-from grapevine.balancing.medians import median
 from grapevine.balancing.shards import ShardRange
 
 #: The speed of a peer is the median of this many steps.

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
+from statistics import median, median_low
 from typing import Final
 
-from grapevine.balancing.medians import median, median_low
 from grapevine.shared_batch.leading.speeds import STEPS_OF_SPEED
 
 #: A set of active peers is measured for at least TEAM_STEPS steps and TEAM_SECONDS, or for at least FEW_STEPS steps and FEW_SECONDS.

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
+from statistics import median
 from typing import Final
 
 from grapevine.allreduce.decision import WireName
 from grapevine.balancing.links import MIN_QUANTIZED, is_bottleneck
-from grapevine.balancing.medians import median
 from grapevine.shared_batch.probing import SLOW_BYTES
 
 #: The decision is based on STEPS_OF_WIRE steps, or on a single exchange that takes longer than WIRE_SECONDS.

@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
 
-from grapevine.system.output import write_whole
+from grapevine.system.output import write_atomically
 
 
 @dataclass(frozen=True)
@@ -41,15 +42,13 @@ class Outcome:
     error: str | None = None
 
     def write(self, folder: Path) -> None:
-        write_whole(folder / "outcome", folder / "outcome.partial", memoryview(_encoded(vars(self))))
+        write_atomically(folder / "outcome", _encoded(vars(self)))
 
     @staticmethod
     def read(folder: Path) -> Outcome:
         """Return the outcome, which is empty if the launcher has written none."""
         path = folder / "outcome"
-        values = json.loads(path.read_bytes()) if path.exists() else {}
-        file = values.pop("model_file", None)
-        return Outcome(**values, model_file=file and Path(file))
+        return TypeAdapter(Outcome).validate_python(json.loads(path.read_bytes()) if path.exists() else {})
 
 
 def _encoded(values: object) -> bytes:

@@ -277,8 +277,7 @@ class LocalRun:
         if resumed := launcher.children[0].resumed:
             self.view.note(f"the run continues in {resumed}")
             self._alone = None  # the baseline can't continue an earlier run, so there is no comparison
-        first = launcher.children[0].address
-        self.view.ready(address_here(first, first.rpartition(":")[2]))
+        self.view.ready(address_here(launcher.children[0].address))
         return ready_at
 
     async def _show_wait(self, work: Coroutine[Any, Any, T], explain: Callable[[], str]) -> T:

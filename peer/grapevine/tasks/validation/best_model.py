@@ -28,6 +28,7 @@ from grapevine.members.validation import Best, Monitor, Validation, metric_name
 from grapevine.monitoring.report.best_model import BestFile
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import Config
+from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.stopping import detached
@@ -197,10 +198,10 @@ class BestModel:
         if best is None or self._file.path is None or best.is_same(self.kept) or not (sources := self._sources(best)):
             return False
         held = coordination.members.held
-        host = held[sources[0]].member.address.rpartition(":")[0]
+        host = host_of(held[sources[0]].member.address)
         peers = (held[j].member for j in {self._control.peer, *coordination.connected()} - {sources[0]})
         able = (each for each in peers if each.state is State.TRAINING and not is_hung(each))
-        for each in sorted(able, key=lambda each: (each.address.rpartition(":")[0] == host, each.slot)):
+        for each in sorted(able, key=lambda each: (host_of(each.address) == host, each.slot)):
             if each.slot == self._control.peer or not self._has_failed_to_copy(each, best):
                 return each.slot == self._control.peer
         return False

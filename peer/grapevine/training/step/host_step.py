@@ -14,9 +14,9 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
 
+from rich import filesize
 from torch import Tensor
 
-from grapevine.options.memory import size_text
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import TorchDispatchMode
 from grapevine.training.devices import CPU, free_bytes, is_out_of_memory
@@ -113,7 +113,7 @@ class HostFallback:
             "the optimizer can't run on %s, usually for lack of memory, so it continues on the host. Each step now copies %s "
             "between them, and runs on the CPU, which takes some seconds per billion parameters; to avoid this, use activation "
             "checkpointing, or an optimizer with less state",
-            *(self._vector.device, size_text(3 * self._vector.nbytes)),
+            *(self._vector.device, filesize.decimal(3 * self._vector.nbytes)),
             extra=event("optimizer-on-host", bytes=3 * self._vector.nbytes),
         )
         return True

@@ -12,16 +12,14 @@ import logging
 import os
 import shutil
 import socket
-import time
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import numpy as np
 import torch
+from filelock import FileLock
 from torch import Tensor
 
 from grapevine.options.sources import DATA_VARIABLE
@@ -101,7 +99,10 @@ def _download(kind: Any, folder: Path) -> None:
     root, timeout = folder.parent, socket.getdefaulttimeout()
     try:
         root.mkdir(parents=True, exist_ok=True)
-        with _locked(root / ".download.lock"), TemporaryDirectory(prefix=".download-", dir=root) as staging:
+        with (
+            FileLock(root / ".download.lock", timeout=LOCK_SECONDS),
+            TemporaryDirectory(prefix=".download-", dir=root) as staging,
+        ):
             if folder.exists():
                 return
             if (archive := root / getattr(kind, "filename", "")).is_file():
@@ -118,20 +119,3 @@ def _download(kind: Any, folder: Path) -> None:
         ) from None
     finally:
         socket.setdefaulttimeout(timeout)
-
-
-@contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    import fcntl  # not on Windows, where existing files can still be read
-
-    deadline = time.monotonic() + LOCK_SECONDS
-    with path.open("a") as file:
-        while True:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() > deadline:
-                    raise TimeoutError(f"another process still holds {path}") from None
-                time.sleep(0.1)
-        yield

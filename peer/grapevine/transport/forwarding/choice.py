@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from grapevine.system.address import host_of
+
 GROUP_SIZE: Final = 32
 #: A group has this many forwarders, besides the addresses that the user has given.
 MAX_FORWARDERS: Final = 8
@@ -26,6 +28,6 @@ def choose_forwarders(peers: Iterable[int], addresses: Mapping[int, str], failur
         ranked = sorted((failures[each], j < first, j, each) for j, each in addresses.items() if each in failures)
         by_host: dict[str, str] = {}
         for *_, address in ranked:
-            by_host.setdefault(address.rpartition(":")[0] if len(addresses) > MAX_FORWARDERS else address, address)
+            by_host.setdefault(host_of(address) if len(addresses) > MAX_FORWARDERS else address, address)
         chosen.update(list(by_host.values())[:MAX_FORWARDERS])
     return chosen

@@ -45,7 +45,7 @@ def _site(layout: str, address: str, num_own: int | None, options: dict[str, Any
 
 
 def _wait_for_port(site: Group, address: str) -> None:
-    site.wait_until(lambda: is_used(*address.split(":")))
+    site.wait_until(lambda: is_used(address))
 
 
 def _check_trained_state(began: dict[str, Any]) -> None:
@@ -109,7 +109,7 @@ def test_the_daemon_of_a_dead_script_exits(kind: str, group: StartGroup) -> None
 
     site.kill()
     until = time.monotonic() + 60
-    while is_used(*address.split(":")):
+    while is_used(address):
         if time.monotonic() > until:
             os.kill(daemon, signal.SIGKILL)
             pytest.fail("the daemon has kept its port")

@@ -6,14 +6,22 @@ A message consists of four bytes 0xff, the length of the header in four bytes, t
 from __future__ import annotations
 
 import json
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
+
+from pydantic import StrictBool, TypeAdapter
 
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import LogEntry, SharedValue
-from grapevine.wire.encoding import valid
+from grapevine.wire.encoding import Amount, Number, valid
 
 _ENTRY: Final = 0
 _FACT: Final = 10
+_Fingerprint: TypeAlias = tuple[tuple[float, ...], tuple[float, ...], tuple[tuple[float, ...], ...], float]
+_Shards: TypeAlias = dict[Number, Number]
+_ENTRY_FIELDS: Final = TypeAdapter(
+    tuple[tuple[Number, ...], str, _Fingerprint | None, _Shards, _Shards, StrictBool, Amount, Amount, Any]
+)
+_FACT_FIELDS: Final = TypeAdapter(tuple[Number, StrictBool, Any])
 
 
 def decode_legacy(data: bytes) -> LogEntry | SharedValue:
@@ -22,43 +30,30 @@ def decode_legacy(data: bytes) -> LogEntry | SharedValue:
     try:
         number, fields = json.loads(data[8:end])
         if number == _FACT:
-            key, is_decided, _ = fields
-            return SharedValue(
-                key=_number(key), is_decided=valid(is_decided, type(is_decided) is bool), data=data[end:]
-            )
+            key, is_decided, _ = _FACT_FIELDS.validate_python(fields)
+            return SharedValue(key=key, is_decided=is_decided, data=data[end:])
         return _entry(valid(fields, number == _ENTRY), data[end:])
-    except (TypeError, AttributeError, OverflowError, RecursionError):
+    except (ValueError, TypeError, RecursionError):
         raise ValueError("invalid message") from None
 
 
 def _entry(fields: Any, data: bytes) -> LogEntry:
-    position, name, fingerprint, shard_sizes, sources, is_all_reduce, seconds, gap, _ = fields
+    position, name, fingerprint, shard_sizes, sources, is_all_reduce, seconds, gap, _ = _ENTRY_FIELDS.validate_python(
+        fields
+    )
     valid(fields, position and shard_sizes.keys() == sources.keys() and all(rows > 0 for rows in shard_sizes.values()))
     return LogEntry(
-        position=tuple(map(_number, position)),
-        name=valid(name, type(name) is str),
+        position=position,
+        name=name,
         fingerprint=None if fingerprint is None else _fingerprint(*fingerprint),
-        shard_sizes={_number(int(shard)): _number(rows) for shard, rows in shard_sizes.items()},
-        sources={_number(int(shard)): _number(peer) for shard, peer in sources.items()},
-        is_all_reduce=valid(is_all_reduce, type(is_all_reduce) is bool),
-        seconds=_seconds(seconds),
-        gap=_seconds(gap),
+        shard_sizes=shard_sizes,
+        sources=sources,
+        is_all_reduce=is_all_reduce,
+        seconds=seconds,
+        gap=gap,
         data=data,
     )
 
 
 def _fingerprint(settings: Any, weights: Any, inputs: Any, tolerance: Any) -> Fingerprint:
-    return Fingerprint(
-        settings=tuple(map(float, settings)),
-        weights=tuple(map(float, weights)),
-        inputs=tuple(tuple(map(float, sums)) for sums in inputs),
-        tolerance=float(tolerance),
-    )
-
-
-def _number(value: Any) -> int:
-    return int(valid(value, type(value) is int and -1 <= value < 1 << 53))
-
-
-def _seconds(value: Any) -> float:
-    return float(valid(value, 0 <= value < float("inf")))
+    return Fingerprint(settings=settings, weights=weights, inputs=inputs, tolerance=tolerance)

@@ -10,6 +10,8 @@ from itertools import chain
 from struct import Struct
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
+from pydantic import AfterValidator, PlainValidator
+
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.wire.encoding import Amount, Number
@@ -22,7 +24,7 @@ Position: TypeAlias = tuple[Number, ...]
 START: Final[Position] = (1,)
 #: The number of samples in each shard, in batch order. A shard's id is that of the peer that owns it.
 ShardSizes: TypeAlias = dict[Number, Number]
-Data: TypeAlias = Annotated[bytes, lambda _: b""]
+Data: TypeAlias = Annotated[bytes, PlainValidator(lambda _: b"")]
 
 #: Vectors up to this size are reduced by the leader and logged. Larger ones are all-reduced directly between the peers.
 SMALL_BYTES: Final = 1 << 17
@@ -60,7 +62,7 @@ class LogEntry(NamedTuple):
 
 
 #: The keys and hexadecimal values of a `torch.distributed.Store`.
-StoreItems: TypeAlias = tuple[tuple[str, Annotated[str, lambda text: bytes.fromhex(text).hex()]], ...]
+StoreItems: TypeAlias = tuple[tuple[str, Annotated[str, AfterValidator(lambda text: bytes.fromhex(text).hex())]], ...]
 
 
 class GroupOffer(NamedTuple):

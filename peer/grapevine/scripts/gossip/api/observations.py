@@ -5,12 +5,12 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Sequence
-from statistics import median_low
 from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
 
+from grapevine.balancing.medians import median_low
 from grapevine.scripts.gossip.api.ranks import Ranks
 from grapevine.scripts.gossip.api.replica import unwrapped
 from grapevine.system.torch_internals import tree_leaves

@@ -25,7 +25,7 @@ from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_requests import REQUESTS, ListFrozen, Request, SendFrozen, as_reply
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.transport.client import PeerUnreachable
-from grapevine.wire.encoding import Encoding
+from grapevine.wire.encoding import Encoding, Items
 
 #: A transfer is split after this many bytes or tensors. PIECE_BYTES also limits the size of the checksum list.
 PIECE_BYTES, PIECE_WEIGHTS = 64 << 20, 1000
@@ -34,7 +34,7 @@ MAX_OPEN: Final = 8
 
 
 class _Listed(NamedTuple):
-    weights: tuple[FrozenWeight, ...]
+    weights: Items[FrozenWeight]
 
 
 _LIST: Final = Encoding[_Listed](_Listed)

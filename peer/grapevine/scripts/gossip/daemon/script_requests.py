@@ -7,7 +7,7 @@ from typing import Final, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.wire.encoding import Encoding, Number
+from grapevine.wire.encoding import Encoding, Items, Number
 
 
 class ListFrozen(NamedTuple):
@@ -17,7 +17,7 @@ class ListFrozen(NamedTuple):
 class SendFrozen(NamedTuple):
     """Requests the frozen weights at these indices of the checksum list."""
 
-    numbers: tuple[Number, ...]
+    numbers: Items[Number]
 
 
 class SendPhase(NamedTuple):

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from grapevine.scripts.channel.reached import ReachedStep
 from grapevine.scripts.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.security.keyring import is_loopback
+from grapevine.system.address import host_of
 from grapevine.system.own_process import print_notice
 
 BEAT_SECONDS: Final = 0.5
@@ -69,7 +70,7 @@ class SharedFolder:
     """
 
     def __init__(self, address: str, words: Sequence[str], reached: Callable[[], ReachedStep]) -> None:
-        host = socket.gethostname() if is_loopback(address.rpartition(":")[0]) else ""
+        host = socket.gethostname() if is_loopback(host_of(address)) else ""
         key = hashlib.sha256(json.dumps([address, host, *words]).encode()).hexdigest()[:KEY_DIGITS]
         self._folder = Path.cwd() / f"{QUEUE}{key}"
         self._words, self._reached = words, reached

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 
 from grapevine.launch.addresses import free_address
+from grapevine.system.address import Address
 
 
 def torchrun_variables(*, trusts_network: bool = False) -> dict[str, str]:
@@ -21,7 +22,7 @@ def torchrun_variables(*, trusts_network: bool = False) -> dict[str, str]:
         "TORCHELASTIC_RUN_ID": "none",
         "TORCHELASTIC_USE_AGENT_STORE": "False",
         "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": free_address().rpartition(":")[2],  # for a script that opens a store itself
+        "MASTER_PORT": str(Address.parse(free_address()).port),  # for a script that opens a store itself
     }
     for _, name in socket.if_nameindex():
         if name in ("lo", "lo0"):

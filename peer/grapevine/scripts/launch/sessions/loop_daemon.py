@@ -26,6 +26,7 @@ from grapevine.scripts.checkpoints.script_checkpoints import check_writable
 from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.launch.sessions.session import Session
 from grapevine.scripts.system.passed_signals import FOR_SCRIPT
+from grapevine.system.address import Address
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
 
@@ -57,9 +58,7 @@ def request_of_join(
         unset = {name: value for name, value in defaults.items() if name not in in_file and typed.get(name) is None}
         typed = {**typed, **unset}
     for each in [*addresses, *filter(None, [typed.get("listen"), typed.get("announce")])]:
-        host, _, port = str(each).rpartition(":")
-        if not host or not port.isdecimal() or int(port) >= 1 << 16:
-            raise ConfigError(f"{each!r} is not an address; write HOST:PORT")
+        Address.parse(str(each))
     request = read_options(typed, None if file is None else Path(file)).request(addresses)
     if request.torchrun:
         raise ConfigError("--torchrun: only `grapevine run` can set the variables of a script; leave it out")

@@ -40,6 +40,7 @@ from grapevine.scripts.loader.daemon.loop_link import LoopLink
 from grapevine.scripts.sharing_peer import SharingPeer
 from grapevine.security.keyring import is_loopback
 from grapevine.shared_batch.steps import Steps
+from grapevine.system.address import host_of
 from grapevine.system.exit_codes import Fatal
 
 
@@ -224,7 +225,7 @@ def _report_others(peer: BasePeer, loop: LoopLink, before: int, peers: Sequence[
 
 def options_of(request: ClusterRequest, number: int) -> Mapping[str, object]:
     """Return the options for the peer of a loop."""
-    is_local = all(is_loopback(address.rpartition(":")[0]) for address in request.addresses)
+    is_local = all(is_loopback(host_of(address)) for address in request.addresses)
     return {
         "preset": request.preset or ("local" if is_local else "lan"),
         "task": SCRIPT,

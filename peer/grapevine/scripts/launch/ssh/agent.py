@@ -4,7 +4,6 @@ It ends when its input ends or is silent. Then a guard process kills the scripts
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import signal
@@ -19,6 +18,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
+
+from filelock import lock_descriptor
 
 from grapevine.channel.events import read_lines
 from grapevine.channel.variables import EVENTS, HOLD, STEPS
@@ -97,11 +98,11 @@ def _new_folder(parent: Path) -> Path:
     """Create a folder that is locked while this process lives. Delete those that a crash of the host has left."""
     for old in parent.glob(f"{PREFIX}*"):
         with suppress(OSError), (old / ".lock").open("r+") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(old)
+            if lock_descriptor(lock.fileno(), blocking=False):
+                shutil.rmtree(old)
     folder = Path(tempfile.mkdtemp(prefix=PREFIX, dir=parent)).resolve()
     with suppress(OSError):  # some file systems have no locks
-        fcntl.flock(os.open(folder / ".new", os.O_CREAT | os.O_WRONLY, 0o600), fcntl.LOCK_EX)
+        lock_descriptor(os.open(folder / ".new", os.O_CREAT | os.O_WRONLY, 0o600))
         (folder / ".new").rename(folder / ".lock")
     return folder
 

@@ -45,7 +45,7 @@ def parse_hosts(text: str) -> list[Host]:
 def read_hostfile(path: Path) -> list[Host]:
     """Return the hosts of `--hostfile`. Raise ConfigError."""
     try:
-        lines = read_text(path, errors="replace").splitlines()
+        lines = read_text(path).splitlines()
     except OSError as error:
         raise ConfigError(f"--hostfile: can't read {path}: {error.strerror}") from None
     return _parse((line.partition("#")[0] for line in lines), f"--hostfile {path}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from typing import Final, Literal, TypeAlias, get_args
 
+from grapevine.balancing.medians import median_low
 from grapevine.scripts.forward.protocol.retries import REPLICATED_ITERATIONS, SHARDED_ITERATIONS
 
 #: A timing is the median of at most this many recent intervals.
@@ -74,7 +75,7 @@ class CallTimer:
             self._recent.clear()
         self._recent.append(sum(self.accounts.values()) / sum(self._work.values()))
         if len(self._recent) + 1 >= (SHARDED_ITERATIONS if mode == "shared" else REPLICATED_ITERATIONS):
-            self.paces[mode] = sorted(self._recent)[(len(self._recent) - 1) // 2]
+            self.paces[mode] = median_low(self._recent)
             if mode == "whole" and self.num_sharded > 0:
                 self.is_warm = True
         if mode == "shared":

@@ -26,6 +26,7 @@ from grapevine.scripts.forward.hooks.reduction.group import (
 )
 from grapevine.scripts.forward.hooks.reduction.rendezvous import MessageStore, local_address
 from grapevine.scripts.forward.protocol.messages import GroupOffer, GroupPlan
+from grapevine.system.address import host_of
 from grapevine.system.own_process import print_notice
 
 #: The number of all-reduces between a failure and the next attempt doubles up to this limit.
@@ -171,7 +172,7 @@ class TrustedNetwork:
             self._num_to_skip = 0 if group.num_sums >= STABLE_ALL_REDUCES else self._backoff
             self._backoff = min(2 * self._num_to_skip + 1, MAX_BACKOFF)
             self._group = group = None
-        offer = GroupOffer(device.type if has_backend(device) else "", self._address().rpartition(":")[0])
+        offer = GroupOffer(device.type if has_backend(device) else "", host_of(self._address()))
         if self._num_to_skip or (group is not None and group.device != device):
             self._num_to_skip = max(self._num_to_skip - 1, 0)
             return offer._replace(state="unavailable")

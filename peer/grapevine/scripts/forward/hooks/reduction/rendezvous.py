@@ -71,7 +71,7 @@ def local_address(hosts: Iterable[str]) -> str:
     """
     for host in hosts:
         with suppress(OSError, ValueError):
-            family, kind, _, _, target = socket.getaddrinfo(host.strip("[]"), 1, type=socket.SOCK_DGRAM)[0]
+            family, kind, _, _, target = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, kind) as probe:
                 probe.connect(target)
                 address = str(probe.getsockname()[0])

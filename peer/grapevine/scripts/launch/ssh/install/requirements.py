@@ -43,7 +43,7 @@ class Requirements:
         if path.resolve() in above:
             raise ConfigError(f"--requirements: {path} includes itself")
         try:
-            text = re.sub(r"(?m)(^|[ \t])#.*", "", "\n".join(read_text(path, errors="replace").splitlines()))
+            text = re.sub(r"(?m)(^|[ \t])#.*", "", read_text(path))
         except OSError as error:
             raise ConfigError(f"--requirements: can't read {path}: {error.strerror}") from None
         for line in filter(None, map(str.strip, text.replace("\\\n", "").splitlines())):

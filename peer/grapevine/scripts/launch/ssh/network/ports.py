@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
+from grapevine.system.address import Address
+
 PROBE_SECONDS: Final = 3.0
 QUESTION: Final = b"grapevine probe\n"
 #: A port serves at most this many connections at the same time.
@@ -20,10 +22,6 @@ MAX_CONNECTIONS: Final = 1024
 CHUNK_BYTES: Final = 1 << 18
 #: The pause after a failed `accept`.
 RETRY_SECONDS: Final = 0.1
-
-
-def join_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def own_addresses() -> list[str]:
@@ -39,11 +37,7 @@ def probe(addresses: Sequence[str]) -> list[str]:
     """Return what `ProbedPorts` answers at each address, or "" if there is no answer."""
 
     def ask(address: str) -> str:
-        host, _, port = address.rpartition(":")
-        with (
-            suppress(OSError, ValueError),
-            socket.create_connection((host.strip("[]"), int(port)), PROBE_SECONDS) as to,
-        ):
+        with suppress(OSError, ValueError), socket.create_connection(Address.parse(address), PROBE_SECONDS) as to:
             to.sendall(QUESTION)
             return to.recv(256).decode()
         return ""
@@ -72,7 +66,7 @@ class ProbedPorts:
                     raise
                 continue
             self._listeners.append(listener)
-            addresses.append(join_address(host, port))
+            addresses.append(str(Address(host, port)))
             _serve(listener, self._answer)
         return addresses
 
@@ -84,7 +78,7 @@ class ProbedPorts:
     def _answer(self, client: socket.socket) -> None:
         client.settimeout(PROBE_SECONDS)
         if client.recv(len(QUESTION)) == QUESTION:
-            client.sendall(f"{self.token} {join_address(*client.getsockname()[:2])}".encode())
+            client.sendall(f"{self.token} {Address(*client.getsockname()[:2])}".encode())
 
 
 class Entrance:
@@ -98,7 +92,7 @@ class Entrance:
 
     def __init__(self) -> None:
         listener = socket.create_server(("127.0.0.1", 0))
-        self.address, self.target = join_address(*listener.getsockname()), 0
+        self.address, self.target = str(Address(*listener.getsockname())), 0
         _serve(listener, self._pass_on)
 
     def _pass_on(self, client: socket.socket) -> None:

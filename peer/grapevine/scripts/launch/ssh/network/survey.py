@@ -9,9 +9,9 @@ from contextlib import suppress
 from grapevine.scripts.launch.ssh.connection import Connection, Lost, Unusable
 from grapevine.scripts.launch.ssh.job import Job
 from grapevine.scripts.launch.ssh.messages import Probe, Probed, Ready
-from grapevine.scripts.launch.ssh.network.ports import join_address
 from grapevine.scripts.launch.ssh.network.routes import Routes
 from grapevine.scripts.launch.ssh.network.tunnels import Tunnels, setting
+from grapevine.system.address import Address
 
 
 class Network:
@@ -74,7 +74,7 @@ class Network:
         for name, public in zip(
             found, await asyncio.gather(*(setting(each, "hostname") for each in found)), strict=True
         ):
-            addresses[name] += [join_address(public, self._job.port)] if public else []
+            addresses[name] += [str(Address(public, self._job.port))] if public else []
 
         async def ask(name: str) -> dict[str, str]:
             others = list(dict.fromkeys(each for other in found if other != name for each in addresses[other]))
