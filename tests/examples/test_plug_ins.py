@@ -37,7 +37,7 @@ def train(algorithm: type[Algorithm], rounds: int, *, as_script: bool = False) -
 
 @pytest.mark.parametrize("as_script", [False, True])
 def test_exact_diffusion_follows_the_recursion_of_the_paper(as_script: bool) -> None:
-    lazy = (torch.eye(6) + torch.tensor(metropolis(GRAPH).weights).float()) / 2
+    lazy = (torch.eye(6) + torch.tensor(metropolis(GRAPH)).float()) / 2
     x = previous_psi = torch.ones(6, 5)
     for _ in range(10):
         psi = x - LR * (x - OPTIMA)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from grapevine.checkpoints.snapshot import unpack
 from grapevine.security.keyring import private_keyring
 from grapevine.training.loading import load_task
 from grapevine.training.model.replica import Replica
@@ -26,7 +27,9 @@ async def models(ports: list[int]) -> tuple[list[int], torch.Tensor]:
     vectors, rounds = torch.zeros(len(ports), size), list[int]()
     for port, vector in zip(ports, vectors, strict=True):
         client = PeerClient(f"127.0.0.1:{port}", private_keyring().credentials(), DONE_WITHIN)
-        rounds.append(await client.snapshot(vector))
+        state = unpack(await client.complete_snapshot(1 << 26, DONE_WITHIN))
+        rounds.append(state.round)
+        vector.copy_(state.model)
         await client.close()
     return rounds, vectors
 

@@ -35,7 +35,7 @@ def file(tmp_path: Path) -> Path:
 
 def mixing(file: Path, format: str = "") -> Matrix:
     graph = static_graph(validated({"topology": str(file), "topology_options": format and f"format={format}"}), None)
-    return metropolis(graph).weights if isinstance(graph, Topology) else graph.product()
+    return metropolis(graph) if isinstance(graph, Topology) else graph.product()
 
 
 @pytest.mark.parametrize("matrix", [PATH, PUSH, np.full((2, 2), 0.5), (1 - np.eye(4)) / 3, np.full((7, 7), 1 / 7)])
@@ -66,7 +66,7 @@ def test_weighted_edges_of_networkx(file: Path, write: Any) -> None:
 @pytest.mark.slow
 def test_no_small_undirected_graph_is_ambiguous(file: Path) -> None:
     for graph in filter(nx.is_connected, map(nx.graph_atlas, range(3, 53))):
-        expected = metropolis(Topology("", len(graph), tuple(sorted(graph.edges)))).weights
+        expected = metropolis(Topology("", len(graph), tuple(sorted(graph.edges))))
         adjacency = nx.to_numpy_array(graph)
         for form in (nx.from_edgelist([*graph.edges][::-1]), graph.to_directed(), nx.from_numpy_array(adjacency)):
             for data in (True, False):

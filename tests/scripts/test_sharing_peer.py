@@ -10,7 +10,6 @@ from multiprocessing.connection import Connection
 from unittest import mock
 
 import pytest
-import torch
 
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.monitoring.report.figures import PeerSummary
@@ -83,8 +82,8 @@ async def test_a_request_for_the_model_is_refused() -> None:
     peer, _, running = await start(0, grpc_transport, {})
     try:
         async with peer.transport.donor(peer.bound.address, peer.peer) as client:
-            with pytest.raises(PeerUnreachable, match="its model is in a script"):
-                await client.snapshot(torch.empty(0))
+            with pytest.raises(PeerUnreachable, match="no state to copy"):
+                await client.complete_snapshot(0)
     finally:
         peer.request_stop("the test is over")
         await running

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from grapevine_topology import MatchaSchedule, build, describe, draw_facts, draw_schedule
+from grapevine_topology import MatchaSchedule, build, describe, draw_schedule
 from tests.topology.test_matcha import graph_0
 
 
@@ -42,19 +42,13 @@ def test_chart_shows_when_each_matching_is_active() -> None:
 
 def test_complete_output() -> None:
     schedule = MatchaSchedule(graph_0, 0.5, seed=0)
-    assert f"{draw_facts(describe(graph_0, 0.5))}\n\n{draw_schedule(schedule, rounds=8, width=12)}" == EXPECTED_OUTPUT
+    facts = describe(graph_0, 0.5)
+    numbers = [facts[name] for name in ("lambda2", "alpha", "rho", "spectral_gap")]
+    assert numbers == pytest.approx([0.561202, 0.396430, 0.643975, 0.138611], abs=1e-6)
+    assert draw_schedule(schedule, rounds=8, width=12) == EXPECTED_OUTPUT
 
 
 EXPECTED_OUTPUT = """\
-num peers                     8
-num edges                     12
-matchings                     5
-lambda2                       0.561202
-alpha                         0.396430
-rho                           0.643975
-spectral gap                  0.138611
-expected matchings per round  2.500000
-
 matching            p  rounds 0 .. 7
 0-4 1-5 ...     0.984  ████████
 1-7 3-6         0.000  ········

@@ -25,7 +25,7 @@ def test_all_topologies_are_simple_and_connected(name: str, n: int, seed: int) -
             build(name, n)
         return
     topology = build(name, n, seed=seed)
-    graph = topology.as_networkx()
+    graph = nx.Graph(list(topology.edges))
     assert nx.is_connected(graph)
     assert graph.number_of_nodes() == n
     assert graph.number_of_edges() == len(topology.edges)
@@ -59,7 +59,7 @@ def test_sizes_of_standard_topologies(name: str, n: int, edges: int, degree: int
     assert len(topology.edges) == edges
     assert topology.max_degree == degree
     assert topology.degree(0) == degree
-    assert diameter is None or topology.diameter == diameter
+    assert diameter is None or nx.diameter(nx.Graph(list(topology.edges))) == diameter
 
 
 def test_random_graphs_depend_only_on_the_seed() -> None:

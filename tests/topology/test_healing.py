@@ -119,7 +119,7 @@ def test_a_repair_is_local_and_at_most_doubles_a_degree(name: str) -> None:
 def test_a_grown_graph_has_a_small_degree_and_diameter() -> None:
     graph = repaired(FixedSchedule(build("ring", 4)), frozenset(range(128))).control_graph(0)
     assert graph.max_degree == 5
-    assert graph.diameter <= 2 * 7
+    assert nx.diameter(nx.Graph(list(graph.edges))) <= 2 * 7
 
 
 @pytest.mark.parametrize("takes_turns", [False, True])

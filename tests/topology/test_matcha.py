@@ -25,7 +25,6 @@ from grapevine_topology import (
     build,
     decompose,
     matcha,
-    periodic_rho,
     reuse_solutions,
     solutions,
     solve,
@@ -194,8 +193,6 @@ def test_large_graphs_are_solved(name: str, n: int) -> None:
 def test_invalid_budget_is_rejected(budget: float) -> None:
     with pytest.raises(TopologyError, match=r"outside \(0, 1\]"):
         solve(ring_8, budget)
-    with pytest.raises(TopologyError, match=r"outside \(0, 1\]"):
-        periodic_rho(ring_8, budget)
 
 
 def test_solutions_of_another_process_are_reused(
@@ -233,3 +230,10 @@ def test_the_computation_counts_its_steps_and_refuses_too_many_peers() -> None:
         assert STEPS / 2 < len(steps) < 2 * STEPS
     with pytest.raises(TopologyError, match=r"ring: 10001 peers are too many .* use at most 10000"):
         compute(build("ring", MAX_PEERS + 1), 0.5)
+
+
+def periodic_rho(topology: Topology, budget: float) -> float:
+    """Return rho for the paper's baseline: all edges are active in a fraction `budget` of the rounds, and none in the others."""
+    eigenvalues = np.linalg.eigvalsh(topology.laplacian())
+    lambda_2, lambda_n = float(eigenvalues[1]), float(eigenvalues[-1])
+    return 1 - budget * 4 * lambda_2 * lambda_n / (lambda_2 + lambda_n) ** 2

@@ -77,7 +77,7 @@ def test_matcha_schedule_is_the_same_on_every_platform() -> None:
 def test_equidyn_and_random_pairs_are_the_same_on_every_platform() -> None:
     schedule = EquiDynSchedule(12, seed=3)
     assert schedule.basis == GOLDEN_BASIS
-    assert schedule.pairs(7) == GOLDEN_PAIRS
+    assert tuple((i, j) for i in range(12) for j in schedule.plan(7, i).neighbors if i < j) == GOLDEN_PAIRS
     assert [RandomPairsSchedule(7, seed=4).plan(2, i).neighbors for i in range(7)] == GOLDEN_PARTNERS
 
 

@@ -141,7 +141,8 @@ def test_equidyn_draws_all_pairings_equally_often() -> None:
     schedule = EquiDynSchedule(4, seed=5)
     counts: dict[object, int] = {}
     for k in range(6000):
-        counts[schedule.pairs(k)] = counts.get(schedule.pairs(k), 0) + 1
+        pairs = tuple((i, j) for i in range(3) for j in schedule.plan(k, i).neighbors if i < j)
+        counts[pairs] = counts.get(pairs, 0) + 1
     expected = {((0, 1), (2, 3)), ((0, 3), (1, 2)), ((0, 2), (1, 3))}
     assert set(counts) == expected, "four peers always form two pairs"
     assert all(abs(count / 6000 - 1 / 3) < 0.03 for count in counts.values())

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from grapevine_topology import FixedSchedule, Topology, TopologyError, from_file, metropolis
+from grapevine_topology import FixedSchedule, Topology, TopologyError, from_file, metropolis, spectral_gap
 from grapevine_topology.custom import from_rounds
 
 
@@ -22,14 +22,14 @@ def read(folder: Path, content: object) -> Topology:
 @pytest.mark.parametrize("content", [[[2, 1, 0.25], [0, 1, 0.75]], [[[2, 1, 0.25]], [[0, 1, 0.75]]]])
 def test_the_weights_of_a_file_form_the_mixing_matrix(tmp_path: Path, content: object) -> None:
     graph = read(tmp_path, content)
-    assert metropolis(graph).weights.tolist() == [[0.25, 0.75, 0], [0.75, 0, 0.25], [0, 0.25, 0.75]]
+    assert metropolis(graph).tolist() == [[0.25, 0.75, 0], [0.75, 0, 0.25], [0, 0.25, 0.75]]
     assert FixedSchedule(graph).plan(3, 1).weights == (0.75, 0.25)
 
 
 def test_relabelling_keeps_the_spectrum(tmp_path: Path) -> None:
     graph = read(tmp_path, [[0, 1, 0.1], [1, 2, 0.2], [2, 3, 0.4]])
     for seed in range(5):
-        assert metropolis(graph.relabelled(seed)).spectral_gap == pytest.approx(metropolis(graph).spectral_gap)
+        assert spectral_gap(graph.relabelled(seed)) == pytest.approx(spectral_gap(graph))
 
 
 def test_different_weights_have_different_digests(tmp_path: Path) -> None:

@@ -89,10 +89,9 @@ class Recorder:
 class StubService:
     """Answers all requests to a peer with fixed values, as its `PeerService`."""
 
-    def __init__(self, reply: wire.StatusReply | None = None, vector: Tensor | None = None, round: int = 0) -> None:
+    def __init__(self, reply: wire.StatusReply | None = None, vector: Tensor | None = None) -> None:
         self.reply = reply or wire.StatusReply()
         self.vector = torch.zeros(0) if vector is None else vector
-        self.round = round
 
     def status(self) -> wire.StatusReply:
         return self.reply
@@ -108,9 +107,6 @@ class StubService:
 
     def invitation(self, client: int = 0) -> wire.Invitation:
         return wire.Invitation()
-
-    async def snapshot(self) -> tuple[int, Tensor]:
-        return self.round, self.vector.clone()
 
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         return self.vector.view(torch.uint8).clone() if self.vector.numel() else None

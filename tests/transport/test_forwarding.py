@@ -91,7 +91,7 @@ async def test_a_state_comes_from_the_right_peer_if_two_have_the_same_private_ad
     own = await star.add(0)
     await until(lambda: vars(own.transport)["_registrations"].routes(1))
     async with own.transport.donor(own.address, 1) as donor:
-        await donor.snapshot(model := torch.zeros(9))
+        model = torch.frombuffer(await donor.complete_snapshot(36), dtype=torch.float32)
     assert model.tolist() == [1] * 9
 
 

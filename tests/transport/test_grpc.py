@@ -29,7 +29,7 @@ REPLY = wire.StatusReply(peer=1, run="run", state=wire.STATE_TRAINING, round=7, 
 
 @pytest.fixture
 async def observed() -> AsyncIterator[tuple[GrpcTransport, str]]:
-    service = StubService(REPLY, torch.arange(700_000.0), round=7)
+    service = StubService(REPLY, torch.arange(700_000.0))
     transport = GrpcTransport(identity(1), "127.0.0.1:0", service=service, credentials=KEYRING.credentials(1))
     address = await transport.start(Recorder())
     yield transport, address
@@ -39,13 +39,13 @@ async def observed() -> AsyncIterator[tuple[GrpcTransport, str]]:
 async def test_a_client_gets_the_status_and_a_snapshot(observed: tuple[GrpcTransport, str]) -> None:
     client = PeerClient(observed[1], KEYRING.credentials(), PATIENCE_SECONDS)
     assert await client.status(PATIENCE_SECONDS) == REPLY
-    out, frames = torch.empty(700_000), list[None]()
+    frames = list[None]()
     client.on_frame = lambda: frames.append(None)
-    assert await client.snapshot(out) == 7
+    out = torch.frombuffer(await client.complete_snapshot(2_800_000), dtype=torch.float32)
     assert len(frames) == 2
     assert torch.equal(out, torch.arange(700_000.0))
-    with pytest.raises(PeerUnreachable, match="invalid snapshot: size"):
-        await client.snapshot(torch.empty(3))
+    with pytest.raises(PeerUnreachable, match="but at most 12 are expected"):
+        await client.complete_snapshot(12)
     await client.close()
 
 
@@ -109,7 +109,7 @@ async def test_the_error_names_the_address_if_no_peer_answers() -> None:
         with pytest.raises(PeerUnreachable, match=f"^no peer answers at {re.escape(address)}$"):
             await client.status()
         with pytest.raises(PeerUnreachable, match="no peer answers"):
-            await client.snapshot(torch.empty(3), timeout=1.0)
+            await client.complete_snapshot(12, timeout=1.0)
         await client.close()
 
 

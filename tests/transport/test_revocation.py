@@ -8,7 +8,6 @@ from pathlib import Path
 
 import grpc.aio
 import pytest
-import torch
 
 from grapevine.security.authority_folder import AuthorityFolder
 from grapevine.security.keyring import Keyring, find_keyring, new_keyring
@@ -69,7 +68,7 @@ async def test_a_client_refuses_a_revoked_server(grpc_rig: Rig, authority: Autho
         await client.status()
         authority.revoke(1)
         with pytest.raises(NotAdmitted, match="is revoked"):
-            await client.snapshot(torch.zeros(0))
+            await client.complete_snapshot(0)
         await client.close()
         with pytest.raises(NotAdmitted, match="is revoked"):
             await client.status()

@@ -4,7 +4,7 @@ This package is pure mathematics. It imports neither `grapevine` nor torch. Its 
 """
 
 from grapevine_topology.declared_option import option
-from grapevine_topology.describe import describe, describe_varying, draw_facts, draw_rounds, draw_schedule
+from grapevine_topology.describe import describe, describe_varying, draw_rounds, draw_schedule
 from grapevine_topology.graph import (
     RANDOM_TOPOLOGIES,
     TOPOLOGIES,
@@ -18,14 +18,13 @@ from grapevine_topology.graph import (
     from_file,
     star,
 )
-from grapevine_topology.matcha import MatchaPlan, Solutions, periodic_rho, reuse_solutions, solve
+from grapevine_topology.matcha import MatchaPlan, Solutions, reuse_solutions, solve
 from grapevine_topology.matching import decompose, misra_gries
 from grapevine_topology.randomness import stable_seed, stable_uniform
 from grapevine_topology.schedule import (
     AlternatingSchedule,
     FixedSchedule,
     MatchaSchedule,
-    MixingMatrix,
     PairSchedule,
     RandomGraphSchedule,
     RingSchedule,
@@ -34,6 +33,7 @@ from grapevine_topology.schedule import (
     metropolis,
     metropolis_row,
     solutions,
+    spectral_gap,
 )
 from grapevine_topology.varying import RandomPairsSchedule, VaryingSchedule, build_varying
 
@@ -47,7 +47,6 @@ __all__ = [
     "MatchaPlan",
     "MatchaSchedule",
     "Matching",
-    "MixingMatrix",
     "PairSchedule",
     "RandomGraphSchedule",
     "RandomPairsSchedule",
@@ -64,7 +63,6 @@ __all__ = [
     "decompose",
     "describe",
     "describe_varying",
-    "draw_facts",
     "draw_rounds",
     "draw_schedule",
     "from_file",
@@ -72,10 +70,10 @@ __all__ = [
     "metropolis_row",
     "misra_gries",
     "option",
-    "periodic_rho",
     "reuse_solutions",
     "solutions",
     "solve",
+    "spectral_gap",
     "stable_seed",
     "stable_uniform",
     "star",

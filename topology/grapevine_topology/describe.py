@@ -10,7 +10,7 @@ import numpy as np
 from grapevine_topology.directed import DirectedSchedule
 from grapevine_topology.graph import TOLERANCE, Topology
 from grapevine_topology.matcha import solve
-from grapevine_topology.schedule import MatchaSchedule, metropolis
+from grapevine_topology.schedule import MatchaSchedule, spectral_gap
 from grapevine_topology.turns import busy_rounds
 from grapevine_topology.varying import VaryingSchedule
 
@@ -30,7 +30,7 @@ def describe(topology: Topology, budget: float) -> dict[str, Any]:
         "lambda2": plan.lambda2,
         "alpha": plan.alpha,
         "rho": plan.rho,
-        "spectral_gap": metropolis(topology).spectral_gap,
+        "spectral_gap": spectral_gap(topology),
         "expected_matchings_per_round": sum(plan.activation_probabilities),
     }
 
@@ -110,15 +110,6 @@ def draw_rounds(facts: dict[str, Any], width: int = 110) -> str:
         parts = [f"{' '.join(pairs)} ({weight})" for weight, pairs in by_weight.items()]
         lines.append(f"{number:>5}  {_shorten('  '.join(parts) or 'no edges', width)}")
     return "\n".join(["round  edges (with their weight)", *lines])
-
-
-def draw_facts(facts: dict[str, Any]) -> str:
-    """Return the numbers in a result of `describe` as a table in plain text."""
-    shown = {"matchings": len(facts["matchings"])} | {key: v for key, v in facts.items() if isinstance(v, int | float)}
-    names = {key: key.replace("_", " ") for key in facts if key in shown}
-    column_width = max(map(len, names.values()))
-    values = {key: v if isinstance(v := shown[key], int) else f"{v:.6f}" for key in names}
-    return "\n".join(f"{name:{column_width}}  {values[key]}" for key, name in names.items())
 
 
 def draw_schedule(schedule: MatchaSchedule, rounds: int, width: int = 36) -> str:

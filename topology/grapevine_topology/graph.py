@@ -15,16 +15,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import ClassVar, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from grapevine_topology.randomness import stable_seed, stable_uniform
 from grapevine_topology.suggestion import suggest
-
-if TYPE_CHECKING:
-    import networkx as nx
 
 Edge = tuple[int, int]
 WeightedEdge = tuple[int, int, float]
@@ -195,21 +192,6 @@ class Topology:
     def laplacian(self) -> Matrix:
         """Return the Laplacian matrix [n, n]: the numbers of neighbours on the diagonal, minus the adjacency matrix."""
         return laplacian(self.num_peers, self.edges)
-
-    @cached_property
-    def diameter(self) -> int:
-        """The largest distance between two peers, as the number of edges on the shortest path between them."""
-        import networkx as nx
-
-        return int(nx.diameter(self.as_networkx()))
-
-    def as_networkx(self) -> nx.Graph[int]:
-        import networkx as nx  # imported here, because the import takes 0.17 s and few commands need it
-
-        graph: nx.Graph[int] = nx.Graph()
-        graph.add_nodes_from(range(self.num_peers))
-        graph.add_edges_from(self.edges)
-        return graph
 
     def relabelled(self, seed: int) -> Topology:
         """Return the same graph and matchings, but with the peers at other, random places in it."""

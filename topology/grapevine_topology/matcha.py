@@ -154,12 +154,3 @@ def _slope(alpha: float, rest: Matrix, mean: Matrix, second: Matrix) -> float:
     """Return half of the derivative of the largest eigenvalue of rest - 2 alpha mean + alpha^2 second."""
     vector = np.linalg.eigh(rest - 2 * alpha * mean + alpha**2 * second)[1][:, -1]
     return float(vector @ (alpha * second - mean) @ vector)
-
-
-def periodic_rho(topology: Topology, budget: float) -> float:
-    """Return rho for a periodic baseline of MATCHA: all edges are active in a fraction `budget` of the rounds, and none in the
-    others."""
-    _check_budget(budget)
-    eigenvalues = np.linalg.eigvalsh(topology.laplacian())
-    lambda_2, lambda_n = float(eigenvalues[1]), float(eigenvalues[-1])
-    return 1 - budget * 4 * lambda_2 * lambda_n / (lambda_2 + lambda_n) ** 2

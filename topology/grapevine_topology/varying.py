@@ -152,10 +152,6 @@ class EquiDynSchedule:
         edges = {(min(i, j), max(i, j)) for i in range(n) for u in self.basis if (j := (i + u) % n) != i}
         return Topology(self.name, n, tuple(sorted(edges)))
 
-    def pairs(self, round: int) -> Matching:
-        """Return the pairs of peers that exchange vectors in this round. Some peers may have no partner."""
-        return _equidyn_round(self.num_peers, self.basis, self.seed, round)[0]
-
     def plan(self, round: int, peer: int) -> RoundPlan:
         partner = _equidyn_round(self.num_peers, self.basis, self.seed, round)[1].get(peer)
         return make_plan(round, peer, {} if partner is None else {partner: self.weight})

@@ -31,8 +31,8 @@ from grapevine_topology import (
     describe_varying,
     draw_rounds,
     draw_schedule,
-    metropolis,
     reuse_solutions,
+    spectral_gap,
 )
 from grapevine_topology.describe import describe_directed, describe_matcha
 from grapevine_topology.directed import DirectedSchedule
@@ -109,7 +109,7 @@ def _memory(config: Config, topology: Topology | VaryingSchedule | DirectedSched
 
 def _static(topology: Topology) -> _Shown:
     """Describe a fixed graph of which each round uses all edges."""
-    gap = metropolis(topology).spectral_gap
+    gap = spectral_gap(topology)
     weights = "Metropolis" if topology.weights is None else "given"
     facts = {"num_peers": topology.num_peers, "num_edges": len(topology.edges), "spectral_gap": gap}
     rows = {

@@ -339,9 +339,6 @@ class BasePeer(ABC):
     # requests of other processes
 
     @abstractmethod
-    async def snapshot(self) -> tuple[int, Tensor] | None: ...
-
-    @abstractmethod
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None: ...
 
     async def answer(self, question: bytes) -> Tensor | None:

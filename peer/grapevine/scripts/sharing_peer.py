@@ -161,8 +161,5 @@ class SharingPeer(ScriptPeer):
         self._idle = max(self.seconds() - work.seconds, self._idle)
         return Samples(started=round(work.samples), applied=round(work.samples)), work.seconds, self._idle
 
-    async def snapshot(self) -> None:
-        """Return None, because the model is in the process of the script."""
-
     async def complete_snapshot(self, *, of_script: bool = False) -> Tensor | None:
         return self._calls.state if of_script and self._calls is not None else None

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack, ExitStack, suppress
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import Self, TypeVar
 
 import grpc
 import grpc.aio
@@ -16,7 +16,7 @@ from grapevine.members.records import Member
 from grapevine.security.certificates import ANY_MEMBER, Credentials
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.transport.codec import Assembly, ByteStream, DType, ExchangeKey, Malformed, decode
+from grapevine.transport.codec import Assembly, ByteStream, DType, Malformed, decode
 from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
 from grapevine.transport.grpc_channel import PACKAGE_SERVICE, TUNNEL_FACTOR, open_channel, refusal_of
 from grapevine.transport.handshake import Identity, Refusal
@@ -24,10 +24,6 @@ from grapevine.transport.heartbeat import heartbeats
 from grapevine.transport.pinning import certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
 from grapevine.wire import gossip_pb2 as wire
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
 
 Reply = TypeVar("Reply", bound=Message)
 
@@ -140,19 +136,6 @@ class PeerClient:
         reply = await self._call("Introduce", request, wire.IntroduceReply, REQUEST_SECONDS)
         return valid_members(reply.members, identity.max_peers)
 
-    async def snapshot(self, out: Tensor, timeout: float = 30.0) -> int:
-        """Copy the model of the peer into `out` [d], and return its number of finished rounds. A failure may overwrite a part of `out`.
-
-        Args:
-            timeout: How long to wait while no data arrives.
-        """
-        # This import loads torch. That takes too long for commands that only request the status, so it is not at the top of the file.
-        from grapevine.transport.exchange import byte_view
-
-        request = wire.SnapshotRequest(tag=secrets.randbits(64))
-        key = await self._read_snapshot(request, lambda total: Assembly(byte_view(out)), timeout)
-        return key.round
-
     async def complete_snapshot(self, most: int, timeout: float = 30.0, *, of_script: bool = False) -> bytearray:
         """Return the training state as a packed `Snapshot` of at most `most` bytes.
 
@@ -234,8 +217,8 @@ class PeerClient:
         request: wire.SnapshotRequest,
         allocate: Callable[[int], Assembly | ByteStream],
         frame_timeout: float,
-    ) -> ExchangeKey:
-        """Receive a snapshot, and return the key of its frames, which contains the round.
+    ) -> None:
+        """Receive a snapshot.
 
         Args:
             allocate: Returns a buffer for a number of bytes.
@@ -264,7 +247,7 @@ class PeerClient:
                     raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: {refusal}")
                 self.on_frame()
                 if content.is_complete:
-                    return frame.key
+                    return
         except TimeoutError:
             raise PeerUnreachable(f"the peer at {self._address} sent nothing for {frame_timeout:g} s") from None
         except grpc.aio.AioRpcError as error:

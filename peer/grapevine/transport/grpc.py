@@ -58,7 +58,7 @@ WATCH: Final = f"/{PACKAGE_SERVICE}/Watch"
 STATUS: Final = f"/{PACKAGE_SERVICE}/Status"
 SESSION_KEY: Final = "grapevine-session-bin"
 MAX_SNAPSHOTS: Final = 2
-"""The limit for concurrent downloads of the model and, separately, of the complete state. Each download needs a copy in memory."""
+"""The limit for concurrent downloads of the state. Each download needs a copy in memory."""
 
 SPARE_CALLS: Final = 1024
 """How many requests and handshakes the server accepts at the same time, in addition to the calls of the links."""
@@ -79,9 +79,6 @@ class PeerService(Protocol):
     """Answers the requests that other processes send to a peer, on the event loop. The daemon implements it."""
 
     def status(self) -> wire.StatusReply: ...
-
-    async def snapshot(self) -> tuple[int, Tensor] | None:
-        """Return the number of finished rounds, and a copy [d] of the model after them, float32. None if the peer holds no model."""
 
     def introduce(self, member: Member) -> Sequence[Member]:
         """Store the record of another peer, to which there may be no link yet. Return all records, that of this peer first."""
@@ -150,7 +147,6 @@ class GrpcTransport(Transport):
         self._expected_streams: ExpectedStreams = {}
         self._local_socket = LocalSocket(self._expected_streams)
         self._snapshots = asyncio.Semaphore(MAX_SNAPSHOTS)
-        self._complete_snapshots = asyncio.Semaphore(MAX_SNAPSHOTS)  # has its own limit, as each waits for a round
 
     async def start(self, listener: Listener) -> str:
         self._listener = listener
@@ -485,31 +481,24 @@ class GrpcTransport(Transport):
         return wire.IntroduceReply(members=to_wire(member._replace(digest=NO_DIGEST) for member in answer).members)
 
     async def _snapshot(self, request: wire.SnapshotRequest, context: Context) -> None:
-        slots = self._complete_snapshots if request.complete or request.of_script else self._snapshots
-        if slots.locked():
+        if self._snapshots.locked():
             why = "it is already sending too many snapshots; try again later"
             await end(context, grpc.StatusCode.RESOURCE_EXHAUSTED, why)
         try:
-            async with slots:
-                if request.complete or request.of_script:
-                    if request.complete:
-                        state = await self._service.complete_snapshot(of_script=request.of_script)
-                    elif request.question:
-                        state = await self._service.answer(request.question)
-                    else:
-                        state = await self._service.script_weights()
-                    if state is None:
-                        await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it currently has no state to copy")
-                    round_, vector, dtype = 0, state, DType.BYTES
+            async with self._snapshots:
+                if request.complete:
+                    state = await self._service.complete_snapshot(of_script=request.of_script)
+                elif request.question:
+                    state = await self._service.answer(request.question)
                 else:
-                    if (model := await self._service.snapshot()) is None:
-                        await end(context, grpc.StatusCode.FAILED_PRECONDITION, "its model is in a script")
-                    (round_, vector), dtype = model, DType.FLOAT32
-                for message in encode_frames(ExchangeKey(round_, 0), request.tag, byte_view(vector), dtype):
+                    state = await self._service.script_weights()
+                if state is None:
+                    await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it currently has no state to copy")
+                for message in encode_frames(ExchangeKey(0, 0), request.tag, byte_view(state), DType.BYTES):
                     await self._refuse_if_revoked(context)
                     async with asyncio.timeout(SNAPSHOT_WRITE_SECONDS):
                         await context.write(message)
         except TimeoutError:
             await end(context, grpc.StatusCode.DEADLINE_EXCEEDED, "the client did not read the snapshot in time")
         finally:
-            state = model = vector = None  # type: ignore[assignment]  # a traceback must not keep the copy
+            state = None  # a traceback must not keep the copy

@@ -2614,7 +2614,7 @@ class SnapshotRequest(_message.Message):
     """A random number, which each frame of the answer contains."""
     complete: _builtins.bool
     """True: the answer is everything that a peer needs to continue after the current round, as bytes
-    (peer/grapevine/checkpoints/snapshot.py). False: the answer is the vector, as float32.
+    (peer/grapevine/checkpoints/snapshot.py). False: see `of_script`.
     """
     of_script: _builtins.bool
     """With `complete`: the answer is the state that the script of the peer has last saved for a peer that fast-forwards.

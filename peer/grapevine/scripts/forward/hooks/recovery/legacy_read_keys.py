@@ -16,6 +16,7 @@ from types import CodeType, FrameType
 from typing import Final
 from zlib import crc32
 
+from grapevine.scripts.runtime.recovery.syntax import nodes_of
 from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS, module_of, statement_lines
 
 _PREFIX: Final = "#"
@@ -101,7 +102,4 @@ _Scope = ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp | ast.Lamb
 @lru_cache(maxsize=64)
 def _scopes(path: str) -> list[_Scope]:
     """Return the expressions of a file that have frames in Python 3.11, outer ones first."""
-    try:
-        return [node for node in ast.walk(ast.parse("".join(linecache.getlines(path)))) if isinstance(node, _Scope)]
-    except (SyntaxError, ValueError):
-        return []
+    return [node for node in nodes_of(path) if isinstance(node, _Scope)]
