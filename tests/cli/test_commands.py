@@ -179,7 +179,11 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
             2,
             "ring is the same graph every time",
         ),
-        (["up", "--peers", "2000"], 2, "cannot be divided among 2000 peers"),
+        (
+            ["simulate", "--peers", "2000", "--topology", "ring", "--max-rounds", "1"],
+            2,
+            "cannot be partitioned among 2000 peers",
+        ),
         (
             ["up", "--peers", "8", "--metrics-port", "65530"],
             2,

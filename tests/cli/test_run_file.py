@@ -7,11 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from typer.main import get_command
 
-from grapevine.cli.app import app
-from grapevine.options.scripts import SCRIPT_OPTIONS
-from grapevine.options.sources import OF_LAUNCHERS, ONLY_OF_SCRIPTS
 from tests.conftest import Grapevine
 from tests.scripts.launch.test_slurm import VARIABLES
 
@@ -34,13 +30,6 @@ def launched(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
     Path("t.py").touch()
     Path("hosts").write_text("c slots=2")
     return found
-
-
-def test_each_option_is_a_key() -> None:
-    run = get_command(app).commands["run"]  # type: ignore[attr-defined]
-    names = {each.name.removeprefix("no_") for each in run.params}
-    names -= {"script", "arguments", "config", "help_all", "short_help"}
-    assert names == {*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS, *OF_LAUNCHERS}
 
 
 @pytest.mark.parametrize(
@@ -91,8 +80,8 @@ def test_a_task_of_slurm_starts_no_hosts(
     ("command", "text", "sentence"),
     [
         ("run", "local = 0", "--local"),
-        ("run", "local = [2]", "local: use a text or a number"),
-        ("run", 'module = "no"', "use true or false"),
+        ("run", "local = [2]", "--local: input should be a valid integer"),
+        ("run", 'module = "perhaps"', "-m: input should be a valid boolean"),
         ("run", 'host = "a"', "did you mean hosts"),
         ("up", "local = 2", "an option of `grapevine run`"),
         ("up", 'split = "loader"', "an option of `grapevine run`"),

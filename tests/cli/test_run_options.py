@@ -162,7 +162,10 @@ def test_a_refusal_has_a_reason(typed: dict[str, Any], sentence: str) -> None:
         ("--split calls --whole-batches", "--whole-batches: this option needs --split loader"),
         ("--split calls --local-steps 4", "--local-steps: this option needs --split loader"),
         ("--split loader --min-batch-norm 4", "--min-batch-norm: this option has no effect with --split loader"),
-        ("--split loader --loss-reduction none", "--loss-reduction: use mean or sum, not 'none'"),
+        (
+            "--split loader --loss-reduction none",
+            "--loss-reduction: unknown loss_reduction 'none'; valid are mean, sum",
+        ),
         ("--loss-reduction sum", "--loss-reduction: this option needs --split loader"),
         ("--loss-reduction sum --whole-batches", "no effect if each peer computes full batches"),
         ("--loss-reduction sum --partition own", "no effect if each peer computes full batches"),
@@ -185,12 +188,12 @@ def test_options_that_contradict_each_other_cause_one_line(words: str, sentence:
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"split": "rows"}, "use calls or loader, not 'rows'"),
+        ({"split": "rows"}, "'rows'; valid are calls, loader"),
         ({"split": "calls", "whole_batches": True}, "needs --split loader"),
         ({"local_steps": 0}, "equal to 1, not 0"),
         ({"topolgy": "ring"}, "unknown option 'topolgy'.*topology"),
         ({"checkpoint": "saved"}, "only `grapevine run`"),
-        ({"min_batch_norm": 0}, "use at least 1, not 0"),
+        ({"min_batch_norm": 0}, "equal to 1, not 0"),
     ],
 )
 def test_invalid_options_of_a_program_are_refused(options: dict[str, Any], sentence: str) -> None:

@@ -15,7 +15,7 @@ from grapevine.gossip.algorithms.al_dsgd import ALDSGD, NUM_GRAPHS
 from grapevine.gossip.algorithms.dpsgd import DPSGD
 from grapevine.gossip.core.algorithm import Algorithm, RoundGenerator, Update
 from grapevine.gossip.core.effects import Answer, Exchange
-from grapevine.options.config import MAX_PEERS
+from grapevine.system.limits import MAX_PEERS
 from grapevine_topology import RoundPlan
 from tests.gossip.lockstep import LockstepHost
 from tests.gossip.test_contract import params, schedule_of, zero_gradient

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.assembly.parts import BAD_INPUT, make_schedule, make_wire
+from grapevine.cli.options import FOR_SCRIPT
 from grapevine.daemon.parts import Parts
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.core.algorithm import Algorithm, Delivery, RoundBroken
@@ -164,7 +165,7 @@ NAMED: dict[str, Callable[[type[Algorithm]], bool]] = {
 
 @pytest.mark.parametrize("option", NAMED)
 def test_the_help_names_the_algorithms_with_another_default(option: str) -> None:
-    text = Config.model_fields[option].description or ""
+    text = (Config.model_fields[option].description or "").partition(FOR_SCRIPT)[0]
     named = {name for name in ALGORITHMS if re.search(rf"(?<![\w-]){name}(?![\w-])", text)}
     assert named == {name for name, kind in ALGORITHMS.items() if NAMED[option](kind)}
 

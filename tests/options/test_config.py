@@ -16,7 +16,7 @@ from grapevine.assembly.parts import make_schedule
 from grapevine.cli.options import PANELS
 from grapevine.cli.template import template, write_template
 from grapevine.gossip.algorithms import ALGORITHMS
-from grapevine.options.config import OPTIONS, Config, alike, declared, validated
+from grapevine.options.config import DECLARED, OPTIONS, Config, alike, declared, validated
 from grapevine.options.methods import DiLoCoOptions
 from grapevine.options.sources import load
 from grapevine.system.exit_codes import ConfigError
@@ -203,9 +203,9 @@ def test_the_reference_page_is_current() -> None:
 
 
 def test_every_option_has_a_group_and_a_description() -> None:
-    assert sorted(name for names in PANELS.values() for name in names) == sorted(OPTIONS)
+    assert sorted(name for names in PANELS.values() for name in names) == sorted(DECLARED)
     assert len(set(OPTIONS)) == len(OPTIONS), "two options have the same name"
-    for name in OPTIONS:
+    for name in DECLARED:
         assert declared(name).description, name
 
 

@@ -181,6 +181,6 @@ def test_the_option_of_a_config_file_reaches_scripts_and_hosts(tmp_path: Path) -
     assert list(passed_on(options.given)) == ["--torchrun"]
     with pytest.raises(ConfigError, match="only `grapevine run`"):
         request_of_join(["127.0.0.1:7000"], str(file), {})
-    file.write_text("torchrun = 'no'")
-    with pytest.raises(ConfigError, match="use true or false"):
+    file.write_text("torchrun = 'perhaps'")
+    with pytest.raises(ConfigError, match="a valid boolean"):
         read_options({}, file)

@@ -28,6 +28,7 @@ WeightedEdge = tuple[int, int, float]
 Matching = tuple[Edge, ...]
 Matrix = NDArray[np.float64]
 MAX_ATTEMPTS = 200
+MAX_EDGES = 1_000_000
 #: The rounding error that is accepted in a mixing matrix.
 TOLERANCE: Final = 1e-9
 
@@ -40,6 +41,24 @@ def check_num_peers(name: str, num_peers: int, at_least: int = 2) -> None:
     if num_peers < at_least:
         peers = "1 peer is" if num_peers == 1 else f"{num_peers} peers are"
         raise TopologyError(f"{name}: {peers} too few; this topology needs at least {at_least}")
+
+
+def check_size(
+    name: str,
+    n: int,
+    *,
+    degree: int | None = None,
+    probability: float | None = None,
+    radius: float | None = None,
+    base_k: int | None = None,
+) -> None:
+    """Raise TopologyError if a built-in graph of `n` peers would have more than about MAX_EDGES edges."""
+    degrees = {"complete": n, "random-regular": degree, "base": base_k}
+    shares = {"erdos-renyi": probability, "geometric": math.pi * min(radius or 0, 1) ** 2}
+    if n * min(degrees.get(name) or n * (shares.get(name) or 0), n - 1) / 2 > MAX_EDGES:
+        raise TopologyError(
+            f"{name}: a graph has at most {MAX_EDGES:,} edges; use fewer than {n} peers, or a sparser --topology"
+        )
 
 
 @dataclass(frozen=True)
@@ -434,6 +453,7 @@ def build(
             raise TopologyError(f"{name}: the number of peers is missing; set it with --peers")
         if num_peers < 2:
             return Topology(name, num_peers, ())
+        check_size(name, num_peers, degree=degree, probability=probability, radius=radius)
         options = RandomOptions(seed, degree, probability, radius)
         return Topology(name, num_peers, tuple(sorted(TOPOLOGIES[name](num_peers, options))))
     if (

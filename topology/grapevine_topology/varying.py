@@ -18,7 +18,7 @@ from functools import cached_property, lru_cache
 from typing import Protocol
 
 from grapevine_topology.base_graph import base_graph
-from grapevine_topology.graph import Matching, Topology, TopologyError, build, check_num_peers
+from grapevine_topology.graph import Matching, Topology, TopologyError, build, check_num_peers, check_size
 from grapevine_topology.randomness import stable_seed, stable_uniform
 from grapevine_topology.schedule import RoundPlan, Schedule, digest_of, make_plan, partners_in
 
@@ -52,6 +52,7 @@ def build_varying(name: str, num_peers: int, *, seed: int = 0, k: int | None = N
     if k is not None and name != "base":
         raise TopologyError(f"--base-k: {name} does not have this option; it is for --topology base")
     check_num_peers(name, num_peers)
+    check_size(name, num_peers, base_k=k)
     if name == "base":
         graphs = base_graph(num_peers, 1 if k is None else k)
         rounds = tuple(tuple((i, j, w) for (i, j), w in sorted(weights.items())) for weights in graphs)

@@ -11,28 +11,21 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from grapevine.cli import script
 from grapevine.cli.certificates import app as certificates_app
 from grapevine.cli.invitations import keyrings_to_try, read_invitation
-from grapevine.cli.options import (
-    JOIN_OPTIONS,
-    Certificates,
-    SecretFile,
-    all_but,
-    parameters_option,
-    switch,
-    with_options,
-)
+from grapevine.cli.options import Certificates, SecretFile, parameters_option, switch, with_options
 from grapevine.cli.root import make_app
 from grapevine.cli.slurm_peer import slurm_options
 from grapevine.cli.task_flags import JoinCommand, PeerCommand, TaskCommand
 from grapevine.launch.addresses import check_address
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
-from grapevine.options.config import DAEMON_OPTIONS, VALIDATION_OPTIONS, Config
+from grapevine.options.config import Config, options_in
+from grapevine.options.interfaces import COMPARE, JOIN, PEER, SIMULATE, UP
 from grapevine.security.keyring import Keyring, find_keyring, keyrings_for
 from grapevine.security.secret import create_secret, new_secret
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.limits import MAX_LOCAL_PEERS, MAX_PLAN_ROUNDS, MAX_RUNS, check_sizes
 from grapevine.system.logs import configure_logs
 
 if TYPE_CHECKING:
@@ -53,11 +46,10 @@ PlugIn = Annotated[
 AnyPeer = Annotated[str, typer.Argument(metavar="HOST:PORT", help="Address of any peer of the run, or an invitation")]
 AsJson = Annotated[bool, switch("--json", "Print JSON")]
 console = make_console()
-NOT_OF_UP = ("peer", "listen", "addresses", "page")
 
 
 @app.command(cls=TaskCommand)
-@with_options(all_but(*NOT_OF_UP))
+@with_options(options_in(UP))
 def up(
     config: Config,
     open_page: Annotated[bool, switch("--open", "Open the web page of peer 0 in the browser")] = False,
@@ -80,6 +72,8 @@ def run_cluster(
 ) -> None:
     """Do the work of `grapevine up`, and of `grapevine.fit`, which has its own results. Raise Fatal or ConfigError."""
     configure_logs(config.log_format, config.log_level, config.peer)
+    if config.peers > MAX_LOCAL_PEERS:
+        raise ConfigError(f"--peers: a host runs at most {MAX_LOCAL_PEERS:,} peers; use `grapevine simulate` for more")
     with Reporter(console).until_interrupted():
         _run_cluster(config, open_page=open_page, alone=alone, make_results=make_results)
 
@@ -108,7 +102,7 @@ def _run_cluster(config: Config, *, open_page: bool, alone: bool, make_results: 
 
 
 @app.command(cls=TaskCommand)
-@with_options([*all_but(*DAEMON_OPTIONS, *VALIDATION_OPTIONS), "log_level"])
+@with_options(options_in(SIMULATE))
 def simulate(
     config: Config,
     exact: Annotated[
@@ -126,6 +120,7 @@ def simulate(
     ] = None,
 ) -> None:
     """Simulate a cluster in virtual time, in one process: hundreds of peers, or thousands with --task timing."""
+    check_sizes({"save": model_file})
     from grapevine.cli.simulate import run_simulation
 
     if "log_level" in config.model_fields_set:
@@ -134,9 +129,7 @@ def simulate(
 
 
 @app.command(cls=TaskCommand)
-@with_options(
-    [*all_but(*DAEMON_OPTIONS, *VALIDATION_OPTIONS, "algorithm", "closing", "scenario", "report"), "log_format"]
-)
+@with_options(options_in(COMPARE))
 def compare(
     config: Config,
     scenario: Annotated[
@@ -170,6 +163,9 @@ def compare(
     """Run every combination of scenario, algorithm and closing policy (the rule that ends a round), and write a report with plots."""
     if config.log_format == "json":
         configure_logs(config.log_format, config.log_level, config.peer)
+    check_sizes({"scenario": scenario, "out": out})
+    if seeds * len(scenario or ["none"]) * ((algorithms or "").count(",") + 1) * (closings.count(",") + 1) > MAX_RUNS:
+        raise ConfigError(f"a comparison has at most {MAX_RUNS:,} runs; use fewer seeds, scenarios or algorithms")
     if simulated:
         from grapevine.launch.forking.forkserver import start_early
 
@@ -196,7 +192,7 @@ def _names(text: str) -> list[str]:
 
 
 @app.command(cls=PeerCommand)
-@with_options(all_but(), slurm_options, may_open=True)
+@with_options(options_in(PEER), slurm_options, may_open=True)
 def peer(config: Config) -> None:
     """Run one peer that trains a task. With one --address and no ids, it opens a run that others can join."""
     from grapevine.cli.standalone import run_standalone
@@ -205,14 +201,14 @@ def peer(config: Config) -> None:
 
 
 @app.command(cls=JoinCommand)
-@with_options(JOIN_OPTIONS)
+@with_options(options_in(JOIN))
 def join(
     config: Config,
     address: AnyPeer,
     task: Task = None,
     algorithm: PlugIn = None,
     topology: PlugIn = None,
-    announce: script.Announce = None,
+    announce: str | None = None,
 ) -> None:
     """Join the run of a task from this host, and wait for it if necessary. For a script, use `grapevine run --join`."""
     from grapevine.cli.join import join
@@ -268,6 +264,8 @@ def plan(
     ] = None,
 ) -> None:
     """Print a gossip topology and its active edges in each round. For a static graph, the default is the MATCHA schedule."""
+    if rounds > MAX_PLAN_ROUNDS:
+        raise ConfigError(f"--rounds: a plan shows at most {MAX_PLAN_ROUNDS:,} rounds")
     from grapevine.cli.plan import show_plan
 
     show_plan(config, algorithm, console, as_json=as_json, rounds=rounds, parameters=parameters)
@@ -380,6 +378,7 @@ def export(
     certificates: Certificates = None,
 ) -> None:
     """Save the model of a run, from its newest checkpoints or from its running peers. For gossip, this is the mean of all peers."""
+    check_sizes({"sources": sources, "save": save, "task": task, "task_options": task_options})
     from grapevine.cli.export import export_checkpoints, export_running
 
     folders = [Path(source) for source in sources]

@@ -8,9 +8,9 @@ from typing import Annotated
 import typer
 
 from grapevine.cli.options import Commands
-from grapevine.options.config import MAX_PEERS
 from grapevine.security.authority_folder import SECRET_FILE, AuthorityFolder
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.limits import MAX_PEERS
 
 app = typer.Typer(help="Issue a certificate for each site, or revoke one.", cls=Commands, no_args_is_help=True)
 

@@ -59,6 +59,8 @@ def _run(app: Callable[[], object]) -> None:
     except Exception as error:
         if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
             _fail(ExitCode.CONFIG, "too many open files; raise the limit (ulimit -n), or run fewer peers")
+        if isinstance(error, OSError) and error.errno == errno.ENAMETOOLONG:
+            _fail(ExitCode.CONFIG, f"the path {error.filename!s:.60}... is too long; use a shorter one")
         if not as_json():
             raise
         log.critical(

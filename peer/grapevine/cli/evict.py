@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from grapevine.checkpoints.phases import first_run
 from grapevine.launch.slots.start import ANSWER_SECONDS, request_invitation
-from grapevine.options.config import MAX_PEERS
 from grapevine.options.run_names import name_of
 from grapevine.security.eviction import ALL_PEERS, sign_eviction
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.limits import MAX_PEERS
 from grapevine.transport.client import connect
 from grapevine.wire.gossip_pb2 import Eviction
 

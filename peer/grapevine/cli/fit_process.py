@@ -10,14 +10,16 @@ import threading
 from functools import partial
 from pathlib import Path
 
-from grapevine.cli.app import NOT_OF_UP, run_cluster
+from grapevine.cli.app import run_cluster
 from grapevine.cli.entry import run_command
 from grapevine.cli.options import load_config, set_error_format
 from grapevine.cli.task_flags import options_of_task
-from grapevine.options.config import OPTIONS, Config
+from grapevine.options.config import OPTIONS, Config, check_option
+from grapevine.options.interfaces import FIT
 from grapevine.options.plug_ins import overridden
 from grapevine.system.caller_code import FOLDER_VARIABLE
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.limits import check_sizes
 from grapevine.tasks.launch.fit_files import Outcome, Request
 from grapevine_topology import TopologyError
 from grapevine_topology.suggestion import suggest
@@ -65,9 +67,10 @@ def _config_of(request: Request) -> Config:
     known = {*OPTIONS, "config"}
     given = {name: value for name, value in request.options.items() if name in known and value is not None}
     own = {name: value for name, value in request.options.items() if name not in known}
+    check_sizes({**given, "task": request.task, "task_options": own})
     file = Path(given.pop("config")) if "config" in given else None
-    for name in sorted(given.keys() & NOT_OF_UP):
-        raise ConfigError(f"{name} is an option of `grapevine peer`; leave it out")
+    for name in sorted(given.keys() & OPTIONS):
+        check_option(name, FIT)
     if own:
         set_error_format(given)
         declared = options_of_task(request.task)

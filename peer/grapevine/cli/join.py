@@ -14,13 +14,14 @@ from rich.console import Console
 
 from grapevine.checkpoints.notes import has_ended, limits_of
 from grapevine.cli.invitations import files_to_copy, join_command, keyrings_to_try, named_classes, read_invitation
-from grapevine.cli.options import JOIN_OPTIONS, allowed_task
+from grapevine.cli.options import allowed_task
 from grapevine.launch.addresses import check_address
 from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
 from grapevine.launch.slots.tickets import Ticket, TicketFile
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.monitoring.terminal.console import Reporter
-from grapevine.options.config import HOST_OPTIONS, SCRIPT, Config, validated
+from grapevine.options.config import HOST_OPTIONS, SCRIPT, Config, options_in, validated
+from grapevine.options.interfaces import JOIN
 from grapevine.options.plan import DEFAULT
 from grapevine.options.plug_ins import PLUG_IN_OPTIONS, names_class
 from grapevine.options.run_names import name_of
@@ -184,7 +185,7 @@ def _for_this_host(config: Config, own: Config) -> Config:
         defaults = task_defaults(config.task, options)
     except TaskError as error:
         raise Fatal(ExitCode.CONFIG, str(error)) from None
-    unset = defaults.keys() & {*JOIN_OPTIONS} - {"batch_size", *config.model_fields_set}
+    unset = defaults.keys() & {*options_in(JOIN)} - {"batch_size", *config.model_fields_set}
     changed = {name: defaults[name] for name in unset} | {"task_options": options}
     parsed = validated(config.model_dump(exclude_unset=True) | changed)
     return config.model_copy(update={name: getattr(parsed, name) for name in changed})

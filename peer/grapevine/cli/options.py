@@ -1,4 +1,4 @@
-"""Derive the options of the command line from the declarations in grapevine/options/config.py and grapevine/options/methods.py."""
+"""Derive the options of the command line from their declarations (grapevine/options/config.py)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import typing
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, Literal
 
 import typer
 from rich.markup import escape
@@ -22,23 +22,27 @@ from typer.core import TyperGroup
 from grapevine.cli.selecting import kept_graph, select
 from grapevine.options.config import (
     CHOICE_OPTIONS,
-    HOST_OPTIONS,
-    OPTIONS,
+    OF_REQUEST,
     TIMING,
     Config,
     choices,
     declared,
     flag,
     joined,
+    options_in,
     validated,
 )
+from grapevine.options.interfaces import RUN
+from grapevine.options.launching import Launch
 from grapevine.options.methods import CHOICES
 from grapevine.options.plug_in_options import separator_advice
 from grapevine.options.plug_ins import OPTION_TABLES, option_texts
+from grapevine.options.scripts import REFUSED
 from grapevine.options.sources import ENV_PREFIX, Placed, load
 from grapevine.options.task_names import MAIN, is_own_task, is_same_task, split_task
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import as_json, configure_logs
+from grapevine_topology.graph import check_size
 
 log = logging.getLogger("grapevine.run")
 
@@ -53,6 +57,8 @@ GROUPS = {
 }
 #: Finds the part "(default: ...)" of an option's description. Options have it if their default depends on other options.
 DEFAULT = re.compile(r" \(default: ([^)]*)\)")
+#: In that part, these words precede the default for a script, if it is another one than for a task.
+FOR_SCRIPT = ". For a script: "
 #: A boolean option x has a second parameter, which turns it off. The name of this parameter has this prefix: no_x.
 NO = "no_"
 #: The key in the `meta` of a command's context that `--help-all` sets.
@@ -80,7 +86,7 @@ def _panels() -> dict[str, list[str]]:
     for choice in ("algorithm", "topology", "closing", "partition"):
         names = [name for name, own in CHOICE_OPTIONS.items() if own.choice == choice]
         panels[f"Options that depend on {flag(choice)}"] = names
-    return panels
+    return panels | {"Only for scripts": [*OF_REQUEST], "Where a script runs": [*Launch._fields]}
 
 
 PANELS = _panels()
@@ -92,20 +98,22 @@ def with_options(
     """Return a decorator that adds config options and --config FILE to a command `f(config, ...)`, which gets their values in `config`.
 
     Args:
-        names: The options that the command accepts.
+        names: The options that the command accepts. `f` has a parameter for each one that a config lacks.
         placed: Returns the options that a launcher sets, given those of the user.
         may_open: Whether one address without peer ids opens a run.
         **always: Fixed values for options that the user can't set.
     """
 
     def decorate(command: Callable[..., None]) -> Callable[..., None]:
-        own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name != "config"]
+        own = [
+            p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name not in ("config", *names)
+        ]
 
         @functools.wraps(command)
         def run(**arguments: Any) -> None:
             file: Path | None = arguments.pop("config", None)
             arguments.pop("help_all")
-            chosen = _take_typed(arguments, names) | always
+            chosen = _take_typed(arguments, [name for name in names if name not in OF_REQUEST]) | always
             config = load_config(
                 chosen,
                 file,
@@ -114,6 +122,8 @@ def with_options(
                 may_open=may_open,
                 joined_task=arguments.get("task"),
             )
+            if "algorithm" in names:  # it selects the graph. This check precedes the import of torch
+                check_size(config.topology, config.peers, **config.options_of("topology"))
             command(config=config, **arguments)
 
         options = (made for name in names for made in _parameters(name))
@@ -153,33 +163,19 @@ def load_config(
     )
 
 
-class Help(NamedTuple):
-    """The help entry of an option. Its `text` may contain "(default: ...)"."""
+def with_script_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options of `grapevine run` and --config FILE to a command `f(typed, file, ...)`, which gets them unvalidated."""
+    own = [p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name not in ("typed", "file")]
+    names = sorted(options_in(RUN), key=lambda name: name not in Launch._fields)
 
-    text: str
-    panel: str | None
+    @functools.wraps(command)
+    def run(**arguments: Any) -> None:
+        file, typed = arguments.pop("config"), _take_typed(arguments, names)
+        arguments.pop("help_all")
+        command(typed=typed, file=file, **arguments)
 
-
-def with_typed_options(shown: Mapping[str, Help]) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Return a decorator for the function `f(typed, file, ...)` of a command that has its own defaults and checks.
-
-    The command then accepts the options in `shown` and --config FILE. `f` gets the typed values, and the file."""
-
-    def decorate(command: Callable[..., None]) -> Callable[..., None]:
-        own = [
-            p for p in inspect.signature(command, eval_str=True).parameters.values() if p.name not in ("typed", "file")
-        ]
-
-        @functools.wraps(command)
-        def run(**arguments: Any) -> None:
-            file, typed = arguments.pop("config"), _take_typed(arguments, shown)
-            arguments.pop("help_all")
-            command(typed=typed, file=file, **arguments)
-
-        options = (made for name in shown for made in _parameters(name, shown[name]))
-        return with_parameters(run, [*own, *options, *_common()])
-
-    return decorate
+    options = (made for name in names for made in _parameters(name, for_script=True))
+    return with_parameters(run, [*own, *options, *_common()])
 
 
 def parameters_option(help: str) -> Any:
@@ -251,18 +247,6 @@ def set_error_format(given: Mapping[str, object]) -> None:
         configure_logs("text", "debug")
 
 
-def all_but(*names: str) -> list[str]:
-    return [name for name in OPTIONS if name not in names]
-
-
-#: The options of `grapevine join`. The new peer gets all other options from the cluster.
-JOIN_OPTIONS = [
-    name
-    for name in OPTIONS
-    if name in {*HOST_OPTIONS, "task_options", "batch_size"} - {"peer", "addresses", "min_peers", "resume"}
-]
-
-
 class Commands(TyperGroup):
     """The group of all commands. Without it, typer shows `--help <bool>`, as if this option took a value."""
 
@@ -304,15 +288,10 @@ def _show_help(context: typer.Context, wanted: bool) -> None:
         raise typer.Exit
 
 
-def described(name: str, left_out: Collection[str] | None = None) -> str:
-    """Return an option's help text, with its valid values and the algorithms or topologies that it applies to, except `left_out`.
-
-    By default, the text is that for a task.
-    """
-    if left_out is None:
-        left_out = _ONLY_FOR_SCRIPTS.get(name, ())
+def described(name: str, left_out: Collection[str] = ()) -> str:
+    """Return an option's help text, with its valid values and the algorithms or topologies that it applies to, except `left_out`."""
     text = DEFAULT.sub("", declared(name).description or "")
-    names = choices(name)
+    names = [each for each in choices(name) if each not in left_out]
     if not all(choice in text for choice in names):
         text += f": {', '.join(names)}"
     if name in CHOICE_OPTIONS and len(CHOICES[CHOICE_OPTIONS[name].choice]) > 1:
@@ -341,26 +320,25 @@ def _text(default: object) -> str:
     return f"{default:g}" if isinstance(default, float) else str(default).lower()
 
 
-def _help_of(name: str) -> Help:
-    default, panel = default_of(name), next(title for title, members in PANELS.items() if name in members)
-    return Help(described(name) + (f" [default: {default}]" if default else ""), panel)
-
-
-def _parameters(name: str, own: Help | None = None) -> list[inspect.Parameter]:
-    """Return the command-line parameters of a config option. There is one, or for a boolean option two: `--x` and `--no-x`."""
-    spelled, field, (text, panel) = flag(name), declared(name), own or _help_of(name)
+def _parameters(name: str, *, for_script: bool = False) -> list[inspect.Parameter]:
+    """Return the command-line parameters of an option. There is one, or for a boolean option two: `--x` and `--no-x`."""
+    spelled, field = flag(name), declared(name)
+    default = default_of(name).split(FOR_SCRIPT)[-1 if for_script else 0]
+    text = described(name, REFUSED if for_script else _ONLY_FOR_SCRIPTS.get(name, ()))
+    text += f" [default: {default}]" if default else ""
     shown: dict[str, Any] = {
         "help": escape(text),  # rich would read text in brackets as a style
-        "rich_help_panel": panel,
+        "rich_help_panel": next(title for title, members in PANELS.items() if name in members),
         "show_default": False,
     }
-    if name in OPTION_TABLES:
-        shown["metavar"] = "<str>"  # a longer one truncates the flags of `grapevine run` in 80 columns
     if field.annotation not in (bool, bool | None):
-        option = typer.Option(spelled, **shown)
+        # A longer placeholder truncates the flags of `grapevine run` in 80 columns.
+        option = typer.Option(spelled, metavar="<str>" if name in OPTION_TABLES else field.title, **shown)
         return [keyword(name, Annotated[_plain_type(field.annotation) | None, option])]
     on = typer.Option(spelled, hidden=field.default is True, metavar="", **shown)
-    off = typer.Option(f"--no-{spelled.removeprefix('--')}", hidden=field.default is not True, metavar="", **shown)
+    if not spelled.startswith("--"):
+        return [keyword(name, Annotated[bool | None, on])]
+    off = typer.Option(flag(NO + name), hidden=field.default is not True, metavar="", **shown)
     return [keyword(name, Annotated[bool | None, on]), keyword(NO + name, Annotated[bool, off], default=False)]
 
 

@@ -8,7 +8,7 @@ import textwrap
 from pathlib import Path
 
 from grapevine.cli.options import PANELS, described
-from grapevine.options.config import CHOICE_OPTIONS, declared, is_alike
+from grapevine.options.config import CHOICE_OPTIONS, OPTIONS, declared, is_alike
 from grapevine.options.methods import METHODS
 from grapevine.options.plug_ins import OPTION_TABLES
 from grapevine.system.exit_codes import ConfigError
@@ -35,6 +35,8 @@ FILE_HEADER = """\
 def template() -> str:
     lines = [FILE_HEADER]
     for title, names in PANELS.items():
+        if names[0] not in OPTIONS:  # the commands for tasks would refuse them
+            continue
         lines.append(f"# --- {title.lower()} ---\n")
         for name in names:
             default = declared(name).default

@@ -29,10 +29,11 @@ from grapevine.monitoring.terminal.table import (
     warnings_in,
     what_trains,
 )
-from grapevine.options.config import MAX_PEERS, SCRIPT, peers_text
+from grapevine.options.config import SCRIPT, peers_text
 from grapevine.options.run_names import name_of
 from grapevine.security.keyring import Keyring
 from grapevine.system.event_loop import Interrupted, add_signal_handler, unless_stopped
+from grapevine.system.limits import MAX_PEERS
 from grapevine.transport.records import decode_link
 
 #: The command ends when no peer has answered for this many seconds.

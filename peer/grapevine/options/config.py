@@ -1,9 +1,9 @@
 """Declare the options of a run, and validate their values.
 
-Every option is declared once. The options of all runs are fields of `Config`. The options of one algorithm, topology, closing policy or
-partition are fields of a class in grapevine/options/methods.py. The options on the command line (`--chunk-seconds`), the environment
-variables (`GRAPEVINE_CHUNK_SECONDS`), the names in the config file (`chunk_seconds`) and the reference of the options are derived from
-these fields. grapevine/options/sources.py reads the values.
+Every option is declared once, and its type says which interfaces have it (interfaces.py). The options of all runs are fields of `Config`.
+Those of one algorithm, topology, closing policy or partition are in methods.py, and those that only scripts have in request.py and
+launching.py. Flags (`--chunk-seconds`), environment variables (`GRAPEVINE_CHUNK_SECONDS`), keys of the config file (`chunk_seconds`) and
+the reference of the options are derived from these fields. sources.py reads the values.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import unicodedata
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import (
     BaseModel,
@@ -25,6 +25,7 @@ from pydantic import (
     PrivateAttr,
     SerializationInfo,
     SerializerFunctionWrapHandler,
+    TypeAdapter,
     ValidationError,
     field_validator,
     model_serializer,
@@ -34,6 +35,31 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
 from grapevine.options.default_graph import default_graph
+from grapevine.options.interfaces import (
+    COMPARE,
+    JOIN,
+    ONLY_RUN,
+    ONLY_SCRIPTS,
+    OWN_VALUE,
+    PER_HOST,
+    SCRIPTS,
+    SIMULATE,
+    Addressed,
+    Chosen,
+    Compared,
+    Emulated,
+    Evaluated,
+    Limit,
+    NoJoin,
+    OfPeer,
+    OfTask,
+    PerHost,
+    Real,
+    Result,
+    Validated,
+    Without,
+)
+from grapevine.options.launching import Launch
 from grapevine.options.methods import (
     ALIKE,
     CHOICES,
@@ -49,10 +75,12 @@ from grapevine.options.methods import (
 )
 from grapevine.options.plan import Origins, default_weighting, has_iid_data, stated
 from grapevine.options.plug_ins import OPTION_TABLES, is_class_spec, option_texts
+from grapevine.options.request import CHECKPOINT_SECONDS, ClusterRequest
 from grapevine.options.selection import select_for_task
 from grapevine.options.task_names import is_own_task
 from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.limits import MAX_PEERS
 from grapevine.wire.wire_dtype import WireDtype
 from grapevine_topology import TOPOLOGIES, VARYING
 from grapevine_topology.suggestion import suggest
@@ -66,8 +94,6 @@ SCRIPT = "script"
 #: The value of `--device` that means an accelerator if the task can use one, and otherwise the CPU.
 AUTO = "auto"
 
-MAX_PEERS = 100_000
-
 #: The default of `--start-timeout` with private data. A site that is still loading its data does not answer yet.
 SITES_START_SECONDS = 600.0
 
@@ -75,21 +101,15 @@ SITES_START_SECONDS = 600.0
 ADAPTIVE_RATES = {"adam": 1e-3, "adamw": 1e-3}
 
 #: Options that have another name on the command line. The user repeats `--address` for each address, so this name is in the singular.
-FLAGS = {"addresses": "--address", **{name: "--" + name.replace("_options", "-option") for name in OPTION_TABLES}}
+FLAGS = {"addresses": "--address", "module": "-m"}
+FLAGS |= {name: "--" + name.replace("_options", "-option") for name in OPTION_TABLES}
 
-
-#: Options of real processes, which the simulator does not have.
-DAEMON_OPTIONS = (
-    *("trainer", "device", "peer", "listen", "addresses", "metrics_port", "page", "metrics_eval_every"),
-    *("start_timeout", "min_peers", "secret_file", "certificates", "log_level", "log_format", "tracing", "save"),
-    *("checkpoint", "checkpoint_every", "resume"),
-)
-#: Options for the validations during the training, which the simulator does not make.
-VALIDATION_OPTIONS = ("monitor", "monitor_mode", "early_stopping_patience", "early_stopping_threshold", "eval_steps")
 #: The default of `--monitor-mode`. The name of another metric does not show its direction.
 MONITOR_MODES = {"loss": "min", "accuracy": "max", "acc": "max"}
-#: Options that may differ between hosts. `grapevine join` gets all other options from the cluster.
-HOST_OPTIONS = frozenset((*DAEMON_OPTIONS, "scenario", "straggler", "chunk_seconds", "report", "track"))
+
+
+_AFTER_SCRIPT = Without(SCRIPTS, "write the arguments of a script after its name")
+_ALWAYS_RESUMES = Without(SCRIPTS, "a script always continues from the folder of --checkpoint")
 
 
 def default_monitor_mode(monitor: object) -> str | None:
@@ -113,21 +133,33 @@ class Config(BaseModel):
 
     # the run
     run: Alike[str] = Field(
-        "grapevine", min_length=1, description="Name of the run. Peers only connect to peers of the same run"
+        "grapevine",
+        min_length=1,
+        description="Name of the run, shown on its web page and in its metrics. Peers only connect to peers of the same run (default:"
+        " grapevine. For a script: its name and a number)",
     )
-    peers: Alike[int] = Field(8, ge=1, le=MAX_PEERS, description="Number of peers")
+    peers: Alike[int] = Field(
+        8,
+        ge=1,
+        le=MAX_PEERS,
+        description="Number of peers on all hosts (default: 8. For a script: all that --local, --hosts or Slurm start; else "
+        "--min-peers, or up to 32 for ring-all-reduce, slowmo and diloco)",
+    )
     seed: Alike[int] = Field(
         0,
         ge=0,
         lt=2**63,
-        description="Seed of all random choices: initial model, order of the data, random graphs, emulated delays",
+        description="Seed of all random choices: initial model, order of the data, random graphs, emulated delays. A script's own "
+        "seed has precedence, and this one never seeds its privacy noise",
     )
 
     # how peers exchange models
-    algorithm: Alike[str] = Field(
+    algorithm: Compared[Alike[str]] = Field(
         "shared-batch",
         description="How the peers combine their models or gradients. Use module:Class for a plug-in, or a built-in algorithm (default: "
-        "shared-batch; dpsgd with --topology or round options such as --closing)",
+        "shared-batch; dpsgd with --topology or round options such as --closing. "
+        "For a script: shared-batch; ring-all-reduce with --partition own; dpsgd with --topology or round options; with only "
+        "--local-steps, diloco with --outer-lr 1, --outer-momentum 0.5 and --closing deadline)",
     )
     topology: Alike[str] = Field(
         "ring",
@@ -154,11 +186,12 @@ class Config(BaseModel):
     )
 
     # when a round ends
-    closing: Alike[Literal["barrier", "first", "quorum", "deadline", "none"]] = Field(
+    closing: Compared[Alike[Literal["barrier", "first", "quorum", "deadline", "none"]]] = Field(
         "first",
         description="When a round ends. first: when the first peer finishes its batch; barrier: when all peers do; quorum: when a "
         "fraction of the neighbours do; deadline: after a time limit; none: rounds are asynchronous "
-        "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first; with --partition own, all sites finish their batches)",
+        "(default: none for shared-batch, relay, ad-psgd and async-sgd, else first; with --partition own, all sites finish their batches. "
+        "For a script: none for relay and ad-psgd, barrier for ring-all-reduce and local steps with --partition own, else first)",
     )
     round_timeout: float = Field(
         300.0,
@@ -168,13 +201,14 @@ class Config(BaseModel):
     in_flight: Literal["carry", "redo", "drain"] = Field(
         "carry",
         description="What happens to a gradient that is not finished when the round ends. carry: it counts in the next round; "
-        "redo: it is recomputed, unless the peer is too slow to finish one within a round; drain: the peer waits for it",
+        "redo, for tasks: it is recomputed, unless the peer is too slow to finish one within a round; drain: the peer waits for it",
     )
     weighting: Alike[Literal["samples", "peers", "relative"]] = Field(
         "peers",
-        description="How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the "
-        "peer has computed; relative: likewise, but the mean learning rate stays the same, and stale gradients count less (default with "
-        "IID data: relative if the algorithm has it, else samples; with other data: peers)",
+        description="How the updates of the peers are weighted. peers: equally; samples: in proportion to the samples that the peer "
+        "has computed; relative, for tasks: likewise, but the mean learning rate stays the same, and stale gradients "
+        "count less (default: with IID data, relative if the algorithm has it, else samples; with other data, peers. For "
+        "a script: samples; peers with relay)",
     )
     quarantine: Alike[bool] = Field(
         True,
@@ -182,133 +216,139 @@ class Config(BaseModel):
     )
 
     # training
-    task: Alike[str] = Field(
+    task: Chosen[Alike[str]] = Field(
         "digits",
         description="What to train: digits, digits-cnn, fashion-mnist, cifar10, cifar100, or your own task as file.py, "
         "file.py:Class or module:Class. The command simulate also accepts timing, which has no model",
     )
-    task_options: Alike[tuple[str, ...]] = Field(
+    task_options: Annotated[Alike[tuple[str, ...]], OWN_VALUE, _AFTER_SCRIPT] = Field(
         (),
         description="NAME=VALUE: set an option of your own task, as --NAME VALUE does. May be repeated. With --task, --help lists them",
     )
-    batch_size: int = Field(
+    batch_size: Annotated[Chosen[int], OWN_VALUE] = Field(
         16,
         ge=1,
+        le=10_000_000,
         description="Number of samples for one optimizer step. Use the same value as on a single machine. With shared-batch, this is "
         "the global batch size; with other algorithms, it is the batch size per peer. With join, it is only that of this host",
     )
-    chunks: int = Field(
+    chunks: Chosen[int] = Field(
         0,
         ge=0,
+        le=10_000,
         description="Always compute a batch in this many micro-batches (chunks). If a round ends early, the finished ones count. "
         "0: use one pass, unless the peer is a straggler or an emulated device, and chunks give the same gradient. With shared-batch, "
         "this only affects --chunk-seconds (default: 0; built-in tasks have 4 or 8)",
     )
-    lr: Alike[float] = Field(0.1, gt=0, description="Learning rate (default: 0.1; 0.001 for adam and adamw)")
-    optimizer: Alike[str] = Field(
+    lr: Chosen[Alike[float]] = Field(0.1, gt=0, description="Learning rate (default: 0.1; 0.001 for adam and adamw)")
+    optimizer: Chosen[Alike[str]] = Field(
         "sgd", description="Optimizer: sgd, momentum, adam or adamw. A task can define others"
     )
     partition: Alike[Literal["iid", "iid-fixed", "sorted", "shards", "dirichlet", "own"]] = Field(
         "iid",
         description="How the training data is partitioned among the peers. iid: random shards, which rotate among the peers; "
         "iid-fixed: each peer keeps its random shard; sorted, shards, dirichlet: non-IID, "
-        "by class label; own: federated training, in which each peer has its own dataset",
+        "by class label; own: federated training, in which each peer has its own dataset and never sends it. Scripts have iid and own",
     )
-    trainer: Literal["auto", "thread", "process"] = Field(
+    trainer: Real[OfTask[Literal["auto", "thread", "process"]]] = Field(
         "auto",
         description="Where a peer computes gradients. thread: in a thread of its own process; process: in a second process, if the "
         "task keeps no state; auto: thread",
     )
-    device: str = Field(
+    device: Real[Chosen[str]] = Field(
         "cpu",
         description="Device that computes gradients: cpu, cuda, mps, xpu, or auto for a GPU if the task can use one. A host's GPUs are "
         "assigned round-robin; cuda:1 selects one (default: auto for peer and join, else cpu)",
     )
 
     # emulated devices
-    scenario: str = Field(
+    scenario: Compared[Emulated[str]] = Field(
         "none",
         description="Emulate heterogeneous machines or a slow network: none, one-4x, one-10x, exp, hetero-1-to-4, bimodal, pareto, "
         "pause, wan, faulty (a misconfigured peer; only in simulations), or a TOML file with your own scenario",
     )
-    straggler: tuple[str, ...] = Field(
+    straggler: Emulated[tuple[str, ...]] = Field(
         (),
         description="Emulate a slow peer: 0=4x makes peer 0 four times slower. Other forms: all=exp:1.0, 3=pareto:2, 2=pause:30s@20s, "
         "1=trace:FILE. May be repeated",
     )
-    chunk_seconds: float = Field(
+    chunk_seconds: Emulated[float] = Field(
         0.0,
         ge=0,
         description="Emulate the speed of a device: each micro-batch (chunk) takes this many seconds. 0: as fast as possible",
     )
 
     # when to stop
-    target_loss: float | None = Field(
+    target_loss: Limit[float | None] = Field(
         None, gt=0, description="Stop when the loss of the mean model has fallen to this value"
     )
-    max_rounds: int | None = Field(None, ge=1, description="Stop after this many rounds")
-    max_samples: int | None = Field(
+    max_rounds: Limit[int | None] = Field(None, ge=1, description="Stop after this many rounds")
+    max_samples: Limit[int | None] = Field(
         None,
         ge=1,
         description="Stop when the cluster has trained on this many samples. "
         "The learning-rate schedule of a task can use this number",
     )
-    max_epochs: float | None = Field(
+    max_epochs: Limit[float | None] = Field(
         None,
         gt=0,
         description="Stop when the cluster has trained on this many times the samples of the training set. May be a fraction",
     )
-    max_seconds: float | None = Field(
+    max_seconds: Limit[float | None] = Field(
         None,
         gt=0,
         description="Stop after this many seconds of training. Without another limit, the learning-rate schedule of a task follows it",
     )
-    monitor: Alike[str | None] = Field(
+    monitor: Validated[Alike[str | None]] = Field(
         None,
         min_length=1,
         description="Save the best model by this result of the validations: loss, accuracy, or a metric of the task. "
         "Names such as val_loss, test_loss and val_acc work too, in any letter case. The file is that of --save with .best in its name",
     )
-    monitor_mode: Alike[Literal["min", "max"] | None] = Field(
+    monitor_mode: Validated[Alike[Literal["min", "max"] | None]] = Field(
         None,
         description="Whether the best value of --monitor is the lowest or the highest (default: min for loss, max for accuracy, "
         "also under names such as val_loss and val_acc)",
     )
-    early_stopping_patience: Alike[int | None] = Field(
+    early_stopping_patience: Validated[Alike[int | None]] = Field(
         None,
         ge=1,
         description="Stop when --monitor, by default the loss, has not improved for this many epochs, or intervals of --eval-steps",
     )
-    early_stopping_threshold: Alike[float] = Field(
+    early_stopping_threshold: Validated[Alike[float]] = Field(
         0.0, ge=0, description="For early stopping, an improvement must be larger than this amount"
     )
-    eval_steps: Alike[int | None] = Field(
+    eval_steps: Validated[Alike[int | None]] = Field(
         None,
         ge=0,
         description="Rounds between two validations on the test set; 0: only at the end (default: as often as 5 % of the time allow, "
         "and with --monitor also after each epoch)",
     )
-    eval_every: float = Field(
+    eval_every: Evaluated[float] = Field(
         0.25, gt=0, description="Seconds between two evaluations of the mean model's training loss"
     )
-    eval_samples: int = Field(2000, ge=0, description="Evaluate models on this many random samples; 0: on all samples")
-    report: Path | None = Field(None, description="JSON file for the results of the run (the report)")
-    track: Literal["tensorboard", "wandb", "mlflow"] | None = Field(
+    eval_samples: Evaluated[int] = Field(
+        2000, ge=0, description="Evaluate models on this many random samples; 0: on all samples"
+    )
+    report: Compared[Result[Path | None]] = Field(None, description="JSON file for the results of the run (the report)")
+    track: PerHost[Evaluated[Literal["tensorboard", "wandb", "mlflow"] | None]] = Field(
         None, description="Send losses and metrics to this experiment tracker"
     )
-    save: Path | None = Field(
+    save: Real[Result[Path | None]] = Field(
         None,
         description="File or folder for the final model; none: do not save it (default: grapevine-model.safetensors; "
         "the command peer adds its id)",
     )
-    checkpoint: Path | None = Field(
+    checkpoint: Real[Path | None] = Field(
         None,
-        description="Folder in which each peer saves checkpoints, so that the run can resume after an interruption",
+        description="Folder in which each peer saves checkpoints. After an interruption, the same command resumes the run",
     )
-    checkpoint_every: float = Field(
-        30.0, gt=0, description="Seconds between two checkpoints (default: 30, and more if saving takes long)"
+    checkpoint_every: Real[float] = Field(
+        CHECKPOINT_SECONDS,
+        ge=0,
+        description="Seconds between two checkpoints (default: 30, and more if saving takes long)",
     )
-    resume: str = Field(
+    resume: Annotated[NoJoin[Real[str]], _ALWAYS_RESUMES] = Field(
         "auto",
         min_length=1,
         description="Model with which the run starts. auto: the newest checkpoints in --checkpoint, if there are any; never: a new "
@@ -316,38 +356,39 @@ class Config(BaseModel):
     )
 
     # the network
-    peer: int | None = Field(None, ge=0, description="Id of this peer: 0, 1, 2 and so on")
-    listen: str = Field(
+    peer: Addressed[int | None] = Field(None, ge=0, lt=MAX_PEERS, description="Id of this peer: 0, 1, 2 and so on")
+    listen: OfPeer[str] = Field(
         "127.0.0.1:0",
-        description="HOST:PORT at which this peer accepts connections; port 0: any free port (default: the --address of this peer)",
+        description="HOST:PORT at which this peer accepts connections; port 0: any free port (default: the --address of this peer. "
+        "For a script: it receives the connections to --announce, or else to the first address of --join)",
     )
-    addresses: tuple[str, ...] = Field(
+    addresses: Addressed[tuple[str, ...]] = Field(
         (),
         description="HOST:PORT at which the others reach a peer. Repeat the option for the peers in the order of their ids. "
         "The last peers need none if they can connect to the others, as from behind NAT. One address without --peers and --peer opens a "
         "run that any number of hosts can join, by default with dpsgd and --preset wan",
     )
-    secret_file: Path | None = Field(
+    secret_file: Real[Path | None] = Field(
         None,
         description="File with the secret of the cluster, which `grapevine secret` creates (default: the variable GRAPEVINE_SECRET; on "
         "a single host or in an open run, a file that Grapevine creates for you)",
     )
-    certificates: Path | None = Field(
+    certificates: Real[Path | None] = Field(
         None,
         description="Folder with your own certificates, which replace the secret: ca.crt, tls.crt and tls.key",
     )
-    metrics_port: int = Field(
+    metrics_port: Real[int] = Field(
         0,
         ge=-1,
         le=65535,
-        description="Port of the web page and of /metrics. With the command up, peer 0 has this port, and the others have the next ones. "
-        "0: any free port; -1: none",
+        description="Port of the web page and of /metrics. If a command starts several peers, the first has this port, and the others"
+        " have the next ones. 0: any free port; -1: none",
     )
-    page: str | None = Field(
+    page: OfPeer[OfTask[str | None]] = Field(
         None,
         description="Address of the web page, as the log shows it. Set it if a proxy serves the page (default: that of --metrics-port)",
     )
-    metrics_eval_every: float = Field(
+    metrics_eval_every: Real[Evaluated[float]] = Field(
         0.0,
         ge=0,
         description="Seconds between two further validations of each peer's own replica, for its metrics and its page; 0: none",
@@ -355,31 +396,34 @@ class Config(BaseModel):
     preset: Literal["local", "lan", "wan"] = Field(
         "local",
         description="Network timeouts. local: all peers are on one host; lan: on a local network; "
-        "wan: on a wide-area network",
+        "wan: on a wide-area network (default: local if all addresses are loopback, else lan)",
     )
-    min_peers: int | None = Field(
+    min_peers: NoJoin[Real[int | None]] = Field(
         None,
         ge=1,
+        le=MAX_PEERS,
         description="Start training when this many peers are connected. The others join later (default: all peers; after "
-        "--start-timeout, more than half of them)",
+        "--start-timeout, more than half of them. For a script: the number of --local or --peers, or else 1)",
     )
-    start_timeout: float = Field(
+    start_timeout: Real[float] = Field(
         60.0,
         gt=0,
-        description="Seconds to wait at startup for all peers to connect; more if the model loads slowly. Unless you set it, a "
-        "standalone peer then keeps waiting for enough peers, for up to a day (default: 60; 600 with --partition own)",
+        description="Seconds to wait at startup for all peers to connect; more if the model loads slowly. A script with shared-batch "
+        "waits only for the host that begins the run. Unless you set it, a peer that you start by hand then keeps waiting"
+        " for enough peers, for up to a day (default: 60; 600 with --partition own. For a script: with gossip 120, or 600"
+        " with --min-peers or --partition own)",
     )
-    log_level: Literal["debug", "info", "warning", "error"] = Field(
-        "warning", description="Minimum level of log messages"
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], PER_HOST, Without((COMPARE,))] = Field(
+        "warning", description="Minimum level of log messages (default: warning. For a script: error)"
     )
-    log_format: Literal["text", "json"] = Field(
+    log_format: Annotated[Literal["text", "json"], PER_HOST, Without((SIMULATE,))] = Field(
         "text",
         description="Format of the log. text: human-readable; json: one JSON object per line, on standard error",
     )
-    tracing: bool = Field(
+    tracing: Real[bool] = Field(
         False,
-        description="Export the times of each round as OpenTelemetry spans. The OTEL_* variables set the receiver. "
-        "Needs grapevine-train[tracing]",
+        description="Export each round, or a script's sharding plans and leaders, as OpenTelemetry spans. The OTEL_* variables set "
+        "the receiver. Needs grapevine-train[tracing]",
     )
 
     _choice_values: dict[str, Options] = PrivateAttr(default_factory=dict)
@@ -695,17 +739,60 @@ def _choice_options() -> dict[str, ChoiceOption]:
     return found
 
 
+def _fields_of(kind: Any, marker: Without) -> dict[str, FieldInfo]:
+    """Return the options of a named tuple, which are its fields with a help text in their type."""
+    found = {}
+    for name, hint in typing.get_type_hints(kind, localns={"Field": Field}, include_extras=True).items():
+        if typing.get_origin(hint) is Annotated:
+            found[name] = FieldInfo.from_annotated_attribute(hint, kind._field_defaults[name])
+            found[name].description = hint.__metadata__[0]
+            found[name].metadata.append(marker)
+    return found
+
+
 #: All options that exist only with some values of another option, by name.
 CHOICE_OPTIONS = _choice_options()
-#: The names of all options.
+#: The names of the options of a `Config`.
 OPTIONS = (*Config.model_fields, *CHOICE_OPTIONS)
+OF_REQUEST = _fields_of(ClusterRequest, ONLY_SCRIPTS)
+#: The declarations of all options. If several algorithms have an option, this is that of the first.
+DECLARED = Config.model_fields | {name: next(iter(each.fields.values())) for name, each in CHOICE_OPTIONS.items()}
+DECLARED |= OF_REQUEST | _fields_of(Launch, ONLY_RUN)
+#: Options that may differ between hosts. `grapevine join` gets all other options from the cluster.
+HOST_OPTIONS = frozenset(name for name, each in DECLARED.items() if PER_HOST in each.metadata)
 
 
 def declared(name: str) -> FieldInfo:
-    """Return the declaration of an option. If several algorithms declare the option, return the first declaration."""
-    if name in Config.model_fields:
-        return Config.model_fields[name]
-    return next(iter(CHOICE_OPTIONS[name].fields.values()))
+    return DECLARED[name]
+
+
+def why_not(name: str, interface: str) -> str | None:
+    """Return why an interface lacks an option, or None if it has the option."""
+    marks = declared(name).metadata
+    if interface == JOIN and PER_HOST not in marks and OWN_VALUE not in marks:
+        return "the cluster sets this option"
+    return next((each.reason for each in marks if isinstance(each, Without) and interface in each.interfaces), None)
+
+
+def options_in(interface: str) -> list[str]:
+    """Return the names of the options that an interface has."""
+    return [name for name in DECLARED if why_not(name, interface) is None]
+
+
+def check_option(name: str, interface: str) -> None:
+    """Raise ConfigError unless the interface has this option."""
+    if name not in DECLARED:
+        raise ConfigError(f"unknown option {name!r}; {suggest(name, options_in(interface))}")
+    if reason := why_not(name, interface):
+        raise ConfigError(f"{flag(name)}: {reason}; leave it out")
+
+
+def parsed(name: str, value: object) -> Any:
+    """Return the value of a single option in its declared type. Raise ConfigError."""
+    try:
+        return TypeAdapter(declared(name).rebuild_annotation()).validate_python(value)
+    except ValidationError as error:
+        raise ConfigError(_message(error, name)) from None
 
 
 def joined(names: Iterable[str], last_word: str = "and") -> str:
@@ -746,9 +833,9 @@ def message_of(error: Mapping[str, Any]) -> str:
     return str(error["msg"]).removeprefix("Value error, ").replace("a valid tuple", "a list")
 
 
-def _message(error: ValidationError) -> str:
+def _message(error: ValidationError, *option: str) -> str:
     first: Mapping[str, Any] = error.errors()[0]
-    where = first["loc"]
+    where = option or first["loc"]
     message = message_of(first)
     if not where:
         name, _, rest = message.partition(": ")

@@ -42,8 +42,8 @@ def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArr
     for i, row in enumerate(rows):
         row.cells[i : i + 1] = ["0" if cell.lower() in NO_LATENCY else cell for cell in row.cells[i : i + 1]]
     found = iter(numbers([cell for row in rows for cell in row.cells]))
-    matrix = np.zeros((len(rows), num_peers))
-    for i, row in enumerate(rows):
+    table = []
+    for row in rows:
         values = [next(found) for _ in row.cells]
         for cell, value in zip(row.cells, values, strict=True):
             if value is None:
@@ -54,11 +54,11 @@ def read_latencies(path: Path, num_peers: int, unit: str | None = None) -> NDArr
                 )
         if len(values) != num_peers:
             raise ConfigError(f"{path}, line {row.line}: {len(values)} latencies for {num_peers} peers")
-        matrix[i] = values
+        table.append(values)
     if len(rows) != num_peers:
         line = rows[-1].line if rows else 1
         raise ConfigError(f"{path}, line {line}: {len(rows)} rows of latencies for {num_peers} peers")
-    unit = unit or _unit(names)
+    matrix, unit = np.array(table, np.float64), unit or _unit(names)
     if unit is None and matrix.max() > LONGEST:
         fix = 'if the latencies are in milliseconds, write matrix_unit = "ms" below [network], or else "s"'
         warn_once(f"{path}: a message takes up to {matrix.max():g} s; {fix}")

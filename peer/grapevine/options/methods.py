@@ -11,23 +11,23 @@ from typing import Annotated, ClassVar, Final, Literal, Protocol, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from grapevine.options.interfaces import NO_ALL_REDUCE, NO_SHARDS, SCRIPTS, OfTask, Without
 from grapevine.options.request import COMPRESS_RATIO
+from grapevine.system.limits import MAX_PEERS
 
 #: The usual number of chunks in a batch.
 CHUNKS: Final = 8
 #: The default of --max-staleness.
 MAX_STALENESS: Final = 256
-CLIPS_ONLY_MODELS: Final = (
-    "--mix-gradients: --clipped-gossip clips only models, not gradients; leave one of the two out"
-)
-STEPS_AFTER_GRADIENTS: Final = (
-    "--mix-gradients: with --mixing-order step-first, peers exchange only models; leave one of the two out"
-)
 
 T = TypeVar("T")
 ALIKE: Final = object()
 #: The type of an option that must be equal on all peers.
 Alike = Annotated[T, ALIKE]
+_SERVER_COMPUTES: Final = Without(SCRIPTS, "each peer runs the script, so the parameter server computes too")
+_DROPS_NO_STEPS: Final = Without(
+    SCRIPTS, "no step can be dropped, but with --closing first no peer waits for a slow one"
+)
 
 
 class RunOptions(Protocol):
@@ -79,7 +79,9 @@ NO_OPTIONS = Options()
 
 # Algorithms
 
-Steps = Annotated[Alike[int], Field(ge=1, description="Number of local optimizer steps between two synchronizations")]
+Steps = Annotated[
+    Alike[int], Field(ge=1, le=1_000_000, description="Number of local optimizer steps between two synchronizations")
+]
 OuterRate = Annotated[
     Alike[float],
     Field(
@@ -150,15 +152,15 @@ class GradientMixingOptions(RobustMixing):
 
     mix_gradients: Alike[bool] = Field(
         default=False,
-        description="Neighbours also average their gradients before the optimizer step. This helps Adam on non-IID data, and doubles the "
-        "traffic",
+        description="Neighbours also average their gradients before the optimizer step; --no-mix-gradients prevents it. This helps "
+        "Adam on non-IID data, and doubles the traffic (default: off. For a script: depends on optimizer, data and link)",
     )
 
     def conflict(self, config: RunOptions) -> str | None:
         if self.mix_gradients and self.local_steps > 1:
             return "--mix-gradients: with --local-steps, peers exchange only models; leave one of the two out"
         if self.mix_gradients and self.clipped_gossip:
-            return CLIPS_ONLY_MODELS
+            return "--mix-gradients: --clipped-gossip clips only models, not gradients; leave one of the two out"
         return super().conflict(config)
 
 
@@ -172,8 +174,8 @@ class DecentralizedSGD(GradientMixingOptions):
     )
     mix_moments: Alike[bool] = Field(
         default=True,
-        description="With Adam or AdamW and non-IID data, neighbours also average the optimizer's second moments. "
-        "--no-mix-moments keeps them local",
+        description="With Adam or AdamW and non-IID data, neighbours also average the optimizer's second moments. --no-mix-moments "
+        "keeps them local, and so does a script's --mix-gradients or --no-mix-gradients",
     )
     correct_drift: Alike[bool] = Field(
         default=True,
@@ -187,7 +189,7 @@ class DecentralizedSGD(GradientMixingOptions):
         description="Momentum of the outer optimizer. With dpsgd and matcha, it applies to quantized edges, and 0 turns it off (default: "
         "up to 0.85 on very slow links; 0.7 for slowmo; 0.9 for diloco; 0.5 for noloco)",
     )
-    scale_lr: Alike[bool | None] = Field(
+    scale_lr: OfTask[Alike[bool | None]] = Field(
         default=None,
         description="Multiply a task's learning rate by a measured factor, from 1 to the square root of the number of peers, so that the "
         "rate of one machine suits the run. With SGD, this can diverge. --no-scale-lr keeps the rate "
@@ -196,7 +198,9 @@ class DecentralizedSGD(GradientMixingOptions):
 
     def conflict(self, config: RunOptions) -> str | None:
         if self.mix_gradients and self.mixing_order == "step-first":
-            return STEPS_AFTER_GRADIENTS
+            return (
+                "--mix-gradients: with --mixing-order step-first, peers exchange only models; leave one of the two out"
+            )
         return super().conflict(config)
 
 
@@ -215,11 +219,11 @@ class RandomGraphs(Options):
 
 
 class Compressing(Options):
-    compress: Alike[bool] = Field(
+    compress: Annotated[Alike[bool], NO_ALL_REDUCE] = Field(
         default=False,
         description="For slow links: compress gradients with PowerSGD and int8 quantization. This changes the result slightly",
     )
-    compress_ratio: Alike[float] = Field(
+    compress_ratio: Annotated[Alike[float], NO_ALL_REDUCE] = Field(
         default=COMPRESS_RATIO,
         ge=4,
         description="PowerSGD compression ratio of --compress. Use 4 for int8 quantization alone",
@@ -241,10 +245,10 @@ class RingOptions(Compressing, LocalStepsOptions):
 class SharedBatchOptions(Compressing):
     defaults: ClassVar = {"closing": "none", "topology": "complete"}
     shares_batches: ClassVar[bool] = True
-    whole_batches: Alike[bool] = Field(
+    whole_batches: Annotated[Alike[bool], NO_SHARDS] = Field(
         default=False,
-        description="Treat --batch-size as the batch size per peer, as DDP does. The global batch grows with the number of peers, "
-        "and steps do not get faster",
+        description="Give each peer a full batch, as DDP does. The global batch grows with the number of peers, and steps do not get "
+        "faster. For a script, this implies --split loader",
     )
 
     @classmethod
@@ -348,11 +352,11 @@ class HasParameterServer(Options):
 
 
 class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
-    head_computes: Alike[bool] = Field(
+    head_computes: Annotated[Alike[bool], _SERVER_COMPUTES] = Field(
         default=True,
         description="The parameter server also computes gradients. With --no-head-computes, it only applies them",
     )
-    backup_workers: Alike[int] = Field(
+    backup_workers: Annotated[Alike[int], _DROPS_NO_STEPS] = Field(
         default=0,
         ge=0,
         description="Number of stragglers that a round does not wait for. Their gradients are dropped",
@@ -382,13 +386,13 @@ class SyncSGDOptions(HasParameterServer, LocalStepsOptions):
 
 class AsyncSGDOptions(HasParameterServer):
     defaults: ClassVar = {"topology": "star", "closing": "none"}
-    simulate_staleness: Alike[int] = Field(
+    simulate_staleness: OfTask[Alike[int]] = Field(
         default=0,
         ge=0,
         le=1000,
         description="For experiments: delay each gradient until this many newer gradients have arrived",
     )
-    staleness_aware_lr: Alike[bool] = Field(
+    staleness_aware_lr: OfTask[Alike[bool]] = Field(
         default=False,
         description="Divide the learning rate of a gradient by its staleness, measured in model updates",
     )
@@ -432,6 +436,7 @@ class RandomRegular(Options):
     degree: Alike[int | None] = Field(
         default=None,
         ge=1,
+        le=MAX_PEERS,
         description="Number of neighbours of each peer (default: 4, or fewer if there are few peers)",
     )
 
@@ -459,6 +464,7 @@ class Base(Options):
     base_k: Alike[int] = Field(
         default=1,
         ge=1,
+        le=MAX_PEERS,
         description="Maximum number of neighbours of a peer in one round. A higher value reaches consensus in fewer rounds",
     )
 
@@ -481,7 +487,7 @@ class DeadlineOptions(Options):
 
 
 class Dirichlet(Options):
-    alpha: Alike[float] = Field(
+    alpha: OfTask[Alike[float]] = Field(
         default=0.5,
         gt=0,
         description="Concentration parameter of --partition dirichlet. A smaller value makes the data more non-IID",

@@ -1,13 +1,19 @@
 """The options of `grapevine run` and `grapevine.join`. The daemon and the scripts get the same object, as JSON.
 
-scripts.py builds it. This module imports nothing that takes long, because each script loads it.
+scripts.py builds it. This module imports nothing that takes long, because each script loads it. Its fields with a help text in their
+type declare the options that only scripts have; config.py evaluates these types.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
+
+from grapevine.options.interfaces import GOSSIP, LOOP, NO_ALL_REDUCE, NO_SHARDS, OWN_VALUE, Without
+
+if TYPE_CHECKING:
+    from pydantic import Field
 
 #: The maximum number of peers with shared-batch. An elastic gossip run also has this many slots.
 SLOTS: Final = 32
@@ -40,7 +46,6 @@ class ClusterRequest(NamedTuple):
         run_seed: The seed for these checkpoints, if this host starts the run.
         option_sources: Where the user has set each option.
         selection: Why Grapevine has selected the algorithm.
-        run: The value of `--run`.
         script: The path or module of the script, which names the run if `--run` is not set.
         is_patient: Whether the hosts may start hours apart, because neither a launcher nor `--start-timeout` limits the wait.
         seed_file: The file in which a site that can restart stores its secret seed.
@@ -50,32 +55,82 @@ class ClusterRequest(NamedTuple):
     options: Mapping[str, Any] = {}
     num_loops: int = 1
     listen: str | None = None
-    announce: str | None = None
+    run: str | None = None
+    whole_batches: bool = False
+    mix_gradients: bool | None = None
     seed: int | None = None
     short_seconds: float = 0.0
-    split: str | None = None
-    whole_batches: bool = False
-    loss_reduction: str | None = None
-    min_batch_norm: int = MIN_BATCH_NORM
-    full_precision: bool = False
-    trusts_network: bool = False
-    resumes_changed: bool = False
-    reloads_data: bool = False
     reloads: Mapping[str, str] = {}
     words: Sequence[str] = ()
     run_seed: int | None = None
-    torchrun: bool = False
-    site_steps: int = 0
-    keeps_training: bool = False
-    trusts_optimizer: bool = False
-    freeze_batch_norm: int | None = None
-    mix_gradients: bool | None = None
     option_sources: Mapping[str, str] = {}
     selection: str = ""
-    run: str | None = None
     script: str = ""
     seed_file: str | None = None
     is_patient: bool = False
+
+    announce: Annotated[
+        str | None,
+        "Public address of this host, if a router or a container maps it to --listen. Other peers then need no forwarder to reach it",
+        Field(title="HOST:PORT"),
+        OWN_VALUE,
+    ] = None
+    torchrun: Annotated[
+        bool,
+        "Run a DDP script that was written for torchrun. The result is the same as with torchrun --nproc-per-node 1",
+        Without((LOOP, GOSSIP), "only `grapevine run` can set the variables of a script"),
+    ] = False
+    split: Annotated[
+        Literal["calls", "loader"] | None,
+        "How to shard the work. calls: shard each forward pass, with the same result as on one machine. loader: shard the data "
+        "loader, so that the script sees only its shard of each batch, as with DDP (default: calls; loader with gossip)",
+        NO_SHARDS,
+    ] = None
+    loss_reduction: Annotated[
+        Literal["mean", "sum"] | None,
+        "With --split loader or gossip: how the script's losses reduce over a batch. The gradients of the shards are "
+        "averaged for mean, and added for sum (default: inferred from the loss)",
+        NO_SHARDS,
+    ] = None
+    min_batch_norm: Annotated[
+        int, "Minimum number of samples per peer for a model with BatchNorm", Field(ge=1, strict=True), NO_SHARDS
+    ] = MIN_BATCH_NORM
+    full_precision: Annotated[bool, "Never quantize gradients or models, even on slow links"] = False
+    trusted_network: Annotated[
+        bool,
+        "All-reduce gradients between hosts with torch.distributed (NCCL or gloo). It is faster, but has no encryption or authentication",
+        NO_ALL_REDUCE,
+    ] = False
+    resume_changed: Annotated[bool, "Resume from a checkpoint even if the script or its arguments changed"] = False
+    reload_data: Annotated[
+        bool,
+        "Make each peer load every batch, even while it catches up (fast-forwards). For datasets with side effects or hidden state",
+        NO_SHARDS,
+    ] = False
+    site_steps: Annotated[
+        int,
+        "With --partition own, the number of optimizer steps at this site (default: from its framework, schedule or epoch)",
+        Field(ge=1, strict=True),
+        Without(
+            (GOSSIP,), "all sites run the same steps; give a small site a smaller batch, or let it repeat its data"
+        ),
+    ] = 0
+    keep_training: Annotated[
+        bool,
+        "With --partition own, keep training after another site finishes. The model can forget the data of that site",
+    ] = False
+    trust_optimizer: Annotated[
+        bool,
+        "With --partition own: declare that a custom optimizer adds no clipping or noise, so that the sites may exchange the "
+        "gradients before its step",
+    ] = False
+    freeze_batch_norm: Annotated[
+        int | None,
+        "With --partition own, freeze the shared BatchNorm statistics after this many steps; 0 means never. Use the same value "
+        "at all sites. Freezing can make deep networks diverge (default: automatic)",
+        Field(ge=0, strict=True),
+        Without((GOSSIP,), "call eval() on the BatchNorm layers instead"),
+    ] = None
 
     @property
     def is_gossip(self) -> bool:

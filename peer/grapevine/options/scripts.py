@@ -1,6 +1,6 @@
 """Check the options of a script's run, and add the defaults for scripts. `grapevine run` and `grapevine.join` both use this module.
 
-config.py and methods.py declare the options. A script gets them from its command or call, and from a config file. It gets none from the
+config.py has the declarations of the options. A script gets them from its command or call, and from a config file. It gets none from the
 environment: there, GRAPEVINE_PEERS, RANK and so on are meant for tasks and for other launchers.
 """
 
@@ -15,60 +15,38 @@ from typing import Any, Final
 
 from grapevine.options.config import (
     CHOICE_OPTIONS,
-    MAX_PEERS,
+    DECLARED,
+    OF_REQUEST,
     OPTIONS,
     SCRIPT,
-    VALIDATION_OPTIONS,
     Config,
+    check_option,
     declared,
     flag,
+    options_in,
+    parsed,
     validated,
 )
-from grapevine.options.methods import CLIPS_ONLY_MODELS, STEPS_AFTER_GRADIENTS, LocalStepsOptions
+from grapevine.options.interfaces import GOSSIP, RUN
+from grapevine.options.launching import Launch
+from grapevine.options.methods import LocalStepsOptions
 from grapevine.options.plan import TYPED, Origins, Workload, resolve
 from grapevine.options.plug_ins import is_plug_in, overridden
-from grapevine.options.request import (
-    MIN_BATCH_NORM,
-    MIXING_GRADIENTS,
-    OF_LOGS,
-    SHARED_BATCH,
-    SLOTS,
-    ClusterRequest,
-)
+from grapevine.options.request import MIN_BATCH_NORM, MIXING_GRADIENTS, SHARED_BATCH, SLOTS, ClusterRequest
 from grapevine.options.selection import select_for_script
-from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file
+from grapevine.options.sources import default_preset, from_file, naming_file
 from grapevine.options.topology_file import static_graph
-from grapevine.security.keyring import is_loopback
-from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.limits import MAX_PEERS, check_sizes
 from grapevine_topology import VARYING, TopologyError, build_varying
-from grapevine_topology.suggestion import suggest
 
-#: The options of `Config` that a script has with every algorithm.
-OF_ALL: Final = (
-    *("run", "algorithm", "partition", "whole_batches", "min_peers", "checkpoint", "checkpoint_every"),
-    *("listen", "secret_file", "certificates", "metrics_port", "preset", "compress", "compress_ratio", "start_timeout"),
-    *OF_LOGS,
-)
-#: The options of `Config` that a script has only with gossip, which is every algorithm but shared-batch.
-OF_GOSSIP: Final = (
+#: These options of all runs have no effect on a script with shared-batch.
+_OF_GOSSIP: Final = (
     *("peers", "seed", "topology", "wire_dtype", "closing", "round_timeout", "in_flight", "weighting"),
-    *("local_steps", "budget", "matchings", "random_graph_every", "consensus_step", "max_staleness"),
-    *(
-        "outer_lr",
-        "outer_momentum",
-        "head",
-        "clipped_gossip",
-        "quarantine",
-        "mixing_order",
-        "mix_moments",
-        "correct_drift",
-        "algorithm_options",
-        "topology_options",
-    ),
-    *(name for name, option in CHOICE_OPTIONS.items() if option.choice in ("topology", "closing")),
+    *("quarantine", "algorithm_options", "topology_options"),
 )
-SCRIPT_OPTIONS: Final = tuple(name for name in OPTIONS if name in (*OF_ALL, *OF_GOSSIP))
+#: The options that are fields of a request, and not in its `options`. With gossip, a peer would refuse --whole-batches.
+_FIELDS: Final = (*OF_REQUEST, "whole_batches", "mix_gradients", "listen", "run")
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
 _OWN_STEP: Final = "applies the gradients itself, but a script has its own optimizer; use dpsgd"
@@ -77,27 +55,6 @@ REFUSED: Final = {
     "qg-dsgdm": _OWN_STEP,
     "gradient-tracking": _OWN_STEP,
     "async-sgd": "has one optimizer on its parameter server, but each script has its own; use ad-psgd or sync-sgd",
-}
-_REASONS: Final = {
-    ("task", "batch_size", "chunks", "lr", "optimizer", "device"): "a script chooses this itself",
-    (
-        "target_loss",
-        "max_rounds",
-        "max_samples",
-        "max_epochs",
-        "max_seconds",
-    ): "a script decides itself when its training ends",
-    ("eval_every", "eval_samples", "metrics_eval_every", "track"): "a script evaluates its model itself",
-    ("task_options",): "write the arguments of a script after its name",
-    VALIDATION_OPTIONS: "a script validates its model itself",
-    ("report", "save"): "a script saves its results itself",
-    ("scenario", "straggler", "chunk_seconds"): "only a task can run on emulated devices",
-    ("peer", "addresses"): "scripts find their cluster with --join",
-    ("resume",): "a script always continues from the folder of --checkpoint",
-    ("head_computes",): "each peer runs the script, so the parameter server computes too",
-    (
-        "backup_workers",
-    ): "the steps of a script can't be dropped, but with --closing first no peer waits for a slow one",
 }
 #: These algorithms average all connected peers, so a run can have empty slots.
 OPEN_SIZE: Final = ("ring-all-reduce", "slowmo", "diloco")
@@ -111,12 +68,6 @@ _NO_TASK: Final = {"task": SCRIPT, "batch_size": 1, "chunks": 1}
 def has_open_size(algorithm: str, partition: object) -> bool:
     """Return whether a gossip run of scripts can begin with any number of peers. No site with its own data should begin alone."""
     return algorithm in OPEN_SIZE and partition != "own"
-
-
-def why_not(name: str) -> str:
-    """Return the error message for an option that only tasks have."""
-    reason = next((text for names, text in _REASONS.items() if name in names), "only tasks have this option")
-    return f"{flag(name)}: {reason}; leave it out"
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,8 +101,7 @@ class ScriptOptions:
             is_open: Whether other hosts can join.
         """
         given = self.given
-        is_local = all(is_loopback(host_of(address)) for address in addresses)
-        options = {**_NO_TASK, "preset": "local" if is_local else "lan", **self.implied, **_of_config(given)}
+        options = {**_NO_TASK, "preset": default_preset(addresses), **self.implied, **_of_config(given)}
         if self.is_gossip:
             options = self._size(total, is_open=is_open) | options
             if is_open and _has_only_local_steps(given, options["algorithm"]) and not given.get("full_precision"):
@@ -169,26 +119,10 @@ class ScriptOptions:
             list(addresses),
             options,
             num_loops=num_loops,
-            listen=given.get("listen"),
-            announce=given.get("announce"),
-            run=given.get("run"),
-            split=given.get("split"),
-            whole_batches=given.get("whole_batches", False),
-            loss_reduction=given.get("loss_reduction"),
-            min_batch_norm=given.get("min_batch_norm", MIN_BATCH_NORM),
-            full_precision=given.get("full_precision", False),
-            trusts_network=given.get("trusted_network", False),
-            resumes_changed=given.get("resume_changed", False),
-            reloads_data=given.get("reload_data", False),
-            torchrun=given.get("torchrun", False),
-            site_steps=given.get("site_steps", 0),
-            mix_gradients=given.get("mix_gradients"),
             option_sources=self.origins.sources,
             selection=self.origins.selection,
-            keeps_training=given.get("keep_training", False),
-            trusts_optimizer=given.get("trust_optimizer", False),
-            freeze_batch_norm=given.get("freeze_batch_norm"),
             is_patient=is_open and total is None and "start_timeout" not in given,
+            **{name: given[name] for name in _FIELDS if name in given},
         )
 
     def _size(self, total: int | None, *, is_open: bool) -> dict[str, int]:
@@ -211,39 +145,42 @@ class ScriptOptions:
 
 
 def read_options(
-    typed: Mapping[str, Any], file: Path | None = None, *, counts_peers: bool = False, others: Collection[str] = ()
+    typed: Mapping[str, Any], file: Path | None = None, *, counts_peers: bool = False, interface: str = RUN
 ) -> ScriptOptions:
-    """Return the options of a script. Raise ConfigError if one is invalid, or would have no effect.
+    """Return the options of a script, without those of `Launch`. Raise ConfigError if one is invalid, or would have no effect.
 
     Args:
-        typed: The options from the command line or `grapevine.join`. None means not set.
+        typed: The options from the command line or a call. None means not set.
         counts_peers: Whether the launcher knows the world size.
-        others: The keys of the config file that the caller reads itself.
     """
     typed = {name: value for name, value in typed.items() if value is not None}
-    values = from_file(file, (*ONLY_OF_SCRIPTS, *others)) if file else {}
-    in_file = {name: value for name, value in values.items() if name not in (*typed, *others)}
-    given = overridden({name: values[name] for name in values if name not in others}, typed)
+    check_sizes(typed)
+    values = from_file(file, DECLARED) if file else {}
+    in_file = {name: value for name, value in values.items() if name not in typed}
+    given = overridden(values, typed)
     # `grapevine init` writes these values, so they are no error where they have no effect.
     unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
     unchanged.discard("mix_gradients")  # off is the default only for tasks
-    for name in unchanged:
-        is_idle = name == "checkpoint_every" and "checkpoint" not in given
-        if name not in SCRIPT_OPTIONS or name in ("listen", "run") or is_idle or (name == "peers" and counts_peers):
+    known = options_in(interface)
+    for name, value in [*given.items()]:
+        is_idle = (name == "checkpoint_every" and "checkpoint" not in given) or (name == "peers" and counts_peers)
+        is_default = name in unchanged or (name in OF_REQUEST and value == declared(name).default)
+        is_implied = (
+            interface == GOSSIP and name in in_file and (name, value) in (("split", "loader"), ("whole_batches", True))
+        )
+        if is_implied or (is_default and (is_idle or name not in known or name in ("listen", "run"))):
             del given[name]
-    try:
-        return _checked(given, unchanged, typed)
-    except ConfigError as error:
-        if any(str(error).startswith(f"{flag(name)}: ") for name in in_file):
-            raise ConfigError(f"{file}: {error}") from None
-        raise
+    with naming_file(file, in_file):
+        for name in given:
+            check_option(name, interface)
+        if interface == GOSSIP:
+            given = {"algorithm": "dpsgd", **given, "whole_batches": True}
+        given = {name: value for name, value in given.items() if name not in Launch._fields}
+        return _checked(given, unchanged, given.keys() - in_file.keys())
 
 
 def _checked(given: dict[str, Any], unchanged: set[str], typed: Collection[str]) -> ScriptOptions:
-    for name in given:
-        if name not in (*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS):
-            known = suggest(name, (*SCRIPT_OPTIONS, *ONLY_OF_SCRIPTS))
-            raise ConfigError(why_not(name) if name in OPTIONS else f"unknown option {name!r}; {known}")
+    given |= {name: parsed(name, given[name]) for name in given if name in (*OF_REQUEST, "mix_gradients")}
     algorithm, reason = select_for_script(given)
     implied = _script_defaults(given, algorithm)
     is_gossip = algorithm != SHARED_BATCH
@@ -251,15 +188,10 @@ def _checked(given: dict[str, Any], unchanged: set[str], typed: Collection[str])
         for name in ("resume_changed", "checkpoint_every"):
             if given.get(name, False) is not False:
                 raise ConfigError(f"{flag(name)}: this option needs --checkpoint FOLDER")
-    values = {"peers": MAX_PEERS, **_NO_TASK, **implied, **_of_config(given)}
-    if not is_gossip and values.get("checkpoint_every") == 0:  # the default engine can save after every step
-        del values["checkpoint_every"]
-    config = validated(values)
+    config = validated({"peers": MAX_PEERS, **_NO_TASK, **implied, **_of_config(given)})
     own = validated({name: given[name] for name in ("whole_batches", "listen", "run") if name in given})
-    parsed = config.model_dump(mode="json") | own.model_dump(mode="json", exclude_unset=True)
-    given = {
-        name: parsed[name] if name in (*values, "whole_batches", "run") else value for name, value in given.items()
-    }
+    values = config.model_dump(mode="json") | own.model_dump(mode="json", exclude_unset=True)
+    given |= {name: values[name] for name in given if name in values and name != "mix_gradients"}
     if "checkpoint" in given:
         given["checkpoint"] = os.path.abspath(given["checkpoint"])
     # `--topology ring --budget 0.5` is an error, because dpsgd has no budget. Every algorithm accepts --local-steps 1.
@@ -269,7 +201,7 @@ def _checked(given: dict[str, Any], unchanged: set[str], typed: Collection[str])
     conflicts = _gossip_conflicts(config, given) if is_gossip else _shared_conflicts(given, unchanged)
     if message := next(chain(_refusals(config, given), misplaced.values(), conflicts), None):
         raise ConfigError(message)
-    has_effect = (*OF_ALL, *ONLY_OF_SCRIPTS, *(config.options_in_effect() if is_gossip else ()))
+    has_effect = {*_FIELDS, *config.options_in_effect()} - {*(() if is_gossip else _OF_GOSSIP)}
     given = {name: value for name, value in given.items() if name in has_effect}
     if not is_gossip and "start_timeout" in unchanged:
         del given["start_timeout"]
@@ -305,29 +237,18 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
     if config.partition not in ("iid", "own"):
         needs = "a task" if config.partition == "iid-fixed" else "the labels of a task"
         yield f"--partition: {config.partition} needs {needs}; use iid, or own with a dataset on each peer"
-    if given.get("split") not in (None, "calls", "loader"):
-        yield f"--split: use calls or loader, not {given['split']!r}"
     if "loss_reduction" in given:
         yield from _loss_reduction_conflicts(config, given)
-    for name in (
-        *("full_precision", "trusted_network", "resume_changed", "reload_data", "torchrun"),
-        *("keep_training", "trust_optimizer", "mix_gradients"),
-    ):
-        if not isinstance(given.get(name, False), bool):
-            yield f"{flag(name)}: use true or false, not {given[name]!r}"
-    for name, least in (("min_batch_norm", 1), ("site_steps", 1), ("freeze_batch_norm", 0)):
-        if type(size := given.get(name, 1)) is not int or size < least:
-            yield f"{flag(name)}: use at least {least}, not {size!r}"
     if "mix_gradients" in given and (config.algorithm not in MIXING_GRADIENTS or config.local_steps > 1):
         yield "--mix-gradients: only dpsgd and matcha without --local-steps have this choice; leave it out"
     if given.get("mix_moments"):
         options = {**config.model_dump(), "mix_gradients": given.get("mix_gradients")}
         if not (moments := resolve(options, Workload(is_script=True, is_adam=True)).mix_moments):
             yield f"--mix-moments: this option has no effect, because {moments.reason}; leave it out"
-    if given.get("mix_gradients") and given.get("clipped_gossip"):
-        yield CLIPS_ONLY_MODELS
-    if given.get("mix_gradients") and given.get("mixing_order") == "step-first":
-        yield STEPS_AFTER_GRADIENTS
+    if given.get("mix_gradients") and (
+        conflict := config.method.model_copy(update={"mix_gradients": True}).conflict(config)
+    ):
+        yield conflict
     if config.weighting == "relative":
         yield "--weighting: relative is for tasks; for a script, samples has the same effect"
     for name in _OF_SITES:
@@ -342,8 +263,6 @@ def _refusals(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _loss_reduction_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
-    if given["loss_reduction"] not in ("mean", "sum"):
-        yield f"--loss-reduction: use mean or sum, not {given['loss_reduction']!r}"
     if given.get("whole_batches") or config.partition == "own":
         yield "--loss-reduction: this option has no effect if each peer computes full batches; leave it out"
     if config.algorithm == SHARED_BATCH and given.get("split") != "loader":
@@ -366,7 +285,7 @@ def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]
 def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator[str]:
     fix = "leave it out, or choose a gossip algorithm, for instance --algorithm dpsgd"
     for name in given:
-        if name in OF_GOSSIP and name not in (*unchanged, *CHOICE_OPTIONS):
+        if name in _OF_GOSSIP and name not in unchanged:
             yield f"{flag(name)}: this option has no effect on a script with shared-batch; {fix}"
     if given.get("partition") == "own":
         yield f"--partition: with shared-batch, all peers need the same data; {fix}"
@@ -408,10 +327,8 @@ def _check_graph(config: Config) -> None:
 
 
 def _of_config(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that the config of a peer gets. With gossip, it would refuse --whole-batches."""
-    return {
-        name: value for name, value in given.items() if name not in (*ONLY_OF_SCRIPTS, "whole_batches", "listen", "run")
-    }
+    """Return the options that the config of a peer gets."""
+    return {name: value for name, value in given.items() if name not in _FIELDS}
 
 
 def _is_default(name: str, value: object) -> bool:

@@ -9,24 +9,30 @@ from __future__ import annotations
 import errno
 import logging
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from grapevine.options.config import (
     ADAPTIVE_RATES,
     CHOICE_OPTIONS,
+    DECLARED,
     OPTIONS,
     Config,
     default_monitor_mode,
     flag,
+    parsed,
     split_list,
     validated,
 )
 from grapevine.options.plan import OPEN, TYPED, Origins
 from grapevine.options.plug_ins import OPTION_TABLES, overridden
 from grapevine.options.selection import Selection
+from grapevine.security.keyring import is_loopback
 from grapevine.security.secret import VARIABLE
+from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.limits import check_sizes
 from grapevine.system.text_file import parse_toml, read_text
 from grapevine_topology.suggestion import suggest
 
@@ -40,16 +46,6 @@ ENV_ALIASES = {"peer": "RANK", "peers": "WORLD_SIZE"}
 #: pod. They look like options of Grapevine, but must be ignored.
 KUBERNETES_NAME = re.compile(r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$")
 KUBERNETES_URL = re.compile(r"(tcp|udp|sctp)://\S+:\d+$")
-#: The options of `grapevine run` that are not in its `Config`: those that `grapevine.join` has too, and those that start processes.
-ONLY_OF_SCRIPTS = (
-    *("split", "min_batch_norm", "full_precision", "trusted_network", "resume_changed", "reload_data", "announce"),
-    *("torchrun", "mix_gradients", "site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm"),
-    "loss_reduction",
-)
-OF_LAUNCHERS = (
-    *("local", "port", "join", "module", "log_dir"),
-    *("hosts", "hostfile", "python", "copy", "env", "install", "requirements"),
-)
 #: An open run begins with one peer. Its algorithm can grow, and its hosts are distant.
 OPEN_DEFAULTS = {"algorithm": "dpsgd", "preset": "wan"}
 Placed = Callable[[Mapping[str, object]], Mapping[str, object]]
@@ -95,7 +91,13 @@ def load(
     in_environment = _from_environment(environment, lambda: names_of_task(in_file))
     given = overridden(in_file, in_environment, command_line)
     seen(given)
+    check_sizes(given)
     given |= placed(given) if placed else {}
+    of_file = [name for name in in_file if in_file[name] is given.get(name)]
+    with naming_file(file, of_file):  # before the task, whose import takes seconds
+        for name in given:
+            if name in OPTIONS and any(hasattr(each, "le") for each in DECLARED[name].metadata):
+                parsed(name, given[name])
     task = given.get("task", Config.model_fields["task"].default)
     is_read = isinstance(task, str) and ("task" in given or not joined_task)
     full_name, own_defaults = of_task(str(task), given) if is_read else (given.get("task", joined_task), {})
@@ -105,14 +107,15 @@ def load(
     opened = _opening(defaults, given) if may_open else {}
     values = overridden(defaults, opened, given)
     try:
-        config = validated(values)
+        with naming_file(file, of_file):
+            config = validated(values)
     except ConfigError as error:
         option = next((name for name in values if str(error).startswith(f"{flag(name)}: ")), None)
-        if option in in_file and given[option] is in_file[option]:
-            raise ConfigError(f"{file}: {error}") from None
         if option is not None and option not in given:
             raise ConfigError(f"defaults of task {full_name}: {error}") from None
         raise
+    if may_open and default_preset(config.addresses) != "local":
+        values.setdefault("preset", "lan")
     for name, message in config.misplaced().items():
         if name not in given:
             del values[name]
@@ -128,6 +131,22 @@ def load(
     if graph := kept_graph(config):  # without the algorithm, a graph could select another one
         config = validated({**values, "algorithm": algorithm, "topology": graph}).with_origins(config.origins)
     return config if "seed" in given else config.with_inherited_seed()
+
+
+@contextmanager
+def naming_file(file: Path | None, names: Collection[str]) -> Iterator[None]:
+    """Put the path of the config file before an error about one of these options."""
+    try:
+        yield
+    except ConfigError as error:
+        if any(str(error).startswith(f"{flag(name)}: ") for name in names):
+            raise ConfigError(f"{file}: {error}") from None
+        raise
+
+
+def default_preset(addresses: Collection[str]) -> str:
+    """Return the default of --preset for peers with these addresses."""
+    return "local" if all(is_loopback(host_of(each)) for each in addresses if each) else "lan"
 
 
 def _opening(of_task: Mapping[str, object], given: Mapping[str, object]) -> dict[str, object]:
@@ -169,6 +188,7 @@ def from_file(
 
     try:
         values = parse_toml(read_text(path))
+        check_sizes(values)
     except OSError as error:
         advice = "" if error.errno == errno.EILSEQ else "; `grapevine init` writes a new config file"
         raise ConfigError(f"{path}: {error.strerror}{advice}") from None
@@ -187,7 +207,7 @@ def from_file(
             raise ConfigError(f"{path}: the options must not be in a table; delete the line with [{name}]")
         if name in OPTIONS or name in further:
             continue
-        if name in (*ONLY_OF_SCRIPTS, *OF_LAUNCHERS):
+        if name in DECLARED:
             raise ConfigError(f"{path}: {name!r} is an option of `grapevine run`; use that command, or leave it out")
         if name in Scenario.model_fields:
             raise ConfigError(f"{path}: {name!r} belongs in the file of a scenario; set scenario to its path")

@@ -262,7 +262,7 @@ class Cluster:
             return
         if self._request.checkpoint is not None and not self._request.splits_loader:
             raise ClusterError("--checkpoint: this script calls grapevine.part, so add --split loader", ExitCode.CONFIG)
-        if self._request.trusts_network:
+        if self._request.trusted_network:
             raise ClusterError(
                 "--trusted-network: this option has no effect with grapevine.part; leave it out", ExitCode.CONFIG
             )

@@ -1,6 +1,6 @@
 """Read the text files, TOML files and tables of users. An unreadable file raises OSError, whose `strerror` has the cause and the remedy.
 
-This module imports only the standard library, because docker/join.py uses it before it imports anything else.
+This module needs only the standard library, because docker/join.py uses it before it imports anything else.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from grapevine.system.limits import MAX_DEPTH, MAX_TOML_CHARACTERS, is_too_deep
+
 #: Parsing needs up to 50 times a file's size in memory. A dense matrix of 1,000 peers from `numpy.savetxt` has 25 MB.
 MAX_BYTES: Final = 32_000_000
 MAX_ROWS: Final = 1_000_000
@@ -23,6 +25,10 @@ MAX_ROWS: Final = 1_000_000
 MAX_CELL: Final = 1000
 #: A path such as "D:\runs" or ".\new", in which TOML would read \r and \n as line ends.
 _WINDOWS_PATH: Final = re.compile(r"""^[^#'\n]*"([A-Za-z]:|\.\.?|~)\\(?!\\)""", re.MULTILINE)
+#: The strings and comments of TOML. An unclosed string matches too, so that the search takes linear time.
+_TOML_TEXTS: Final = re.compile(
+    r'"""(?:[^\\]|\\.?)*?(?:"{3,5}|\Z)|"(?:[^"\\\n]|\\.)*+"?|' r"'''.*?(?:'{3,5}|\Z)|'[^'\n]*'?|#[^\n]*", re.DOTALL
+)
 
 
 def read_bytes(path: Path) -> bytes:
@@ -61,6 +67,11 @@ def parse_toml(text: str) -> dict[str, Any]:
         ValueError: If it is invalid. The message gives the problem and its location. It also names a non-ASCII character there, because
             text pasted from web pages can contain look-alike spaces and quotes.
     """
+    if len(text) > MAX_TOML_CHARACTERS:
+        raise ValueError(f"a TOML file may have at most {MAX_TOML_CHARACTERS:,} characters")
+    structure = _TOML_TEXTS.sub("", text)
+    if is_too_deep(structure) or re.search(rf"(\.[^.,=\n]*+){{{MAX_DEPTH}}}", structure):  # a.b.c is nested too
+        raise ValueError(f"a value may be nested at most {MAX_DEPTH} levels deep")
     if found := _WINDOWS_PATH.search(text):
         line = text.count("\n", 0, found.start()) + 1
         raise ValueError(f"line {line}: between double quotes, \\ begins a special character; write the path with /")

@@ -18,9 +18,8 @@ from weakref import WeakKeyDictionary
 import torch
 
 from grapevine.checkpoints.registered import Registry
-from grapevine.options.config import OPTIONS
+from grapevine.options.config import DECLARED, OPTIONS
 from grapevine.options.plug_in_options import declarations, option_values
-from grapevine.options.sources import OF_LAUNCHERS, ONLY_OF_SCRIPTS
 from grapevine.options.task_names import MAIN, is_own_task, split_task
 from grapevine.system.caller_code import has_stored_class, load_stored_class
 from grapevine.system.exit_codes import ConfigError
@@ -177,7 +176,7 @@ def _advice_for_key(key: str, task_class: type[Task]) -> str:
         return f"which is an option of the task; set its default with {key} = option(VALUE)."
     if key == "task":
         return "but only --task selects the task; remove the key."
-    if key in (*ONLY_OF_SCRIPTS, *OF_LAUNCHERS):
+    if key in DECLARED:
         return "which is an option of `grapevine run`; remove the key."
     if key in vars(Task) and key not in _USUAL_NAMES:
         return f"which is not an option; define {key} in the class instead."

@@ -169,7 +169,7 @@ while not os.path.exists(os.environ["END"]):
 
 @pytest.mark.parametrize(("value", "partition"), [(-1, "own"), (True, "own"), (0.5, "own"), (5, "iid")])
 def test_bad_options_are_refused(value: object, partition: str) -> None:
-    with pytest.raises(ConfigError, match=r"--freeze-batch-norm: (use at least 0|this option needs --partition own)"):
+    with pytest.raises(ConfigError, match=r"--freeze-batch-norm: (input should be|this option needs --partition own)"):
         read_options({"freeze_batch_norm": value, "partition": partition})
 
 

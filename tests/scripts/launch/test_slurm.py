@@ -104,7 +104,7 @@ def test_the_first_node_has_the_name_of_the_cluster_although_it_joins_at_its_ip_
     assert requests[0].torchrun
     os.environ.update(VARIABLES)
     assert grapevine("run", "--trusted-network", __file__).code == 0
-    assert [each.trusts_network for each in requests] == [False, True]
+    assert [each.trusted_network for each in requests] == [False, True]
 
 
 @pytest.fixture

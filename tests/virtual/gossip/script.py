@@ -133,7 +133,7 @@ class Script(ABC):
         while await before_step() and self.steps < planned:
             samples = await self._compute()
             last = self.reply.last
-            if last is not None and self.steps >= last and not (self.skips or self._request.keeps_training):
+            if last is not None and self.steps >= last and not (self.skips or self._request.keep_training):
                 break
             if samples:
                 self.samples[self.steps] = samples
@@ -194,7 +194,7 @@ class Script(ABC):
             num_stepped=min(self.steps, 1),
             rates=() if self.skips else rates,
             base_rates=rates,
-            keeps_training=self._request.keeps_training,
+            keeps_training=self._request.keep_training,
         )
         self._load(await self._ask(report._replace(**fields), MixedModel))
 

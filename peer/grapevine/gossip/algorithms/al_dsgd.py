@@ -45,7 +45,7 @@ from grapevine.gossip.core.algorithm import (
 from grapevine.gossip.core.effects import Accumulate, Accumulated, Exchange, Inbox
 from grapevine.gossip.core.outliers import CORRUPT
 from grapevine.gossip.mixing.gossip_round import local_step
-from grapevine.options.config import MAX_PEERS
+from grapevine.system.limits import MAX_PEERS
 from grapevine_topology import AlternatingSchedule, FixedSchedule, RoundPlan, Schedule, Topology, stable_seed
 
 BEST_WEIGHT: Final = 0.3

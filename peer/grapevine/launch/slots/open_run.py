@@ -14,12 +14,13 @@ from pathlib import Path
 from grapevine.checkpoints.notes import read_note, write_note
 from grapevine.launch.addresses import address_to_listen_at, check_address, is_here
 from grapevine.launch.slots.start import Slot
-from grapevine.options.config import MAX_PEERS, Config
+from grapevine.options.config import Config
 from grapevine.options.plan import OPEN
 from grapevine.security.keyring import find_keyring
 from grapevine.security.secret import create_secret, state_folder
 from grapevine.system.address import Address
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.limits import MAX_PEERS
 
 
 def opens_run(config: Config) -> bool:

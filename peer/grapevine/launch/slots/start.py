@@ -33,7 +33,7 @@ from grapevine.launch.slots.known_peers import recall
 from grapevine.launch.slots.tickets import Ticket
 from grapevine.members.deadlines import notice_pauses
 from grapevine.members.records import SLOT_KEPT_SECONDS
-from grapevine.options.config import MAX_PEERS, SCRIPT, Config, flag, is_alike, options_of_run, peers_text, validated
+from grapevine.options.config import SCRIPT, Config, flag, is_alike, options_of_run, peers_text, validated
 from grapevine.options.plug_ins import OPTION_TABLES, check_named_locally
 from grapevine.options.run_names import has_name, name_of
 from grapevine.security.certificates import names_in, peer_name
@@ -41,6 +41,7 @@ from grapevine.security.keyring import Keyring, find_keyring, is_local, keyring_
 from grapevine.system.address import Address, host_of
 from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
+from grapevine.system.limits import MAX_PEERS
 from grapevine.transport.client import (
     CONNECT_SECONDS,
     EmptyForwarder,

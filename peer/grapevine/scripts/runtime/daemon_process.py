@@ -7,19 +7,24 @@ import os
 import subprocess
 import sys
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.runtime.daemon_connection import ClusterError
-from grapevine.system.exit_codes import ExitCode
+from grapevine.system.exit_codes import ConfigError, ExitCode
+from grapevine.system.limits import check_sizes
 from grapevine.system.own_process import command
 
 #: The time, in seconds, that the daemon has to leave the cluster. After that, it is killed.
 LEAVE_SECONDS: Final = 10.0
 
 
-def start_daemon(arguments: Sequence[object]) -> tuple[subprocess.Popen[str], str, ClusterRequest]:
+def start_daemon(arguments: Sequence[Any]) -> tuple[subprocess.Popen[str], str, ClusterRequest]:
     """Return the daemon, its address and the checked options, given the arguments of its `request_of_join`. Raises ClusterError."""
+    try:
+        check_sizes({"address": arguments[0], "config": arguments[1], **arguments[2]})
+    except ConfigError as error:
+        raise ClusterError(str(error), ExitCode.CONFIG) from None
     daemon = subprocess.Popen(
         command("grapevine.scripts.launch.sessions.loop_daemon", json.dumps(arguments, default=str), *sys.argv[:1]),
         stdin=subprocess.DEVNULL,

@@ -90,7 +90,7 @@ class ScriptContext:
             self.files.begin_training()
             if self.builds_same_models:
                 record_constants()
-            self.inventory.accepts_changes = self.request.resumes_changed
+            self.inventory.accepts_changes = self.request.resume_changed
             self.inventory.on_buffer, self.inventory.on_read = self.files.confirm_buffer, self.files.see_state
             self.inventory.begin(copies_frozen=not (self.builds_same_models or self.request.is_gossip))
 

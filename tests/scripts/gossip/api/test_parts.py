@@ -45,7 +45,6 @@ def sgd() -> torch.optim.SGD:
         ({"step": -1}, "step must be"),
         ({"batch_size": 0.5}, "batch_size must be"),
         ({"weight": math.nan}, "weight must be"),
-        ({"split": "loader"}, "has no option split"),
         ({"model": [nn.Linear(1, 1)]}, "nn.ModuleList"),
         ({"optimizer": []}, "optimizer must be"),
         ({"optimizer": sgd()}, "parameters that the model lacks"),
@@ -65,7 +64,7 @@ def test_an_invalid_argument_is_refused_before_a_daemon_starts(options: dict[str
 
 def test_a_config_file_replaces_the_default_algorithm(tmp_path: Path) -> None:
     (path := tmp_path / "run.toml").write_text('algorithm = "matcha"\n')
-    found = [request_of_join(["127.0.0.1:1"], file, {"peers": 4}, {"algorithm": "dpsgd"}) for file in (None, str(path))]
+    found = [request_of_join(["127.0.0.1:1"], file, {"peers": 4}, "Gossip") for file in (None, str(path))]
     assert [each.options["algorithm"] for each in found] == ["dpsgd", "matcha"]
 
 

@@ -185,8 +185,8 @@ def test_the_hosts_get_all_other_options(
     assert job.hosts == [Host("a", 2), Host("b", 2)]
     assert job.checkpoints == Path.cwd() / "saved"
     assert job.words == [
-        *("--checkpoint-every=0.0", "--metrics-port=-1", "--preset=wan", "--full-precision"),
-        *("--trusted-network", "--torchrun", "test_hosts.py", "--hosts", "two words"),
+        *("--checkpoint-every=0.0", "--metrics-port=-1", "--preset=wan", "--torchrun"),
+        *("--full-precision", "--trusted-network", "test_hosts.py", "--hosts", "two words"),
     ]
 
 

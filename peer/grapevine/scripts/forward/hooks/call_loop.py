@@ -53,8 +53,8 @@ class CallLoop(Engine):
     def __init__(self, context: ScriptContext, connection: Connection) -> None:
         super().__init__(context)
         request, self._connection = context.request, connection
-        group = HostGroup(context.folder, context.local_rank, request.num_loops, trusts_network=request.trusts_network)
-        network = TrustedNetwork(lambda: self._daemon.join().address) if request.trusts_network else None
+        group = HostGroup(context.folder, context.local_rank, request.num_loops, trusts_network=request.trusted_network)
+        network = TrustedNetwork(lambda: self._daemon.join().address) if request.trusted_network else None
         self._hooks = TorchHooks(self._connect, group, network)
         self._hooks.inventory = context.inventory
         self.clock = CommonClock(self._hooks, self._agree_on_time)
@@ -83,7 +83,7 @@ class CallLoop(Engine):
         self._sharing.enter_context(self.clock.active())
         host = (
             None
-            if request.reloads_data
+            if request.reload_data
             else HostBatches.open(self._context.folder, self._context.local_rank, request.num_loops)
         )
         self._sharing.enter_context(LoaderHooks(self._hooks.current_skipping, host).active())
@@ -235,7 +235,7 @@ class CallLoop(Engine):
         if self._context.scope is not None:
             self._context.scope.record_tensors()
         forward = self._hooks.parts.fast_forward
-        forward.accepts_changes = self._request.resumes_changed
+        forward.accepts_changes = self._request.resume_changed
         if self._context.sources is not None:
             self._context.sources.update()
             forward.describe, forward.reads.is_checkpointed = self._describe, True

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from grapevine.members.site_lengths import SitePlan
+from grapevine.options.interfaces import GOSSIP
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import MixedModel, SiteFacts
 from grapevine.scripts.channel.messages import Interrupt
@@ -24,14 +25,7 @@ from grapevine.scripts.gossip.api.group_transfers import GroupTransfers
 from grapevine.scripts.gossip.api.leader import Leader, SiteParts
 from grapevine.scripts.gossip.api.observations import FirstBatches, Losses
 from grapevine.scripts.gossip.api.optimizer_states import OptimizerStates
-from grapevine.scripts.gossip.api.options import (
-    DEFAULTS,
-    as_list,
-    check_numbers,
-    check_options,
-    check_request,
-    checked_optimizers,
-)
+from grapevine.scripts.gossip.api.options import as_list, check_numbers, checked_optimizers
 from grapevine.scripts.gossip.api.ranks import Ranks
 from grapevine.scripts.gossip.api.replica import Replica, refusal
 from grapevine.scripts.gossip.api.schedule import Schedule
@@ -115,10 +109,9 @@ class Gossip:
                 "a script with grapevine.Gossip joins its run itself; start it with python or torchrun, not `grapevine run`"
             )
         check_numbers(step, batch_size, weight)
-        check_options(options)
         self._model, self._optimizers = model, checked_optimizers(model, optimizer)
         self._schedule, self._settings = Schedule(as_list(scheduler)), StepSettings()
-        self._arguments = [as_list(address), config, options, DEFAULTS]
+        self._arguments = [as_list(address), config, options, GOSSIP]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._step, self._total, self._reply = step, math.inf, MixedModel()
         self._has_total = False
@@ -176,7 +169,6 @@ class Gossip:
         self._daemon = DaemonConnection(connect(listener, 0), listener)
         self._cleanup.callback(self._daemon.close)
         self._daemon.on_wait = self._ranks.keep_alive
-        check_request(request)
         return request
 
     @property
@@ -201,7 +193,7 @@ class Gossip:
     def is_over(self) -> bool:
         """Whether the other sites have ended the run. Further steps of this site are discarded."""
         last = self._reply.last
-        return self._reply.is_over or (last is not None and self._step >= last and not self._request.keeps_training)
+        return self._reply.is_over or (last is not None and self._step >= last and not self._request.keep_training)
 
     def steps(self, total: int) -> Iterator[int]:
         """Iterate over the steps of the run. Each iteration should make one optimizer step.

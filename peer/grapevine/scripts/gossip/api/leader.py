@@ -133,7 +133,7 @@ class Leader:
 
     def _opaque(self) -> str | None:
         """Return the name of an optimizer whose gradients must stay here. With private data, an unknown one may add noise to them."""
-        is_trusted = self._request.trusts_optimizer or not self._request.has_own_data
+        is_trusted = self._request.trust_optimizer or not self._request.has_own_data
         for each in self._replica.optimizers:
             if isinstance(each, LBFGS) or not (is_trusted or type(each).__module__.startswith(KNOWN_MODULES)):
                 return type(each).__name__

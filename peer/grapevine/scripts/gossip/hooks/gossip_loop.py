@@ -63,7 +63,7 @@ class GossipLoop(Engine):
         self.batches = Batches(None if request.has_own_data else seed, self._divide, are_whole=request.whole_batches)
         make: Callable[..., Gradients] = Gradients
         if request.has_own_data:
-            make = partial(SiteGradients, trusts_optimizer=request.trusts_optimizer)
+            make = partial(SiteGradients, trusts_optimizer=request.trust_optimizer)
         self.gradients = gradients = make(
             self,
             self._samples_of_step,

@@ -115,7 +115,7 @@ class SiteRules:
         count, last = script.count, script.reply.last
         if count.num_changes > MAX_CHANGES and count.plan.max_stride > 1:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
-        if last is not None and count.steps >= last and not (script.skips or self._request.keeps_training):
+        if last is not None and count.steps >= last and not (script.skips or self._request.keep_training):
             self._num_made = round(count.in_loop * count.plan.stride)
             self._end_loop()
             script.stop()
@@ -174,7 +174,7 @@ class SiteRules:
             if given and not plan.longest.planned:
                 print_warning(IGNORED)
             if own.steps > 2 * plan.longest.steps > 0 and bool(own.planned) == bool(plan.longest.planned):
-                self.failure = None if self._request.keeps_training else ClusterError(JOINED_LATE, ExitCode.INCOMPLETE)
+                self.failure = None if self._request.keep_training else ClusterError(JOINED_LATE, ExitCode.INCOMPLETE)
                 print_warning(JOINED_LATE)
             elif not self._knows_length:
                 script.site.say_once(UNKNOWN)

@@ -233,7 +233,7 @@ class Site:
         return self._daemon.is_open and not self._daemon.has_message(seconds)
 
     def _take_report(self, **fields: Any) -> StepsReport:
-        loop, report = self._loop, self._times.take()._replace(keeps_training=self._request.keeps_training, **fields)
+        loop, report = self._loop, self._times.take()._replace(keeps_training=self._request.keep_training, **fields)
         report = report._replace(steps=loop.steps, round_id=self.reply.round_id)
         rates = () if loop.skips else tuple(self._rates.values())
         return loop.complete(report._replace(rates=rates, base_rates=tuple(self._base_rates.values())))

@@ -164,7 +164,7 @@ async def _run_workers(
             own = place.words(own) if place else own
             command = _command(number, request, ["module" if is_module else "path", *own])
             variables = {**shared, **_resources(number, request.num_loops), **gpus.of(number, request.num_loops)}
-            variables |= torchrun_variables(trusts_network=request.trusts_network) if request.torchrun else {}
+            variables |= torchrun_variables(trusts_network=request.trusted_network) if request.torchrun else {}
             variables |= {WARNINGS: str(warnings.path_of(number))}
             variables |= {STARTED: str(started_at)} if any(places.copies) else {}
             variables |= {PRIVATE: str(place.folder)} if place else {}

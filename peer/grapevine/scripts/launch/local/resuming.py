@@ -35,7 +35,7 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     seed = files.seed_for(folder)
     if (found := files.read_newest(folder, print_notice)) is not None:
         seed, changes = found.header.seed, files.changes(found.header, words)
-        if changes and not request.resumes_changed:
+        if changes and not request.resume_changed:
             advice = (
                 "Choose another folder to start from scratch, or add "
                 f"--resume-changed if the first {found.header.steps} steps would be the same"
@@ -47,7 +47,7 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
 
 def _check_gossip_command(request: ClusterRequest, folder: Path, words: Sequence[str]) -> None:
     """Warn if the script or its arguments have changed. This is no error, because users extend a run by raising its epochs."""
-    if request.resumes_changed or not files.has_checkpoints(folder):
+    if request.resume_changed or not files.has_checkpoints(folder):
         return
     if (saved := recorded_command(folder, words)) is None or not (changes := files.changes(saved, words)):
         return

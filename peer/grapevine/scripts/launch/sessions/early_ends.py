@@ -7,12 +7,12 @@ from contextlib import suppress
 from typing import Final
 
 from grapevine.launch.slots.start import ANSWER_SECONDS, RETRY_SECONDS, SlotSearch, request_invitation
-from grapevine.options.config import MAX_PEERS
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer
 from grapevine.scripts.gossip.daemon.script_requests import REQUESTS, Absent
 from grapevine.security.keyring import keyrings_for
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.limits import MAX_PEERS
 from grapevine.system.own_process import print_notice
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.transport.forwarding.tunnel import route_to

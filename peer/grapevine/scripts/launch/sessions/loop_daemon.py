@@ -19,9 +19,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
 
+from grapevine.options.interfaces import GOSSIP, LOOP
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import read_options
-from grapevine.options.sources import ONLY_OF_SCRIPTS, from_file
 from grapevine.scripts.checkpoints.script_checkpoints import check_writable
 from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.launch.sessions.session import Session
@@ -46,22 +46,17 @@ def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) 
 
 
 def request_of_join(
-    addresses: list[str], file: str | None, typed: Mapping[str, Any], defaults: Mapping[str, Any] | None = None
+    addresses: list[str], file: str | None, typed: Mapping[str, Any], interface: str = LOOP
 ) -> ClusterRequest:
-    """Return the request for these arguments of `grapevine.join` or `grapevine.Gossip`. Raises ConfigError.
-
-    Args:
-        defaults: Values for the options that are neither typed nor in the file.
-    """
-    if defaults:
-        in_file = from_file(Path(file), ONLY_OF_SCRIPTS) if file else {}
-        unset = {name: value for name, value in defaults.items() if name not in in_file and typed.get(name) is None}
-        typed = {**typed, **unset}
+    """Return the request for these arguments of `grapevine.join` or `grapevine.Gossip`. Raises ConfigError."""
     for each in [*addresses, *filter(None, [typed.get("listen"), typed.get("announce")])]:
         Address.parse(str(each))
-    request = read_options(typed, None if file is None else Path(file)).request(addresses)
-    if request.torchrun:
-        raise ConfigError("--torchrun: only `grapevine run` can set the variables of a script; leave it out")
+    request = read_options(typed, None if file is None else Path(file), interface=interface).request(addresses)
+    if interface == GOSSIP and (not request.is_gossip or request.sums_gradients):
+        raise ConfigError(
+            f"grapevine.Gossip exchanges models, but {request.options['algorithm']} all-reduces each gradient; use dpsgd "
+            "or matcha, or ring-all-reduce with local_steps"
+        )
     if request.checkpoint is not None:
         if not request.is_gossip:
             raise ConfigError("--checkpoint: with shared-batch, only `grapevine run` can save and continue a script")

@@ -18,6 +18,7 @@ from grapevine.monitoring.tracing import open_tracing
 from grapevine.options.config import SCRIPT
 from grapevine.options.request import OF_LOGS, SHARED_BATCH, ClusterRequest
 from grapevine.options.run_names import seed_of
+from grapevine.options.sources import default_preset
 from grapevine.scripts.channel.messages import (
     DEFAULT_ENGINE_OFFSET,
     LeftCluster,
@@ -38,9 +39,7 @@ from grapevine.scripts.launch.sessions.stop_requests import Saver
 from grapevine.scripts.loader.daemon.checkpoints import LoopCheckpoints
 from grapevine.scripts.loader.daemon.loop_link import LoopLink
 from grapevine.scripts.sharing_peer import SharingPeer
-from grapevine.security.keyring import is_loopback
 from grapevine.shared_batch.steps import Steps
-from grapevine.system.address import host_of
 from grapevine.system.exit_codes import Fatal
 
 
@@ -225,9 +224,8 @@ def _report_others(peer: BasePeer, loop: LoopLink, before: int, peers: Sequence[
 
 def options_of(request: ClusterRequest, number: int) -> Mapping[str, object]:
     """Return the options for the peer of a loop."""
-    is_local = all(is_loopback(host_of(address)) for address in request.addresses)
     return {
-        "preset": request.preset or ("local" if is_local else "lan"),
+        "preset": request.preset or default_preset(request.addresses),
         "task": SCRIPT,
         "algorithm": SHARED_BATCH,
         "batch_size": 1,

@@ -6,11 +6,13 @@ import ipaddress
 import os
 import re
 from collections.abc import Iterable
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from grapevine.launch.node_lists import expand
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.limits import MAX_PEERS, check_sizes
 from grapevine.system.text_file import read_text
 
 #: What follows the hosts of an entry in the files of DeepSpeed and Open MPI.
@@ -55,9 +57,12 @@ def _parse(lines: Iterable[str], source: str) -> list[Host]:
     """Parse host entries. Following MPI, a repeated host gets one process per occurrence."""
     hosts: dict[str, int | None] = {}
     try:
-        found = [_host(entry.strip()) for line in lines if line for entry in expand(line) if entry.strip()]
+        entries = (entry.strip() for line in lines if line for entry in expand(line) if entry.strip())
+        found = [_host(entry) for entry in islice(entries, MAX_PEERS + 1)]
     except ValueError as error:
         raise ConfigError(f"{source}: {error}") from None
+    if sum(slots or 1 for _, slots in found) > MAX_PEERS:
+        raise ConfigError(f"{source}: a run has at most {MAX_PEERS:,} peers")
     for name, slots in found:
         hosts[name] = (hosts[name] or 1) + (slots or 1) if name in hosts else slots
     if not hosts:
@@ -67,6 +72,7 @@ def _parse(lines: Iterable[str], source: str) -> list[Host]:
 
 def _host(entry: str) -> Host:
     """Parse one host entry. Raise ValueError if it is invalid."""
+    check_sizes({"host": entry})
     word, slots, *_ = SLOTS.split(entry)
     found = HOST.fullmatch(word)
     if found is None or (re.search(r"[:\[]", found["name"]) and not _is_address(found["name"].strip("[]"))):

@@ -112,7 +112,7 @@ class SplitLoop(Engine):
         if request.reloads:
             catch_up.forbid_skipping()
         if request.checkpoint is not None:
-            catch_up.accepts_changes = request.resumes_changed
+            catch_up.accepts_changes = request.resume_changed
             catch_up.expects_checkpoint = bool(files_in(Path(request.checkpoint)))
             if context.sources is not None:
                 sender.checkpoints = CheckpointSender(daemon, gradients, context.sources.current)

@@ -206,7 +206,7 @@ class BatchSkipper:
         request = self._request
         if not self.has_log:
             return "skipping them needs `grapevine run`"
-        if request.reloads_data:
+        if request.reload_data:
             return "--reload-data is set"
         return request.reloads.get(history.name) or request.reloads.get(ALL_LOADERS, "")
 
