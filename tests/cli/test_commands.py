@@ -367,10 +367,9 @@ def test_commands_that_only_request_data_from_a_peer_do_not_import_torch() -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["grapevine", "peer"])
-def test_the_package_is_the_command_grapevine(name: str) -> None:
+def test_the_package_is_the_command_grapevine() -> None:
     done = subprocess.run(
-        [sys.executable, "-m", name, "--version"], capture_output=True, text=True, timeout=150, check=True
+        [sys.executable, "-m", "grapevine", "--version"], capture_output=True, text=True, timeout=150, check=True
     )
     assert done.stdout == f"grapevine {__version__}\n"
 
