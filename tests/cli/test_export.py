@@ -175,12 +175,12 @@ def test_if_all_checkpoints_are_damaged_the_error_has_their_number(tmp_path: Pat
 @pytest.mark.slow
 async def test_the_export_of_running_peers_is_their_mean(tmp_path: Path) -> None:
     rig = Rig(config(task=TASK, peers=3, max_rounds=3), "grpc").build()
-    running = [asyncio.create_task(peer.run(rig.address_book, linger=lambda: None)) for peer in rig.peers]
+    exported_all = asyncio.Event()
+    running = [asyncio.create_task(peer.run(rig.address_book, linger=exported_all.wait)) for peer in rig.peers]
     while any(peer.state != "finished" for peer in rig.peers):
         await asyncio.sleep(0.01)
     await export_running(rig.peers[1].bound.address, [KEYRING], tmp_path / "model", Console(quiet=True), TASK)
-    for peer in rig.peers:
-        peer.request_stop("the test is over")
+    exported_all.set()
     await asyncio.gather(*running)
     model = Normalized().model()
     model.load_state_dict(load_file(tmp_path / "model"))

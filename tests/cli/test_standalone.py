@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 from unittest import mock
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -64,7 +65,8 @@ class Host:
     task: Linear = Failing()
 
     def __init__(self) -> None:
-        self.peer, self.end = 0, SimpleNamespace(check_target=lambda loss_of, seconds: loss_of(torch.zeros(7)))
+        self.peer, self.stop_reason, self.monitor = 0, "", Mock()
+        self.end = Mock(check_target=lambda loss_of, seconds: loss_of(torch.zeros(7), None), is_stopped=False)
         self.on_start: list[object] = []
         self.fault_watch = SimpleNamespace(summary=list, shortened=str)
         self.code = SimpleNamespace(summary=list)
@@ -84,6 +86,9 @@ class Host:
 
     async def run(self, *_: object) -> object:
         await self.stopped.wait()
+        return self.summary()
+
+    def summary(self) -> object:
         return SimpleNamespace(as_dict=lambda: REPORT)
 
     def final_model(self) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
@@ -151,9 +156,8 @@ async def test_a_missing_tracker_is_reported_before_the_data_are_loaded(monkeypa
         await output_of(save="none", track="wandb")
 
 
-@pytest.mark.usefixtures("host")
-async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report() -> None:
-    config = validated({"target_loss": 0.1, "eval_every": 0.001, "save": "none"})
+async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report(host: Host) -> None:
+    host.config = config = validated({"target_loss": 0.1, "eval_every": 0.001, "save": "none"})
     slot, reporter = Slot(0, config, new_keyring(), {}), Reporter(Console(quiet=True))
     with Results(config, reporter) as results:
         async with asyncio.timeout(20):

@@ -111,14 +111,15 @@ async def test_all_peers_end_with_the_same_model(algorithm: str, limit: dict[str
 async def test_the_target_ends_all_peers_and_is_true_of_the_final_model(algorithm: str) -> None:
     x, y = Linear().train_data()[:]
 
-    async def loss_of(model: Tensor) -> float:
+    async def loss_of(model: Tensor, *_: object) -> float:
         await asyncio.sleep(0.3)
         return float((x @ model[:-1] + model[-1] - y).square().mean())
 
     async def watch(end: TaskEnd) -> None:
         while end.outcome is None:
             await asyncio.sleep(0.3)
-            await end.check_target(loss_of, 1.0)
+            if end.is_evaluator(lambda each: True):
+                await end.check_target(loss_of, 1.0)
 
     async with running(algorithm=algorithm, peers=3, max_rounds=None, target_loss=60.0) as cluster:
         watching = asyncio.gather(*(watch(end_of(cluster, i)) for i in range(3)))

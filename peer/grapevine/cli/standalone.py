@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import signal
-import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -14,7 +13,7 @@ from typing import Any, Final
 from rich.console import Console
 
 from grapevine.cli.hosting import check_growth, follow_members, print_invitation
-from grapevine.cli.peer_results import conclude, track_validation
+from grapevine.cli.peer_results import conclude
 from grapevine.cli.rescue import rescue
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.launch.addresses import page_address
@@ -31,16 +30,15 @@ from grapevine.monitoring.terminal.progress import BestProgress, RunProgress
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import AUTO, Config
 from grapevine.security.keyring import shared_with_user
-from grapevine.system.event_loop import Background, Signals, run_loop
+from grapevine.system.event_loop import Signals, run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
-from grapevine.system.user_errors import describe_error
 from grapevine.tasks.device_choice import with_default_device
-from grapevine.tasks.launch.results import Results, loss_of
+from grapevine.tasks.launch.results import Results
 from grapevine.tasks.peer import TaskPeer
-from grapevine.tasks.validation.evaluation import pause_after
+from grapevine.tasks.validation.loss_watch import watch_loss
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
 TRACK_SECONDS: Final = 1.0
@@ -140,7 +138,7 @@ async def _run(
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
         former = slot.addresses.keys() - {0} if hosted else ()
-        make = partial(TaskPeer, former=former, on_replica=lambda seen: track_validation(seen, results, "replica/"))
+        make = partial(TaskPeer, former=former, on_replica=lambda seen: results.track_validation(seen, "replica/"))
         async with open_peer(slot, make, TaskPeer.prepare) as peer:
             if hosted is not None:
                 check_growth(peer)
@@ -172,7 +170,7 @@ async def _run(
             finally:
                 watching.cancel()
                 await asyncio.gather(watching, return_exceptions=True)
-        report = await conclude(peer, summary, results, restarts, reporter)
+            report = await conclude(peer, summary, results, restarts, reporter)
     return report, bool(peer.resumed)
 
 
@@ -232,25 +230,8 @@ async def _track(peer: TaskPeer, results: Results) -> None:
 
 async def _watch_loss(peer: TaskPeer, results: Results) -> None:
     """End the run when its model has reached the target. Stop the peer if the code of the task fails."""
-    config, background = results.config, Background()
-    if config.target_loss is None:
-        return
-    peer.health.watch("evaluation", background.current_work)
     try:
-        evaluator = peer.make_evaluator()
-        elapsed = 0.0
-        while True:
-            await asyncio.sleep(config.eval_every)
-            if peer.state != "training":
-                continue
-            began = time.monotonic()
-            await peer.end.check_target(
-                lambda model: background.run(partial(loss_of, evaluator, model)), peer.seconds()
-            )
-            before, elapsed = elapsed, time.monotonic() - began
-            usual = min(before, elapsed)  # one wait for a lost peer must not cause a long pause
-            await asyncio.sleep(pause_after(usual, usual, 0.0))
-    except Exception as error:
-        message = f"peer {peer.peer}: its model could not be evaluated: {describe_error(error)}"
-        results.fatal = error if isinstance(error, Fatal) else Fatal(ExitCode.TASK, message)
+        await watch_loss(peer)
+    except Fatal as fatal:
+        results.fatal = fatal
         peer.request_stop("its model could not be evaluated", has_failed=True)

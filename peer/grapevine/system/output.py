@@ -39,6 +39,7 @@ class OutputFile:
     Args:
         option: The option that sets the path, such as "--report", for error messages.
         num_bytes: The disk space to reserve.
+        is_held: Whether another process has opened it for this one, and keeps the lock.
 
     Raises:
         ConfigError: If the file can't be written.
@@ -46,7 +47,7 @@ class OutputFile:
         NoSpace: If the disk is full.
     """
 
-    def __init__(self, option: str, path: Path, num_bytes: int = 0) -> None:
+    def __init__(self, option: str, path: Path, num_bytes: int = 0, *, is_held: bool = False) -> None:
         self.path = path
         self._option = option
         self._stream: IO[bytes] | None = None
@@ -61,6 +62,8 @@ class OutputFile:
             return
         self._target = Path(os.path.realpath(path))
         self._temporary = self._target.with_name(self._target.name + ".partial")
+        if is_held and self._temporary.exists():
+            return
         if not self._target.parent.is_dir():
             raise ConfigError(f"{option}: there is no folder {self._target.parent}")
         if path.is_dir():
@@ -95,11 +98,6 @@ class OutputFile:
         except OSError as error:
             size = f"{num_bytes / 1e6:,.1f} MB"
             raise NoSpace(f"{self._option}: can't reserve {size} for {self.path}: {error.strerror}") from None
-
-    @property
-    def is_stream(self) -> bool:
-        """Whether the file is a pipe or a device, so that an unfinished `write` can't be repeated."""
-        return self._stream is not None
 
     def write(self, data: memoryview | Iterable[memoryview]) -> None:
         """Write the data or its pieces to the temporary file, and rename it to its final name. Raises Fatal on failure."""

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 
 from torch import OutOfMemoryError, Tensor
@@ -207,11 +207,13 @@ class TaskPeer(Peer):
         if parts.trainer_kind == "process" and config.algorithm != "shared-batch":
             lower_priority()  # with shared-batch, the trainers wait for this process
 
-    async def run(self, address_book: AddressBook, *, linger: Callable[[], object] | None = None) -> PeerSummary:
+    async def run(
+        self, address_book: AddressBook, *, linger: Callable[[], Awaitable[object]] | None = None
+    ) -> PeerSummary:
         """Join the run, train until a limit or a call of `request_stop`, and leave the run. Raises Fatal.
 
         Args:
-            linger: Called after the last round. The peer then stays until `request_stop`, so that others can fetch the final model.
+            linger: Awaited after the last round. Meanwhile the peer keeps its links, so that others can fetch its model.
         """
         async with self._running():
             self._background += map(asyncio.create_task, (self.end.watch(), self.end.keep_publishing()))
@@ -222,12 +224,11 @@ class TaskPeer(Peer):
                 await self._train()
             await self._finish()
             await self.validator.finish()
-            if linger is not None and not self._stop_requested.is_set():
+            if linger is not None and self.seconds():
                 # Neighbours that still want to exchange vectors get a refusal at once. Otherwise they would wait until their deadlines.
                 self.transport.advance(ExchangeKey(AFTER_ALL_ROUNDS, 0))
                 self.control.announce(State.FINISHED, is_complete=self._is_complete)
-                linger()
-                await self._stop_requested.wait()
+                await linger()
         return self.summary()
 
     async def _join_run(self, address_book: AddressBook) -> None:

@@ -115,6 +115,7 @@ class TaskEnd(FinalModel):
         )
         self.changed = asyncio.Event()
         self._has_begun, self._is_missed, self._has_finished = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._stopped: Outcome | None = None
         self._complete_sites: set[int] = set()  # a later restart replaces their records
 
     # the result
@@ -122,7 +123,24 @@ class TaskEnd(FinalModel):
     @property
     def outcome(self) -> Outcome | None:
         """Describes the final model, or is None if this peer does not have it."""
-        return self._members.own.outcome if self._own.mean else None
+        return self._members.own.outcome if self._own.mean else self._stopped
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the model comes from `gather_stopped`, and not from a complete training."""
+        return self._stopped is not None
+
+    async def gather_stopped(self, rounds: int) -> None:
+        """Make the run's model this peer's final one, while the stopped peers are still there. The run itself is not complete."""
+        others = self._control.coordination.members.held.keys() - {self._control.peer}
+        await self._drain()
+        if self.has_one_model and self._server in (None, self._control.peer):
+            model, rounds, count = await self._copy(0), self._runner.master.rounds, 1
+        else:
+            model = await self.means.gather(others, pack_integers(self._parts.replica.integers))
+            await self.final_state.choose(self.means.summands - {self._control.peer})
+            count = len(self.means.summands)
+        self.means.mean, self._stopped = model, Outcome(rounds, self._parts.algorithm.state.samples_clock, count)
 
     def model(self) -> tuple[Tensor, Mapping[str, Tensor]] | None:
         """Return the final model [d] and its integer buffers, if this peer has them."""
@@ -229,24 +247,22 @@ class TaskEnd(FinalModel):
             if is_working or self._is_transferring or self.final_state.num_transfers:
                 self._publish(loop=self._own._replace(rounds=self._own.rounds + 1))
 
-    async def check_target(self, loss_of: Callable[[Tensor], Awaitable[float]], seconds: float) -> None:
-        """If this peer is the evaluator, evaluate the run's current model. If that has reached the target, make it the final model.
+    async def check_target(self, loss_of: Callable[[Tensor, Outcome], Awaitable[float]], seconds: float) -> None:
+        """Evaluate the run's current model. If that has reached the target, make it the final model.
 
         Args:
             seconds: The training time so far.
         """
-        # With sharded batches, the records do not show who is idle. So all working peers evaluate.
-        peer, shares_batches = self._control.peer, self._config.method.shares_batches
-        if self.is_evaluator(lambda each: each.slot == peer if shares_batches else each.limits.target_loss > 0):
-            with suppress(Interrupted):  # at a limit, the final mean needs the links
-                await unless_stopped(self._has_finished, self._try_target(loss_of, seconds))
+        with suppress(Interrupted):  # at a limit, the final mean needs the links
+            await unless_stopped(self._has_finished, self._try_target(loss_of, seconds))
 
-    async def _try_target(self, loss_of: Callable[[Tensor], Awaitable[float]], seconds: float) -> None:
+    async def _try_target(self, loss_of: Callable[[Tensor, Outcome], Awaitable[float]], seconds: float) -> None:
         model, outcome = await self.current_model()
-        if self._quorum.objection(self.summands, needs_judge=False) and not self._quorum.is_overdue:
-            return
-        if await loss_of(model[: self._size]) <= (target := self._limits.agreed.target_loss):
-            await self.stop_with(model, outcome._replace(target_loss=target, seconds=seconds))
+        counts = self._quorum.is_overdue or not self._quorum.objection(self.summands, needs_judge=False)
+        outcome = outcome._replace(target_loss=self._limits.agreed.target_loss, seconds=seconds)
+        loss = await loss_of(model[: self._size], outcome)
+        if counts and outcome.rounds and outcome.target_loss and loss <= outcome.target_loss:
+            await self.stop_with(model, outcome)
 
     def is_evaluator(self, is_able: Callable[[Member], bool]) -> bool:
         """Return whether this peer is now the one among the able peers that evaluates the run's model."""
@@ -355,6 +371,8 @@ class TaskEnd(FinalModel):
         rounds, samples = self._runner.master.rounds, self._parts.algorithm.state.samples_clock
         if not self.has_one_model:
             rounds = max(rounds, *(each.loop.round for each in self._peers().values()))
+            if is_early and not self._parts.algorithm.has_rounds:  # this peer may be a straggler
+                rounds = max(rounds, *(each.round for each in self._peers().values()))
             samples = max(samples, *(each.outcome.samples for each in self._peers().values()))
         loss = max(each.outcome.batch_loss for each in self._peers().values())
         return Outcome(rounds, samples, count, batch_loss=loss, missing=self._missing(is_early=is_early))

@@ -74,7 +74,7 @@ def _never() -> bool:
 
 
 class Evaluates(Protocol):
-    """The methods of an `Evaluator` that a report needs. `grapevine up` calls them in the process of a peer."""
+    """The methods of an `Evaluator` that a report needs."""
 
     @property
     def sizes(self) -> Mapping[str, int | None]: ...
@@ -82,8 +82,6 @@ class Evaluates(Protocol):
     def loss(self, vector: Tensor, cancelled: Callable[[], bool], /) -> float: ...
 
     def untrained_loss(self, cancelled: Callable[[], bool], /) -> float: ...
-
-    def untrained_loss_now(self, cancelled: Callable[[], bool], /) -> float: ...
 
     def test(self, vector: Tensor, cancelled: Callable[[], bool], /) -> tuple[float, float | None]: ...
 

@@ -11,12 +11,12 @@ import pytest
 import torch
 from rich.console import Console
 
-from grapevine.cli.peer_results import _check_final_loss
 from grapevine.cli.simulate import run_simulation
 from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.divergence import Lowest, divergence, has_collapsed
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.tasks.conclusion import Conclusion
 from grapevine.tasks.launch.results import Results
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.replica import Replica
@@ -48,9 +48,9 @@ def test_a_peer_evaluates_the_final_model_after_a_large_batch_loss(weight: float
     host = Mock(
         replica=Replica(Linear()), outcome=Outcome(batch_loss=1e8), final_model=lambda: (torch.full((7,), weight), {})
     )
-    host.make_evaluator = lambda: Evaluator(host.replica)
+    host.config, host.make_evaluator = config(), lambda: Evaluator(host.replica)
     with Results(config(save=tmp_path / "model"), Mock()) as results:
-        asyncio.run(_check_final_loss(host, results, Mock()))
+        asyncio.run(Conclusion(host, results)._check_loss(is_needed=False))
     assert (results.fatal is not None and results.fatal.code is ExitCode.NONFINITE) == fails
 
 

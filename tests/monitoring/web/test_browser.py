@@ -22,7 +22,10 @@ from grapevine.members.script_status import ScriptStatus
 from grapevine.members.validation import Validation
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from tests.monitoring.web.rig import RunningServer, make_monitor, member, receive_records, running_server
-from tests.tasks.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
+from tests.tasks.launch.tasks import held
+from tests.tasks.launch.test_files import metadata_of
+from tests.tasks.launch.test_one_result import GOSSIP, accuracy_of
+from tests.tasks.launch.test_up import DONE_WITHIN, HELD_TASK, assert_no_orphans, start_command, wait_for
 
 CHROMIUM = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 TIMEOUT_MS = 30_000
@@ -229,6 +232,27 @@ def test_the_page_of_a_script(browser: Browser) -> None:
         assert not re.search(r"\bround(?!-trip)|mixing|exchanging", page.locator("body").inner_text())
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page fits on a narrow screen"
         page.close()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(150)
+def test_the_ended_page_agrees_with_the_summary_and_the_saved_file(browser: Browser, tmp_path: Path) -> None:
+    model = tmp_path / "model"
+    words = [*HELD_TASK, *GOSSIP, "--lr", "0.3", "--target-loss", "0.3", "--eval-steps", "10", "--save", str(model)]
+    with start_command("up", *words, HOLD_FOLDER=str(tmp_path)) as process:
+        page = browser.new_page()
+        with held(tmp_path):
+            page.goto(wait_for(process, "page of peer 0").split()[-1])
+            expect(page.locator("#live")).to_have_text("live", timeout=TIMEOUT_MS)
+        out, err = process.communicate(timeout=DONE_WITHIN)
+    assert process.returncode == 0, out + err
+    accuracy, rounds = f"{100 * accuracy_of(model):.1f}", int(metadata_of(model)["rounds"])
+    assert re.search(rf"test accuracy +{accuracy}%.* in {rounds} rounds", out, re.DOTALL)
+    expect(page.locator("#end")).to_contain_text(f"target loss 0.3 reached. The model is in {model}.")
+    shown = re.sub(r"\s", "", page.locator("#facts").text_content() or "")
+    assert shown.endswith(f"testaccuracy{accuracy}%validationofthefinalmodelround{rounds}")
+    page.close()
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -78,17 +78,12 @@ class SlowToLoad(Linear):
 
 
 class SlowToEvaluateLater(Linear):
-    """A task whose model takes an hour to evaluate, from the fifth evaluation on. So a test can stop a run in the middle of an evaluation.
+    """A task whose model takes an hour to evaluate, once the file that STALL names exists. So a test can stop a run in the middle of an evaluation.
     The training itself is fast."""
 
-    evaluations: ClassVar[int] = 0
-    eval_batch_size = 128  # `evaluations` counts batches
-
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        if not torch.is_grad_enabled():
-            type(self).evaluations += 1
-            if self.evaluations > 4:
-                time.sleep(3600)
+        if not torch.is_grad_enabled() and Path(os.environ["STALL"]).exists():
+            time.sleep(3600)
         return super().loss(outputs, targets)
 
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -17,7 +16,7 @@ from rich.console import Console
 from torch import Tensor
 
 from grapevine.members.validation import Validation
-from grapevine.monitoring.report.observation import Observation, RemoteModel
+from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.report.report import SIZES, Run, make_report, write_report
 from grapevine.monitoring.terminal.live import advice, summary
 from grapevine.options.config import validated
@@ -169,16 +168,6 @@ def test_a_peer_that_missed_the_last_evaluation_has_no_loss_in_the_report() -> N
     assert (report["train_loss"], report["samples"], report["rounds"], report["error"]) == (2.0, 160, 7, None)
     assert (report["rounds_by_reason"], report["edges_lost"]) == ({"quota": 14}, {"link_down": 2})
     assert "160" in summary_text(report)
-
-
-def test_the_report_evaluates_models_that_stay_in_their_peers() -> None:
-    evaluator = Mock(sizes={}, test=lambda *_: (1.0, None), metrics=lambda *_: {})
-    evaluator.loss = lambda model, _: 10.0 + (model.peer or 0) if isinstance(model, RemoteModel) else float(model.sum())
-    remote = {0: RemoteModel(None, 1.0), 1: RemoteModel(1, 7.0)}
-    ended = replace(run(None, [{**SUMMARY, "peer": 0}, SUMMARY], {}), final=torch.ones(2), remote=remote)
-    report = make_report(ended, evaluator)
-    rows = [(each["train_loss"], each["consensus_distance"]) for each in (report, *report["peers"])]
-    assert rows == [(2.0, 5.0), (2.0, 1.0), (11.0, 7.0)]
 
 
 def test_if_the_final_evaluation_fails_only_a_failed_run_has_a_report_without_losses() -> None:

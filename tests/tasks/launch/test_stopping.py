@@ -57,7 +57,7 @@ def test_ctrl_c_ends_a_run_during_an_evaluation(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_second_ctrl_c_still_saves_the_newest_model(tmp_path: Path) -> None:
+def test_a_second_ctrl_c_during_the_final_evaluation_keeps_the_model(tmp_path: Path) -> None:
     model = tmp_path / "m.safetensors"
     words = [
         "--peers",
@@ -69,15 +69,16 @@ def test_a_second_ctrl_c_still_saves_the_newest_model(tmp_path: Path) -> None:
         "--save",
         str(model),
     ]
-    with start_command("up", *words) as process:
+    with start_command("up", *words, STALL=str(model)) as process:
         wait_for(process, "loss")
+        wait_for(process, "loss")  # the first line may precede the first round
         process.send_signal(signal.SIGINT)
-        wait_for(process, "stopping after SIGINT")
+        wait_for(process, "evaluating the final model ...")
         process.send_signal(signal.SIGINT)
         out, _ = process.communicate(timeout=DONE_WITHIN)
         assert_no_orphans(process.pid)
     assert process.returncode == 130
-    assert f"the newest model is in {model}" in out
+    assert f"the model is in {model}" in out
     assert [path.name for path in tmp_path.iterdir()] == [model.name]
 
 

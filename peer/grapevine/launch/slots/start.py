@@ -136,12 +136,11 @@ def configured_slot(config: Config) -> Slot:
 
 def local_slot(config: Config, peer: int, keyring: Keyring) -> Slot:
     """Return the slot of a peer of `grapevine up`. It listens on any free port, and gets the addresses of the others later. The launcher
-    handles the target loss and the report."""
+    writes the report."""
     own = {
         "peer": peer,
         "listen": str(Address(host_of(config.listen), 0)),
         "metrics_port": page_port(config.metrics_port, peer),
-        "target_loss": None,
         "report": None,
     }
     # A peer has all options set, so a host that joins it gets the same defaults. Those that it adapts or warns about stay unset.

@@ -20,7 +20,7 @@ from torch import Tensor
 from grapevine.checkpoints.packing import DTYPES, FileLayout, copy_bytes, pieces_of
 from grapevine.gossip.core.run_length import TICKS
 from grapevine.options.config import Config
-from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 from grapevine.system.output import FileInUse, NoSpace, OutputFile
 from grapevine.system.stopping import has_abandoned_threads
@@ -40,16 +40,12 @@ OPTION = "--save"
 STATE_DICT = "state_dict"
 #: How many bytes to reserve in the file for the description of one tensor, and for the metadata.
 HEADER_BYTES = 512
-#: The largest piece of a file. The launcher of `up` has several copies of one in its buffers.
+#: The largest piece of a file.
 PART_BYTES = 1 << 20
 
 
 class NotSaved(Exception):
     """The model cannot be saved. The message gives the reason."""
-
-
-class SourceLost(Exception):
-    """The process that has sent the first pieces of a file is lost. Another `PackedModel` can replace it."""
 
 
 @dataclass
@@ -99,14 +95,9 @@ class ModelFile:
             )
 
     def write(self, packed: PackedModel) -> None:
-        """Raise Fatal if the file cannot be written. Call this again only after SourceLost."""
-        try:
-            with closing(packed.pieces):
-                self._file.write(packed.pieces)
-        except SourceLost:
-            if self._file.is_stream:
-                raise Fatal(ExitCode.LOST, f"{OPTION}: a peer was lost while it wrote {self.path}") from None
-            raise
+        """Raise Fatal if the file cannot be written."""
+        with closing(packed.pieces):
+            self._file.write(packed.pieces)
 
     def close(self) -> None:
         """Close the file, so that other runs can write to it. Idempotent."""

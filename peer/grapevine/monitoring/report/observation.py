@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -31,18 +30,6 @@ class Observation:
     loss: float
     consensus_distance: float
     samples: int
-
-
-class RemoteModel(NamedTuple):
-    """A model that stays in the process of its peer.
-
-    Attributes:
-        peer: The id of that peer, or None if the model is the result of the run.
-        distance: Its distance from the mean model.
-    """
-
-    peer: int | None
-    distance: float
 
 
 def mean_model(models: Tensor, weights: Sequence[float] = ()) -> Tensor:

@@ -6,7 +6,7 @@ import json
 import os
 import platform
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
@@ -18,7 +18,6 @@ from grapevine.gossip.algorithms import traits_of
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.observation import (
     Observation,
-    RemoteModel,
     compare,
     consensus_distance,
     model_of,
@@ -29,7 +28,7 @@ from grapevine.options.plan import TrainingPlan
 from grapevine.system.logs import plain
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
-from grapevine.training.evaluate import Cancelled, Evaluates
+from grapevine.training.evaluate import Evaluates
 
 SCHEMA = 2
 #: How many bytes are reserved on the disk for a report when the run starts. Most reports are smaller.
@@ -52,7 +51,6 @@ class Run:
         alone: Loss curve of the single-machine baseline, or empty if it was not measured.
         final: The model [d] on which the peers have agreed. If None, the result is computed from `models`.
         plan: That of peer 0, or None for the single-machine baseline.
-        remote: Replaces `models` in a real run, whose evaluator accepts these instead of vectors. The result is then `final`.
         best: Describes the best model, with `--monitor`.
         weights: Those of `models` in their mean. The default is 1.
     """
@@ -70,42 +68,37 @@ class Run:
     alone: Sequence[Observation] = ()
     final: Tensor | None = None
     plan: TrainingPlan | None = None
-    remote: Mapping[int, RemoteModel] = field(default_factory=dict)
     validations: Sequence[Validation] = ()
     best: Mapping[str, Any] | None = None
     weights: Mapping[int, float] = field(default_factory=dict)
 
 
-def make_report(run: Run, evaluator: Evaluates | None, cancelled: Callable[[], bool] = lambda: False) -> dict[str, Any]:
+def make_report(run: Run, evaluator: Evaluates | None) -> dict[str, Any]:
     """Return the report of a run as values for JSON. Unknown values are None.
 
-    The mean model is evaluated first, then the model of each peer, until `cancelled` returns True. If the run has failed, errors of the
-    task are ignored, so that the report can still be written."""
+    The mean model is evaluated first, then the model of each peer. If the run has failed, errors of the task are ignored, so that the
+    report can still be written."""
     server = parameter_server_of(run.config)
-    result, distances = run.final, {peer: model.distance for peer, model in run.remote.items()}
+    result, distances = run.final, dict[int, float]()
     if run.models:
         weights = {peer: run.weights.get(peer, 1.0) for peer in run.models}
         mean = model_of(torch.stack(list(run.models.values())), weights, server)
         result = mean if result is None else result
         distances = {peer: consensus_distance(model[None], mean) for peer, model in run.models.items()}
-    models: dict[int, Tensor | RemoteModel | None] = {**run.models}
-    models |= {peer: result if model.peer is None else model for peer, model in run.remote.items()}
 
-    def evaluated(name: str, model: Tensor | RemoteModel | None) -> Any:
+    def evaluated(name: str, model: Tensor | None) -> Any:
         """Return the result of a method of the evaluator for this model, None if it is unknown."""
-        if evaluator is None or model is None or cancelled():
+        if evaluator is None or model is None:
             return None
         try:
-            return getattr(evaluator, name)(model, cancelled)
-        except Cancelled:
-            return None
+            return getattr(evaluator, name)(model, bool)
         except Exception:
             if run.error is not None:
                 return None
             raise
 
     def entry(summary: Mapping[str, Any]) -> dict[str, Any]:
-        model = models.get(summary["peer"])
+        model = run.models.get(summary["peer"])
         test_loss, test_accuracy = evaluated("test", model) or (None, None)
         return {
             **summary,

@@ -83,7 +83,7 @@ class ClusterMonitor:
 
     Attributes:
         every: Seconds between two records of a peer.
-        about: The options of the run.
+        about: The options of the run, and after `conclude` its files.
         progress: Returns the epoch, the time left and the best value of a task, as far as they are known.
         validations: Those of a task, with `seconds` as in the loss curve.
         scrape_by: A stopping peer waits for the last scrape of Prometheus at most until this time.
@@ -112,7 +112,7 @@ class ClusterMonitor:
             **{
                 name: str(getattr(options, name)) for name in ("algorithm", "topology", "closing", "task", "wire_dtype")
             },
-            "model": "" if config.save is None else str(config.save.absolute()),
+            "model": "",
             "monitor": config.monitor,
             "max_epochs": config.max_epochs,
             "may_end_early": may_end_early(config),
@@ -221,6 +221,17 @@ class ClusterMonitor:
         """Add a validation to the curve of the test loss. `began` is the time of the run at which this peer began to train."""
         if seen.seconds >= began and math.isfinite(seen.loss):
             self.validations.add(seen._replace(seconds=seen.seconds - began, metrics=()))
+
+    def conclude(
+        self, about: Mapping[str, Any], seen: Validation | None, best: Mapping[str, Any] | None, error: str | None
+    ) -> None:
+        """Show the result of the run: further fields of `about`, the validation of its model, and the report's `best` and `error`."""
+        progress, validation = dict(self.progress()), seen or self.validation()
+        if best is not None:
+            progress |= {"best_value": best["value"], "best_round": best["round"]}
+        end = self.end() if error is None else PeerEnd("failed", error)
+        self.about = {**self.about, **about, "is_evaluated": seen is not None}
+        self.progress, self.validation, self.end = lambda: progress, lambda: validation, lambda: end
 
     def left(self, other: int) -> None:
         self.note("left", other, f"peer {other} left")

@@ -92,6 +92,10 @@ function waitText({ peers, seconds }) {
 
 /* header of the page */
 
+function evaluatedModel(seen) {
+  if (about.is_evaluated && about.kind !== "replica") return "the final model";
+  return seen.model === "mean" ? "the mean model" : `peer ${seen.peer}'s replica`;
+}
 function drawHeader() {
   const rows = rowsWithData(), online = rows.filter((row) => !isOld(row) && !isLost(row) && (current.end || !hasLeft(row)));
   const own = rows.find((row) => row.peer === about.peer);
@@ -107,7 +111,7 @@ function drawHeader() {
   const point = curve[curve.length - 1], seen = current.evaluated;
   const MAX_RESULTS = 8, { epoch, best_value: best, best_round: bestRound } = current.progress;
   const result = (name, value) => name === "accuracy" && value !== null ? `${(100 * value).toFixed(1)}\u00a0%` : loss(value);
-  const steps = sharesBatches() || low === high ? whole(high) : `${whole(low)} – ${whole(high)}`;
+  const steps = about.rounds || sharesBatches() || low === high ? whole(about.rounds || high) : `${whole(low)} – ${whole(high)}`;
   const gain = script ? script.gain : own?.gain, reason = script ? script.reason : current.gain_reason;
   const running = [
     [`state of peer ${about.peer}`, !own ? "starting" : isOld(own) ? "unknown" : stateOf(own) || own.state],
@@ -124,7 +128,7 @@ function drawHeader() {
     ...(point || !isScript() ? [[sharesBatches() ? "training loss" : "loss, mean of the peers", point ? loss(point[1]) : "–"]] : []),
     ...Object.entries(current.evaluation).slice(0, MAX_RESULTS)
       .map(([name, value]) => [`test ${name}`, result(name, value)]),
-    ...(seen ? [[`validation of ${seen.model === "mean" ? "the mean model" : `peer ${seen.peer}'s replica`}`, `round ${whole(seen.round)}`]] : []),
+    ...(seen ? [[`validation of ${evaluatedModel(seen)}`, `round ${whole(seen.round)}`]] : []),
   ];
   const list = $("facts");
   if (list.children.length !== facts.length || facts.some(([name], i) => list.children[i].firstChild.textContent !== name)) {
@@ -171,7 +175,8 @@ function drawEnd() {
   box.hidden = !end;
   if (!end) return;
   const own = current.peers.find((row) => row.peer === about.peer);
-  const model = about.model && end.how !== "failed" ? ` The model is in ${about.model}.` : "";
+  const files = [[about.kind === "replica" ? "The replica" : "The model", about.model], ["The best model", about.best_model]];
+  const model = files.filter(([, path]) => path).map(([name, path]) => ` ${name} is in ${path}.`).join("");
   setText(box, `${ENDS[end.how]}${own && own.age !== null ? ` after ${duration(own.seconds)}` : ""}: ${end.reason}.${model}`);
   set(box, { class: end.how });
 }

@@ -1,4 +1,4 @@
-"""The connection between the launcher of `grapevine up` and a peer: JSON messages, one per line, which bytes may follow."""
+"""The connection between the launcher of `grapevine up` and a peer: JSON messages, one per line."""
 
 from __future__ import annotations
 
@@ -10,13 +10,8 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, Final
 
-import torch
-from torch import Tensor
-
 #: The length of the longest message, in bytes. A summary with the losses of 100,000 rounds has 3 MB.
 MAX_MESSAGE_BYTES: Final = 1 << 30
-#: The bytes after a message are read in pieces of this size, so that the event loop stays responsive.
-PIECE_BYTES: Final = 1 << 20
 
 
 class Channel:
@@ -31,17 +26,10 @@ class Channel:
         connect = asyncio.open_connection if os.name == "nt" else asyncio.open_unix_connection
         return cls(*await connect(sock=end, limit=MAX_MESSAGE_BYTES))
 
-    def send(self, kind: str, content: object, data: Tensor | None = None) -> None:
-        """Send a message. If the other process has ended, do nothing.
-
-        Args:
-            data: A vector that does not change any more. `content` must then be a dict, in which the receiver finds its bytes as "data".
-        """
+    def send(self, kind: str, content: object) -> None:
+        """Send a message. If the other process has ended, do nothing."""
         if not self._writer.is_closing():
-            size = {} if data is None else {"bytes": data.nbytes}
-            self._writer.write(json.dumps({"kind": kind, "content": content, **size}).encode() + b"\n")
-            if data is not None:
-                self._writer.write(data.view(torch.uint8).numpy().data)
+            self._writer.write(json.dumps({"kind": kind, "content": content}).encode() + b"\n")
 
     async def drain(self) -> None:
         """Wait until the other process has read most of the sent messages, or has ended."""
@@ -53,16 +41,7 @@ class Channel:
         with suppress(EOFError, OSError):
             while True:
                 message = json.loads(await self._reader.readuntil())
-                if "bytes" in message:
-                    message["content"]["data"] = await self._read(message["bytes"])
-                yield message["kind"], message.pop("content")
-
-    async def _read(self, size: int) -> Tensor:
-        data = torch.empty(size, dtype=torch.uint8)
-        memory = data.numpy().data
-        for start in range(0, size, PIECE_BYTES):
-            memory[start : start + PIECE_BYTES] = await self._reader.readexactly(min(PIECE_BYTES, size - start))
-        return data
+                yield message["kind"], message["content"]
 
     async def close(self, *, flushes: bool = True) -> None:
         """Close the connection, by default when all messages were sent."""

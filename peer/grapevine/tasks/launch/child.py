@@ -1,7 +1,8 @@
 """Run one peer of a local cluster in a process that the launcher has forked.
 
-The peer sends the fields of `launcher.Child` (channel.py), and the launcher sends: addresses, request, cancel, drop, stop, exit. After
-its training, the peer answers requests until `exit`. If the connection breaks, the launcher has ended, and the peer stops too.
+It trains and ends like a standalone peer, except that it concludes the run only if the launcher asks it to, because a run has one model.
+The peer sends the fields of `launcher.Child` (channel.py), and the launcher sends: addresses, request, stop, leave, exit. If the
+connection breaks, the launcher has ended, and the peer stops too.
 """
 
 from __future__ import annotations
@@ -13,76 +14,254 @@ import signal
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict
 from functools import partial
-from typing import Final, NoReturn
+from pathlib import Path
+from typing import Any, Final, NamedTuple, NoReturn
 
+import torch
+from rich.console import Console
+
+from grapevine.assembly.parts import parameter_server_of
 from grapevine.daemon.base_peer import BoundPorts
+from grapevine.gossip.core.algorithm import is_finite
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
+from grapevine.members.outcome import Outcome
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.model_file import expected_bytes
-from grapevine.system.event_loop import STOPPING, add_signal_handler, first_of, run_loop
+from grapevine.monitoring.terminal.console import Reporter
+from grapevine.system.event_loop import (
+    STOPPING,
+    Background,
+    IsCancelled,
+    add_signal_handler,
+    cancel_and_wait,
+    first_of,
+    run_loop,
+)
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
+from grapevine.tasks.conclusion import Conclusion, Result
 from grapevine.tasks.launch.channel import Channel
-from grapevine.tasks.launch.model_service import METHODS, ModelService
-from grapevine.tasks.launch.replica_service import ReplicaService
+from grapevine.tasks.launch.results import Results, code_of_task
 from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.validation.loss_watch import watch_loss
 from grapevine_topology import Solutions, reuse_solutions
 
 log = logging.getLogger("grapevine.cluster")
 
 #: The interval of the heartbeats to the launcher.
 HEARTBEAT_SECONDS: Final = 0.5
+#: The consensus distance is estimated from this many elements of the models.
+SAMPLED_ELEMENTS: Final = 4096
+
+
+class Rank(NamedTuple):
+    """What a peer has after its training. The greatest one concludes the run."""
+
+    has_final_model: bool
+    num_peers: int
+    is_finite: bool
+    is_server: bool
+    is_trusted: bool
+    is_current: bool
+    rounds: int
+
+
+class LocalPeer:
+    """Runs a peer for the launcher. The public methods after `run` answer its requests."""
+
+    def __init__(self, peer: TaskPeer, channel: Channel) -> None:
+        self._peer, self._channel = peer, channel
+        self._addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
+        self._may_leave = asyncio.Event()
+        self._watching = asyncio.create_task(self._watch_loss(), name="loss")
+        self._conclusion: Conclusion | None = None
+        size, generator = peer.replica.model.layout.dim, torch.Generator().manual_seed(0)
+        is_small = size <= SAMPLED_ELEMENTS
+        self._sampled = torch.arange(size) if is_small else torch.randint(size, [SAMPLED_ELEMENTS], generator=generator)
+
+    async def run(self) -> ExitCode:
+        """Train, send the summary, and answer requests until the launcher releases this process."""
+        peer, send, code = self._peer, self._channel.send, ExitCode.OK
+        obeying = asyncio.create_task(first_of(self._obey(), self._send_heartbeats()), name="launcher")
+        peer.validator.listeners.append(self._send_validation)
+        peer.on_start.append(self._announce_training)
+        try:
+            summary = await peer.run(self._address_book, linger=self._linger)
+            send("missing_sites", peer.missing_sites)
+            send("code_warnings", peer.code.summary())
+            send("summary", summary.as_dict())
+        except Fatal as fatal:
+            send("fatal", (int(fatal.code), fatal.message))
+            code = fatal.code
+        await self._announce_end(has_failed=code is not ExitCode.OK)
+        send("ended", True)
+        await obeying
+        return code
+
+    async def _address_book(self, bound: BoundPorts) -> Mapping[int, str]:
+        self._channel.send("metrics_port", bound.metrics_port)
+        self._channel.send("address", bound.address)
+        return dict(enumerate(await self._addresses))
+
+    def _announce_training(self) -> None:
+        self._channel.send("resumed", self._peer.resumed)
+        self._channel.send("first_samples", self._peer.parts.algorithm.state.samples_clock)
+        self._channel.send("ready_at", time.monotonic())
+
+    def _send_validation(self, seen: Validation) -> None:
+        if seen.peer == self._peer.peer:  # the others may have only some of the task's metrics
+            self._channel.send("validation", seen.as_dict())
+
+    async def _watch_loss(self) -> None:
+        def send(outcome: Outcome, loss: float) -> None:
+            self._channel.send("point", (outcome.seconds, outcome.rounds, loss, outcome.samples))
+
+        try:
+            await watch_loss(self._peer, send)
+        except Fatal as fatal:
+            self._channel.send("fatal", (int(fatal.code), fatal.message))
+
+    async def _linger(self) -> None:
+        await self._announce_end(has_failed=False)
+        await self._may_leave.wait()
+
+    async def _announce_end(self, *, has_failed: bool) -> None:
+        peer, master = self._peer, self._peer.runner.master
+        self._stop_watching()
+        await asyncio.wait([self._watching])
+        own, outcome = peer.control.coordination.members.own, peer.outcome
+        rank = Rank(
+            has_final_model=outcome is not None,
+            num_peers=0 if outcome is None else outcome.num_peers,
+            is_finite=not has_failed and await asyncio.to_thread(is_finite, master.params),
+            is_server=peer.peer == parameter_server_of(peer.config),
+            is_trusted=not own.is_quarantined,
+            is_current=not own.is_behind,
+            rounds=master.rounds,
+        )
+        self._channel.send("split", peer.split)
+        self._channel.send("rank", rank)
+
+    def _stop_watching(self) -> None:
+        if not self._watching.cancelling():  # it then needs a moment to free the module
+            self._watching.cancel()
+
+    def _stop(self, reason: str) -> None:
+        self._stop_watching()
+        self._peer.request_stop(reason)
+        if not self._addresses.done():
+            self._addresses.set_result([])
+
+    async def _send_heartbeats(self) -> NoReturn:
+        while True:
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+            self._channel.send("is_hung", "trainer_hung" in self._peer.health.problems)
+            await self._channel.drain()
+
+    async def _obey(self) -> None:
+        async def answer(number: int, method: str, arguments: dict[str, Any]) -> None:
+            self._channel.send("reply", (number, await getattr(self, method)(**arguments)))
+
+        add_signal_handler(signal.SIGTERM, self._stop, "SIGTERM")
+        exit_after_sigterm(self._peer.stop_seconds)
+        answers: set[asyncio.Task[None]] = set()
+        async with asyncio.TaskGroup() as group:
+            async for kind, content in self._channel.messages():
+                if kind == "exit":
+                    break
+                if kind == "stop":
+                    self._stop(content)
+                elif kind == "leave":
+                    self._may_leave.set()
+                elif kind == "request":
+                    answers.add(task := group.create_task(answer(*content)))
+                    task.add_done_callback(answers.discard)
+                elif kind == "addresses" and not self._addresses.done():
+                    self._addresses.set_result(content)
+            else:
+                self._stop("the launcher has ended")
+            self._may_leave.set()
+            await cancel_and_wait([*answers])
+
+    async def sample(self) -> tuple[float, list[float]] | None:
+        """Return the weight of this peer's model in the mean, and the sampled elements."""
+        peer, params = self._peer, self._peer.runner.master.params
+        with suppress(RuntimeError):  # its device may have failed
+            values = await asyncio.to_thread(lambda: params[self._sampled].tolist())
+            return peer.parts.algorithm.state.weight_in_mean, values
+        return None
+
+    async def gather(self, rounds: int) -> None:
+        """Get the model of a stopped run from the other peers. If that fails, the replica takes its place."""
+        with suppress(TimeoutError, RuntimeError, MemoryError):
+            async with asyncio.timeout(self._peer.stop_seconds):
+                await self._peer.end.gather_stopped(rounds)
+
+    async def save(self, path: str | None, spare: str | None, samples: int | None) -> dict[str, Any]:
+        """Write the model to `path`, and `spare` as `Results.spare_path`."""
+        config = self._peer.config.model_copy(update={"save": path and Path(path)})
+        try:
+            self._results = Results(config, Reporter(Console(quiet=True)), is_held=True)
+        except ConfigError as error:
+            self._results = Results(config.model_copy(update={"save": None}), Reporter(Console()), is_held=True)
+            self._results.fatal = Fatal(ExitCode.CONFIG, str(error))
+        with self._results as results:
+            results.spare_path = None if spare is None else Path(spare)
+            self._conclusion = Conclusion(self._peer, results)
+            await self._conclusion.save(samples)
+        return self._concluded(self._conclusion)
+
+    async def evaluate(self, has_failed: bool) -> dict[str, Any]:
+        """Evaluate the model that `save` has written."""
+        assert self._conclusion is not None
+        await self._conclusion.evaluate(needs_loss=True, has_failed=has_failed)
+        return self._concluded(self._conclusion)
+
+    def _concluded(self, conclusion: Conclusion) -> dict[str, Any]:
+        results, fatal = self._results, self._results.fatal
+        return {
+            "result": asdict(conclusion.result),
+            "fatal": fatal and (int(fatal.code), fatal.message),
+            "is_state_dict": results.is_state_dict,
+            "why_no_model": results.why_no_model,
+            "seconds_to_target": results.seconds_to_target,
+        }
+
+    async def evaluate_replica(self) -> dict[str, float | None]:
+        """Return the report's fields for this peer's own model, or nothing if the task fails."""
+
+        def evaluate(cancelled: IsCancelled) -> dict[str, float | None]:
+            with code_of_task():
+                evaluator, model = self._peer.make_evaluator(), self._peer.runner.master.params
+                loss, accuracy = evaluator.test(model, cancelled)
+                return {"train_loss": evaluator.loss(model, cancelled), "test_loss": loss, "test_accuracy": accuracy}
+
+        background = Background()
+        with suppress(Fatal, TimeoutError):
+            return (
+                await first_of(background.run(evaluate), background.until_hung(self._peer.config.round_timeout)) or {}
+            )
+        return {}
+
+    async def publish(self, result: dict[str, Any], error: str | None) -> None:
+        Result(**result).publish(self._peer, error)
 
 
 async def _run(slot: Slot, end: socket.socket) -> ExitCode:
-    """Run the peer until it stops, and send its summary to the launcher. Return the exit code."""
-    channel, code = await Channel.open(end), ExitCode.OK
-    reading = None
+    channel = await Channel.open(end)
     try:
         async with open_peer(slot, partial(TaskPeer, shares_log=True), TaskPeer.prepare) as peer:
             channel.send("model", _describe_model(peer))
-            addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
-            models = ModelService(peer, channel)
-            obeying = first_of(_obey(peer, channel, models, addresses), _send_heartbeats(peer, channel))
-            reading = asyncio.create_task(obeying, name="launcher")
-
-            async def address_book(bound: BoundPorts) -> Mapping[int, str]:
-                channel.send("metrics_port", bound.metrics_port)
-                channel.send("address", bound.address)
-                return dict(enumerate(await addresses))
-
-            def training() -> None:
-                channel.send("resumed", peer.resumed)
-                channel.send("ready_at", time.monotonic())
-
-            def finished() -> None:
-                channel.send("split", peer.split)
-                channel.send("has_final_model", peer.outcome is not None)
-
-            def validated(seen: Validation) -> None:
-                if seen.peer == peer.peer:  # the others may have only some of the task's metrics
-                    channel.send("validation", seen.as_dict())
-
-            peer.validator.listeners.append(validated)
-            peer.on_start.append(training)
-            summary = await peer.run(address_book, linger=finished)
-        channel.send("missing_sites", peer.missing_sites)
-        channel.send("code_warnings", peer.code.summary())
-        channel.send("lowest", peer.validator.good_model.lowest)
-        channel.send("best", await asyncio.to_thread(peer.validator.best_model.described))
-        channel.send("split", peer.split)
-        channel.send("summary", summary.as_dict())
+            code = await LocalPeer(peer, channel).run()
     except Fatal as fatal:
         channel.send("fatal", (int(fatal.code), fatal.message))
         code = fatal.code
-    if reading is not None:
-        models.has_ended = True
-        channel.send("progress", peer.replica.model.progress)
-        await reading
     await channel.close()
     return code
 
@@ -97,58 +276,13 @@ def _describe_model(peer: TaskPeer) -> dict[str, object]:
         "elements": peer.replica.model.layout.dim,
         "file_bytes": num_bytes,
         "fingerprint": peer.parts.identity.fingerprint,
+        "has_one_model": peer.end.has_one_model,
         "lr": peer.replica.lr,
         "stop_seconds": peer.stop_seconds,
         "memory": peer.parts.memory,
         "workload": peer.parts.algorithm.state.plan.workload._asdict(),
         "chunks": peer.parts.algorithm.state.plan.chunks,
     }
-
-
-async def _send_heartbeats(peer: TaskPeer, channel: Channel) -> NoReturn:
-    while True:
-        await asyncio.sleep(HEARTBEAT_SECONDS)
-        channel.send("is_hung", "trainer_hung" in peer.health.problems)
-        await channel.drain()
-
-
-async def _obey(
-    peer: TaskPeer, channel: Channel, models: ModelService, addresses: asyncio.Future[Sequence[str]]
-) -> None:
-    """Handle the messages of the launcher.
-
-    Args:
-        addresses: Gets the addresses of all peers, or an empty list if the peer must stop first.
-    """
-
-    def stop(reason: str, *, is_complete: bool = False) -> None:
-        peer.request_stop(reason, is_complete=is_complete)
-        if not addresses.done():
-            addresses.set_result([])
-
-    add_signal_handler(signal.SIGTERM, stop, "SIGTERM")
-    exit_after_sigterm(peer.stop_seconds)
-    service = ReplicaService(peer.config, peer.replica, lambda: peer.runner.master.params, peer.validator)
-    peer.health.watch("evaluation", service.current_work)
-    async for kind, content in channel.messages():
-        if kind == "exit":
-            break
-        if kind == "stop":
-            stop(**content)
-        elif kind == "request" and content["method"] in METHODS:
-            models.start(content)
-        elif kind == "drop":
-            models.drop()
-        elif kind == "request":
-            service.start(content, channel)
-        elif kind == "cancel":
-            service.cancel(content)
-        elif kind == "addresses" and not addresses.done():
-            addresses.set_result(content)
-        del content  # it may contain a model
-    else:
-        stop("the launcher has ended")
-    await service.close()
 
 
 def child_main(slot: Slot, end: socket.socket, solved: Solutions) -> None:

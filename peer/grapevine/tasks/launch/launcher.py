@@ -15,8 +15,6 @@ from dataclasses import dataclass, field
 from multiprocessing.process import BaseProcess
 from typing import Any, NoReturn
 
-from torch import Tensor
-
 from grapevine.assembly.parts import make_schedule, parameter_server_of
 from grapevine.daemon.peer import GOODBYE_SECONDS, TRAINER_SECONDS
 from grapevine.gossip.core.algorithm import remedy
@@ -30,7 +28,7 @@ from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.tasks.launch.channel import Channel
-from grapevine.tasks.launch.child import child_main
+from grapevine.tasks.launch.child import Rank, child_main
 from grapevine.transport.base import READ_SECONDS
 from grapevine_topology import solutions
 
@@ -43,9 +41,6 @@ STOP_SECONDS = 2 * (TRAINER_SECONDS + GOODBYE_SECONDS + READ_SECONDS + 3.0)
 #: How many seconds a peer has to stop if it does not train yet. The limit is low, because a peer that loads its data does not react to
 #: messages, and has no results that could be lost.
 STOP_SECONDS_BEFORE_TRAINING = 1.0
-#: How many seconds the launcher waits for an error message when no peer answers requests any more. A peer that fails first closes its
-#: connections, and then sends the error message.
-ERROR_SECONDS = 5.0
 #: How many seconds the launcher waits until the system has ended the processes that it killed.
 KILL_SECONDS = 5.0
 #: How many seconds the launcher waits before it checks again whether a process has ended that has closed its connection.
@@ -64,17 +59,14 @@ class Child:
         ready_at: The (monotonic) time at which the peer began to train.
         resumed: A text about the earlier run that the peer continues.
         model: The sizes, the fingerprint, the learning rate, the `Workload` and the time for a stop, once it has loaded the task.
-        reply: Its answer to the last request (model_service.py, replica_service.py).
+        first_samples: The samples of the run before this start.
+        replies: Its answers to the open requests, by their numbers.
         is_hung: Its heartbeat: whether a pass or an optimizer step has made no progress for `--round-timeout`.
         silence: The seconds since its last message.
-        progress: `FlatModel.progress`, its last message about the training.
         split: The fields of its `Split`, if it has no common model with the other peers.
-        has_final_model: Whether it has the model on which the peers have agreed. None until its part in the run is over.
+        rank: None until its training is over.
         missing_sites: The error message if the run lacks the private data of a site.
         code_warnings: Its messages about peers that had different code, at its end.
-        validation: Its latest validation, as in the report.
-        lowest: The fields of `Lowest`, at its end.
-        best: Describes the best model of which it knows at its end.
         ended: The peer has ended, and all its messages were read. Its process may still answer requests.
         is_released: The process has ended, or was told to.
         overdue: The launcher killed the process, because it did not stop in time.
@@ -91,17 +83,14 @@ class Child:
     resumed: str = ""
     summary: Mapping[str, Any] | None = None
     model: Mapping[str, Any] = field(default_factory=dict)
-    reply: dict[str, Any] = field(default_factory=dict)
+    first_samples: int = 0
+    replies: dict[int, Any] = field(default_factory=dict)
     is_hung: bool = False
     silence: float = 0.0
-    progress: Sequence[int] = ()
     split: tuple[Sequence[int], str, bool, bool] | None = None
-    has_final_model: bool | None = None
+    rank: Rank | None = None
     missing_sites: str = ""
     code_warnings: Sequence[str] = ()
-    validation: dict[str, Any] | None = None
-    lowest: Sequence[Any] | None = None
-    best: dict[str, Any] | None = None
     fatal: Fatal | None = None
     ended: bool = False
     is_released: bool = False
@@ -115,9 +104,9 @@ class Child:
     def is_silent(self) -> bool:
         return self.silence > SILENT_SECONDS
 
-    def send(self, kind: str, content: object = None, data: Tensor | None = None) -> None:
+    def send(self, kind: str, content: object = None) -> None:
         if self.channel is not None:
-            self.channel.send(kind, content, data)
+            self.channel.send(kind, content)
 
     def release(self) -> None:
         """Let the process of a peer that has ended exit."""
@@ -141,13 +130,19 @@ class Child:
 
 @dataclass(slots=True)
 class Launcher:
-    """The processes of all peers. `changed` is set whenever one sends a message or ends."""
+    """The processes of all peers.
+
+    Attributes:
+        changed: Set whenever one sends a message or ends.
+        points: The seconds, rounds, loss and samples of the evaluations that the owner has not removed yet.
+    """
 
     config: Config
     keyring: Keyring = field(default_factory=new_keyring)
     children: list[Child] = field(default_factory=list)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     on_validation: Callable[[Validation], object] = lambda seen: None
+    points: list[tuple[float, int, float, int]] = field(default_factory=list)
     _stopping: bool = False
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
@@ -220,13 +215,10 @@ class Launcher:
         """The reports of the peers that ended without a common model."""
         return [Split((*child.split[0],), *child.split[1:]) for child in self.children if child.split]
 
-    def running(self) -> list[int]:
-        """Return the peers that have not ended."""
-        return [child.peer for child in self.children if not child.ended]
-
-    def holders(self) -> list[int]:
-        """Return the peers that have the final model. A partitioned run has none."""
-        return [] if self.splits else [child.peer for child in self.children if child.has_final_model]
+    def ranked(self) -> list[Child]:
+        """Return the peers that can conclude the run, the best one first."""
+        able = (each for each in self.children if each.rank is not None and each.can_answer)
+        return sorted(able, key=lambda each: each.rank or (), reverse=True)
 
     def lost(self) -> dict[int, str]:
         """Return the cause of death of each peer that died, by its id."""
@@ -249,73 +241,77 @@ class Launcher:
                     message += f"; {remedy(self.config.algorithm, 'its parameter server')}"
                 raise Fatal(ExitCode.LOST, message)
 
-    async def end_training(self, reason: str, seconds: float = STOP_SECONDS, *, is_complete: bool = False) -> None:
-        """Stop all peers, and kill those that do not end in time. The others still answer requests. Idempotent.
+    async def end_training(self, reason: str, seconds: float = STOP_SECONDS) -> None:
+        """Stop the training of all peers, and kill those that do not stop in time. The others keep their links. Idempotent.
 
         Args:
             seconds: The time for a silent or hung peer. A healthy one also gets the time to finish its step and write its checkpoint.
-            is_complete: Whether the training has reached its goal.
         """
         self._stopping = True
+        self._send("stop", reason)
+        await self._wait_or_kill(lambda child: child.rank is not None, seconds)
+
+    async def leave(self, seconds: float = STOP_SECONDS) -> None:
+        """Let all peers leave the run and send their summaries, after `end_training`. They still answer requests. Idempotent."""
+        self._send("leave", None)
+        await self._wait_or_kill(lambda child: False, seconds)
+
+    async def _wait_or_kill(self, is_done: Callable[[Child], bool], seconds: float) -> None:
         is_starting = any(child.ready_at is None and not child.ended for child in self.children)
         seconds, waited = min(seconds, STOP_SECONDS_BEFORE_TRAINING) if is_starting else seconds, 0.0
+
+        def left() -> list[Child]:
+            return [child for child in self.children if not (child.ended or is_done(child))]
 
         def is_overdue(child: Child) -> bool:
             most = seconds + self.config.round_timeout + child.model.get("stop_seconds", 0.0)
             return waited >= seconds and (is_starting or child.is_hung or child.silence >= seconds or waited >= most)
 
-        self._send("stop", {"reason": reason, "is_complete": is_complete})
-        while not await self.until(self._all_ended, TICK_SECONDS):
+        while not await self.until(lambda: not left(), TICK_SECONDS):
             waited += TICK_SECONDS
-            if all(map(is_overdue, left := [child for child in self.children if not child.ended])):
-                self.kill(left)
-                await self.until(self._all_ended, KILL_SECONDS)
+            if all(map(is_overdue, left())):
+                self.kill(left())
+                await self.until(lambda: not left(), KILL_SECONDS)
                 return
 
     async def stop(self, reason: str, seconds: float = STOP_SECONDS) -> None:
         """Stop all peers, and end their processes. Idempotent."""
         await self.end_training(reason, seconds)
+        await self.leave(seconds)
         for child in self.children:
             child.release()
         watching = [child.watching for child in self.children if child.watching is not None]
-        if watching and (await asyncio.wait(watching, timeout=KILL_SECONDS))[1]:
+        if watching and (await asyncio.wait(watching, timeout=seconds))[1]:
             self.kill()
         await cancel_and_wait(watching)
 
-    def release_ended(self) -> None:
-        """Let the processes of ended peers exit, because the run continues without them."""
-        for child in self.children:
-            if child.ended and child.can_answer:
+    def release(self, stopped: Sequence[Child]) -> None:
+        """Let these peers exit, because the run continues without them. A parameter server stays, because it has the run's model."""
+        for child in stopped:
+            child.send("leave")
+            if child.ended and child.can_answer and child.peer != parameter_server_of(self.config):
                 child.release()
 
-    async def check_answering(self) -> None:
-        """Call this when no peer has sent its model. Raise Fatal if a peer has failed, or if all have ended or been silent for long."""
-        await self.until(lambda: any(child.fatal for child in self.children) or self._all_ended(), ERROR_SECONDS)
-        self.check()
-        if self._all_ended():
-            raise Fatal(ExitCode.LOST, "all peers have ended before the run was complete")
-        if all(child.ended or child.silence > self.patience for child in self.children):
+    def check_answering(self) -> None:
+        """Raise Fatal if all running peers have been silent for long."""
+        running = [child for child in self.children if not child.ended]
+        if running and all(child.silence > self.patience for child in running):
             raise Fatal(ExitCode.LOST, f"no peer has answered for {self.patience:g} s")
 
-    async def ask(
-        self, child: Child, request: Mapping[str, Any], gives_up: Callable[[], bool], data: Tensor | None = None
-    ) -> dict[str, Any] | None:
-        """Send a request to a peer, and return its reply. Return None if its process ends first, or `gives_up` returns True."""
-        if not child.can_answer or gives_up():
-            return None
-        number, reply = next(self._numbers), None
-        child.send("request", {**request, "number": number}, data)
-        try:
-            await self.until(lambda: child.reply.get("number") == number or not child.can_answer or gives_up())
-            if child.reply.get("number") == number:
-                reply, child.reply = child.reply, {}
-            return reply
-        finally:
-            if reply is None:
-                child.send("cancel", number)
+    async def ask(self, child: Child, method: str, seconds: float | None = None, **arguments: object) -> Any:
+        """Return the result of a method of `LocalPeer`. Return None after `seconds`, or if the process ends or is silent for long."""
+        number = next(self._numbers)
+        child.replies[number] = waiting = object()
+        child.send("request", (number, method, arguments))
 
-    def _all_ended(self) -> bool:
-        return all(child.ended for child in self.children)
+        def is_over() -> bool:
+            return child.replies[number] is not waiting or not child.can_answer or child.silence > self.patience
+
+        try:
+            await self.until(is_over, seconds)
+            return None if child.replies[number] is waiting else child.replies[number]
+        finally:
+            del child.replies[number]
 
     def kill(self, children: Sequence[Child] | None = None) -> None:
         for child in self.children if children is None else children:
@@ -348,11 +344,7 @@ class Launcher:
         try:
             async for kind, content in child.channel.messages():
                 child.silence = 0.0
-                setattr(child, kind, Fatal(ExitCode(content[0]), content[1]) if kind == "fatal" else content)
-                if kind == "validation":
-                    self.on_validation(Validation.from_dict(content))
-                if kind == "progress":
-                    self._note_end(child)
+                self._handle(child, kind, content)
                 self.changed.set()
             child.is_released = True
             self.changed.set()
@@ -364,6 +356,23 @@ class Launcher:
         if not child.ended:
             self._note_end(child)
 
+    def _handle(self, child: Child, kind: str, content: Any) -> None:
+        if kind == "fatal":
+            child.fatal = child.fatal or Fatal(ExitCode(content[0]), content[1])
+        elif kind == "rank":
+            child.rank = Rank(*content)
+        elif kind == "validation":
+            self.on_validation(Validation.from_dict(content))
+        elif kind == "point":
+            self.points.append(content)
+        elif kind == "reply":
+            if content[0] in child.replies:
+                child.replies[content[0]] = content[1]
+        elif kind == "ended":
+            self._note_end(child)
+        else:
+            setattr(child, kind, content)
+
     async def _count_silence(self, child: Child) -> NoReturn:
         while True:
             await asyncio.sleep(TICK_SECONDS)
@@ -372,11 +381,6 @@ class Launcher:
 
     def _note_end(self, child: Child) -> None:
         child.ended = True
-        if not self._stopping:  # only the most trained state may still be needed
-            for each in sorted((c for c in self.children if c.ended and c.can_answer), key=lambda c: [*c.progress])[
-                :-1
-            ]:
-                each.release()
         was_cancelled = self._stopping and child.ready_at is None
         if child.died and not was_cancelled and (child.fatal is None or child.fatal.code is ExitCode.LOST):
             died = event("peer-died", about=child.peer, reason=child.cause_of_death)

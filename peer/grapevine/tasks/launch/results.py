@@ -4,24 +4,21 @@ With `run`, the script itself decides when it ends, and what it writes."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from torch import Tensor
 
 from grapevine.members.validation import History, Validation
-from grapevine.monitoring.report.divergence import Lowest, collapsed, diverged, divergence, has_collapsed
+from grapevine.monitoring.report.divergence import diverged, divergence
 from grapevine.monitoring.report.model_file import (
     OPTION,
+    STATE_DICT,
     ModelFile,
     NotSaved,
     Pack,
-    PackedModel,
-    SourceLost,
     has_finite_values,
     open_model_file,
 )
@@ -30,7 +27,7 @@ from grapevine.monitoring.report.trackers import CLOSE_SECONDS, Tracker, open_tr
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
-from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.output import OutputFile
 from grapevine.system.stopping import SLOW_DISK_BYTES
 from grapevine.system.user_errors import describe_error
@@ -46,42 +43,53 @@ class Results:
 
     The constructor opens the files, so that an invalid path is reported at once, and raises ConfigError. Use this object in a `with` block.
 
+    Args:
+        is_held: Whether the launcher has chosen and locked the file of `--save` for this process.
+
     Attributes:
-        peer_config: The peers' options, including the model path that their web pages show.
+        peer_config: The peers' options, with the chosen path of the model.
         fatal: The error that ended the run.
         seconds_to_target: After how many seconds of training the target loss was reached.
         model_path: Path of the saved model.
+        is_state_dict: Whether that file has the model's `state_dict()`.
+        why_no_model: Why it was not saved, until that is printed.
+        spare_path: If set, this file gets the `state_dict()` unless the saved one has it.
         has_write_failed: Whether an error has prevented saving the model.
         validations: The periodic validations of the run's model.
         best: The report's entry for the best model, until it is printed.
-        last_step: The highest step of the tracked values.
     """
 
-    def __init__(self, config: Config, reporter: Reporter) -> None:
+    def __init__(self, config: Config, reporter: Reporter, *, is_held: bool = False) -> None:
         self.config = config
         self.fatal: Fatal | None = None
         self.seconds_to_target: float | None = None
-        self._is_state_dict = True
+        self.is_state_dict = True
         self.model_path: Path | None = None
+        self.spare_path: Path | None = None
         self.has_write_failed = False
         self.validations = History()
         self.best: Mapping[str, Any] | None = None
-        self.last_step = 0
         self._reporter = reporter
         self._report_path: Path | None = None
-        self._why_no_model = ""
+        self.why_no_model = ""
         self._tracker: Tracker | None = None
-        self._lock = threading.Lock()
         with ExitStack() as opened:
             self._report_file = opened.enter_context(open_report(config) or nullcontext())
             try:
-                self._model_file = open_model_file(config)
+                if is_held and config.save is not None:
+                    self._model_file: ModelFile | None = ModelFile(OutputFile(OPTION, config.save, is_held=True))
+                else:
+                    self._model_file = None if is_held else open_model_file(config)
             except NotSaved as reason:
-                self._model_file, self._why_no_model = None, str(reason)
+                self._model_file, self.why_no_model = None, str(reason)
             if self._model_file is not None:
                 opened.callback(self._model_file.close)
             self._opened = opened.pop_all()
         self.peer_config = config.model_copy(update={"save": self._model_file and self._model_file.path})
+
+    @property
+    def error(self) -> str | None:
+        return None if self.fatal is None else self.fatal.message
 
     def __enter__(self) -> Results:
         return self
@@ -118,7 +126,6 @@ class Results:
 
     def track(self, values: Mapping[str, float | None], step: int) -> None:
         """Send values to the tracker, if there is one."""
-        self.last_step = max(self.last_step, step)
         if self._tracker is not None:
             self._tracker.log(values, step)
 
@@ -126,78 +133,47 @@ class Results:
         """Record a validation of the run's model for the report, the terminal and the tracker."""
         self.validations.add(seen)
         self._reporter.show_validation(seen)
-        self.track_test(seen.loss, seen.accuracy, dict(seen.metrics), seen.round)
+        self.track_validation(seen)
 
-    def track_test(
-        self, loss: float | None, accuracy: float | None, metrics: Mapping[str, float], step: int, prefix: str = ""
-    ) -> None:
+    def track_validation(self, seen: Validation, prefix: str = "") -> None:
         """Send results on the test set to the tracker."""
-        values = {"test loss": loss, "test accuracy": accuracy, **with_distinct_names(metrics)}
-        self.track({prefix + name: value for name, value in values.items()}, step)
+        values = {"test loss": seen.loss, "test accuracy": seen.accuracy, **with_distinct_names(dict(seen.metrics))}
+        self.track({prefix + name: value for name, value in values.items()}, seen.round)
 
-    def check_target(self, loss: float, seconds: float) -> str:
-        """Return the stop reason if this loss, measured after `seconds` of training, reaches the target. Otherwise return ""."""
-        target = self.config.target_loss
-        if target is None or not loss <= target:  # the loss may be NaN
-            return ""
-        self.seconds_to_target = seconds
-        return f"target loss {target:g} reached"
+    def check_target(self, loss: float, seconds: float) -> None:
+        """Record whether this loss, measured after `seconds` of training, reaches the target."""
+        if self.config.target_loss is not None and loss <= self.config.target_loss:
+            self.seconds_to_target = seconds
 
     def check_loss(self, loss: float, evaluator: Evaluates, cancelled: IsCancelled) -> None:
         """Fail the run if the loss of its final model shows that it has diverged. Raise Fatal if the code of the task fails."""
         with suppress(Cancelled), code_of_task():
             self.fatal = self.fatal or divergence(loss, lambda: evaluator.untrained_loss(cancelled))
 
-    def check_collapse(
-        self,
-        lowest: Lowest,
-        model: Tensor,
-        test: tuple[float, float | None],
-        evaluator: Evaluates,
-        cancelled: IsCancelled,
-    ) -> None:
-        """Fail the run if its final model [d], with this test loss and accuracy, has collapsed. Raise Fatal if the task fails."""
-        with suppress(Cancelled), code_of_task():
-            losses = partial(evaluator.loss, model, cancelled), partial(evaluator.untrained_loss, cancelled)
-            if self.fatal is None and has_collapsed(
-                lowest, test, *losses, partial(evaluator.untrained_loss_now, cancelled)
-            ):
-                self.fatal = collapsed(lowest, test[0])
-
     def save_model(self, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> None:
-        """Write the final model, unless the user does not want it, or an earlier call has written it. `pack` returns the file's
-        content for the model [d] and its metadata. Any thread may call this method."""
+        """Write the final model, unless the user does not want it. `pack` returns the file's content for the model [d] and its metadata."""
         if not has_finite_values(vector):
             self.fatal = self.fatal or diverged("the model has NaN or infinite values")
-        if self._model_file is None or self.model_path is not None:
-            return
         try:
-            self._model_file.check(vector, facts)
-            with self._lock:
-                if self.model_path is not None:
-                    return
-                packed = write_model(self._model_file, vector, facts, pack)
-                self.model_path, self._is_state_dict = self._model_file.path, packed.is_state_dict
-            if packed.error:
-                raise Fatal(ExitCode.TASK, packed.error)
+            if (file := self._model_file) is not None:
+                file.check(vector, facts)
+                file.write(packed := pack(vector, facts))
+                self.model_path, self.is_state_dict = file.path, packed.is_state_dict
+                if packed.error:
+                    raise Fatal(ExitCode.TASK, packed.error)
+            if self.spare_path is not None and self.state_dict_path() is None:
+                with closing(ModelFile(OutputFile(OPTION, self.spare_path))) as spare:
+                    spare.check(vector, facts)
+                    spare.write(pack(vector, {**facts, STATE_DICT: True}))
         except NotSaved as reason:
-            self._why_no_model = str(reason)
+            self.why_no_model = str(reason)
         except Fatal as error:
             self.fatal, self.has_write_failed = self.fatal or error, True
 
-    def save_part(self, peer: int, vector: Tensor, pack: Pack) -> None:
-        """Write the model of one part of a partitioned run beside the final model. `peer` is the lowest id in that part."""
-        if self._model_file is None:
-            return
-        path = self._model_file.path.with_stem(f"{self._model_file.path.stem}-part-{peer}")
-        try:
-            with closing(ModelFile(OutputFile(OPTION, path))) as file:
-                file.check(vector, {})
-                write_model(file, vector, {}, pack)
-        except (ConfigError, NotSaved, Fatal) as error:
-            self._reporter.emit(str(error), "no-model", reason=str(error))
-        else:
-            self._reporter.emit(f"model of the part with peer {peer}: {path}", "model", style="dim", path=str(path))
+    def state_dict_path(self) -> Path | None:
+        """Return a written file with the `state_dict()` of the final model."""
+        paths = self.model_path if self.is_state_dict else None, self.spare_path
+        return next((path.absolute() for path in paths if path is not None and path.is_file()), None)
 
     def write_report(self, report: dict[str, Any]) -> None:
         if self._report_file is None:
@@ -210,7 +186,7 @@ class Results:
 
     def explain_missing_model(self) -> None:
         """Print why the model is not saved, unless the user has seen the reason already."""
-        reason, self._why_no_model = self._why_no_model, ""
+        reason, self.why_no_model = self.why_no_model, ""
         if reason:
             self._reporter.emit(reason, "no-model", reason=reason)
 
@@ -226,7 +202,7 @@ class Results:
         if (path := self._report_path) is not None:
             self._reporter.emit(f"report: {path}", "report", style="dim", path=str(path))
         if self.model_path is not None:
-            self._reporter.model(self.model_path, is_state_dict=self._is_state_dict)
+            self._reporter.model(self.model_path, is_state_dict=self.is_state_dict)
         else:
             self.explain_missing_model()
         if self.fatal is not None:
@@ -236,19 +212,6 @@ class Results:
 def save_seconds(num_bytes: int) -> float:
     """Return after how long the saving of a model counts as hung."""
     return SAVE_SECONDS + num_bytes / SLOW_DISK_BYTES
-
-
-def save_hangs(seconds: float) -> Fatal:
-    return Fatal(
-        ExitCode.TASK, f"the model was not saved within {seconds:.0f} s; check saved_state() of the task, and the disk"
-    )
-
-
-def write_model(file: ModelFile, vector: Tensor, facts: Mapping[str, object], pack: Pack) -> PackedModel:
-    while True:
-        with suppress(SourceLost):  # each peer is lost only once
-            file.write(packed := pack(vector, facts))
-            return packed
 
 
 @contextmanager

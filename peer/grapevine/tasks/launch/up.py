@@ -1,23 +1,24 @@
-"""Run a cluster on this host for `grapevine up`: start the peers, train, and write the report and the model.
+"""Run a cluster on this host for `grapevine up`: start the peers, show what they publish, and write the report.
 
-The launcher has no task object. It asks a peer to evaluate and save (remote_replica.py).
+The launcher has neither a task object nor a model. At the end, it asks one peer to conclude the run (tasks/conclusion.py).
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import os
 import threading
 import time
 import webbrowser
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 import torch
-from torch import Tensor
 
 from grapevine.assembly.parts import (
     BAD_INPUT,
@@ -32,8 +33,8 @@ from grapevine.daemon.base_peer import STOP_REQUESTED
 from grapevine.daemon.checkpointing import check_checkpoints
 from grapevine.launch.addresses import address_here, check_page_ports, page_address
 from grapevine.launch.slots.process import check_open_files
-from grapevine.monitoring.report.divergence import Lowest
-from grapevine.monitoring.report.observation import Observation
+from grapevine.members.validation import Validation
+from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of, root_mean_square
 from grapevine.monitoring.report.report import Run, make_report, totals, with_data_shares
 from grapevine.monitoring.terminal.live import ProgressView, describe, reason_of
 from grapevine.monitoring.tracing import check_tracing
@@ -44,24 +45,23 @@ from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
 from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
-from grapevine.tasks.launch.launcher import Launcher
-from grapevine.tasks.launch.observer import Observer
-from grapevine.tasks.launch.remote_replica import RemoteReplica
+from grapevine.tasks.conclusion import Result
+from grapevine.tasks.launch.launcher import Child, Launcher
 from grapevine.tasks.launch.results import Results
 from grapevine.tasks.launch.single_machine import SingleMachine
 from grapevine.tasks.task_end import COMPLETE
-from grapevine.tasks.validation.evaluation import REQUESTED_SHARE, SHARE, pause_after
 from grapevine.training.devices import device_of_peer
-from grapevine.training.evaluate import Cancelled
 from grapevine.training.loading import load_task_class
-from grapevine.transport.client import PeerClient
-from grapevine.wire.gossip_pb2 import STATE_TRAINING
+from grapevine.transport.client import PeerClient, PeerUnreachable
+from grapevine.wire.gossip_pb2 import STATE_RESTING, STATE_TRAINING, StatusReply
 
 T = TypeVar("T")
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 #: How many seconds pass between two requests for the status of a peer.
 STATUS_SECONDS: Final = 0.5
+#: How long the launcher waits for the status of a peer, or for a sample of its model.
+ANSWER_SECONDS: Final = 2.0
 #: A large cluster gets at most this many status requests per second in total, because its peers share the CPU with the launcher.
 STATUSES_A_SECOND: Final = 24
 #: The reason for the end of a run if all peers stopped by themselves, and not because the launcher stopped them.
@@ -96,6 +96,9 @@ class LocalRun:
         keyring: The secret or certificates of the cluster; None creates a new secret.
         open_page: Open the page of peer 0 in the browser.
         alone: Also train the single-machine baseline, and compare it with the cluster.
+
+    Attributes:
+        result: What the concluding peer has sent. None before that, or if no peer is left.
     """
 
     def __init__(
@@ -116,7 +119,9 @@ class LocalRun:
         self._compares = alone
         self._alone: SingleMachine | None = None
         self._background = Background()
-        self._save: Callable[[], None] = lambda: None  # writes the newest model without the peers
+        self.result: Result | None = None
+        self._curve: list[Observation] = []
+        self._statuses: list[StatusReply | None] = []
 
     # signals
 
@@ -125,13 +130,12 @@ class LocalRun:
         self.stop.set()
 
     def end_at_once(self) -> None:
-        """Kill all peers, save the newest model, and end this process."""
+        """Kill all peers, and end this process."""
         self.launcher.kill()
         with suppress(Exception):
             self.view.__exit__(None, None, None)  # shows the cursor of the terminal again
-            self._save()
             if self.results.model_path is not None:
-                self.view.note(f"exited immediately; the newest model is in {self.results.model_path}")
+                self.view.note(f"exited immediately; the model is in {self.results.model_path}")
             self.results.close(seconds=1.0)
         exit_at_once(ExitCode.INTERRUPTED)
 
@@ -148,14 +152,14 @@ class LocalRun:
             await self._spawn(only_first=True)
             try:
                 loading = self._show_wait(self._load(), lambda: f"loading the data of task {config.task}")
-                num_elements = await unless_stopped(self.stop, loading)
+                await unless_stopped(self.stop, loading)
                 self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
                 self.view.show_plan(self._plan())
                 self.view.show_memory(MemoryNeed(*launcher.children[0].model["memory"]))
                 self.results.explain_missing_model()
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
                 await self._spawn(only_first=False)
-                report = await self._run_started(num_elements, started_at)
+                report = await self._run_started(started_at)
                 for message in dict.fromkeys(each for child in launcher.children for each in child.code_warnings):
                     self.view.emit(message, "said", style="red")
                 return report
@@ -173,70 +177,56 @@ class LocalRun:
         for child in await unless_stopped(self.stop, spawning):
             self.launcher.add(child)
 
-    async def _run_started(self, num_elements: int, started_at: float) -> dict[str, Any]:
+    async def _run_started(self, started_at: float) -> dict[str, Any]:
         """Train, stop the peers, and write the results, after the processes of the peers have been started."""
         config, launcher, results = self.config, self.launcher, self.results
         ready_at = await unless_stopped(self.stop, self._wait_until_training())
-        mine = launcher.keyring.credentials()
-        clients = [PeerClient(child.address, mine) for child in launcher.children]
-        observer = Observer(launcher, clients, num_elements, ready_at)
-        replica = RemoteReplica(launcher, partial(self._rank, observer))
-        self._save = partial(self._save_without_peers, observer, replica)
-        reason = await self.train(observer, replica)
+        reason = await self._train()
         wall_seconds = time.monotonic() - ready_at
-        if why_slow := reason_of(observer.statuses):
+        if why_slow := reason_of(self._statuses):
             self.view.note(why_slow)
         self.view.show_status("stopping the peers ...")
-        running = launcher.running()
-        await launcher.end_training(reason, is_complete=results.seconds_to_target is not None)
-        # The models of the last evaluation may be old.
-        if reason == INTERRUPTED and not observer.is_final:
-            await observer.fetch(running)
-        elif (
-            results.fatal is not None
-            and results.fatal.code in (ExitCode.TASK, ExitCode.CONFIG)
-            and not observer.is_final
-        ):
-            await observer.fetch([child.peer for child in launcher.children if child.can_answer])
-        results.fatal = fatal = results.fatal or _final_error(launcher)
+        await self._end_training(reason)
+        results.fatal = results.fatal or _final_error(launcher)
+        reason = reason if results.fatal is not None else _stop_reason(reason, config, launcher)
+        distances = await self._distances(launcher.ranked())
+        work = totals(with_data_shares(launcher.summaries, config), config)
+        if work["samples"] is not None:
+            work["samples"] += launcher.children[0].first_samples
+        replicas = await self._conclude(work["samples"])
+        result = self.result or Result()
+        if result.train_loss is not None and result.facts and not (self._curve and self._has_reached_target()):
+            seconds = max([results.seconds_to_target or wall_seconds, *(seen.seconds for seen in self._curve)])
+            self._add_point(seconds, result.facts["rounds"], result.train_loss, result.facts["samples"], distances)
+        await self._catch_up_alone()
         run = Run(
             config=config.model_copy(update={"lr": launcher.children[0].model["lr"]}),
-            error=fatal.message if fatal is not None else None,
+            error=results.error,
             seconds_to_target=results.seconds_to_target,
             wall_seconds=wall_seconds,
             start_seconds=ready_at - started_at,
-            stop_reason=reason if fatal is not None else _stop_reason(reason, config, launcher),
-            curve=observer.curve,
+            stop_reason=reason,
+            curve=self._curve,
             summaries=launcher.summaries,
             models={},
             lost=launcher.lost(),
             alone=self._curve_alone(),
-            final=observer.mean(),
             plan=self._plan(),
-            remote=observer.final_models(),
             validations=results.validations,
-            best=_best_of(launcher),
         )
-        await asyncio.to_thread(self._save_model, run.final, replica)
-        self._save = lambda: None
-        try:
-            report = await self._evaluated(run, replica)
-        finally:
-            await self._save_parts(observer, replica)
-        if results.fatal is not None and results.fatal.code is ExitCode.NONFINITE:
-            report["error"] = results.fatal.message
-        results.best = report["best"]
-        step = max(report["rounds"] or 0, results.last_step)  # `rounds` lacks those before a resume
-        results.track_test(report["test_loss"], report["test_accuracy"], report["metrics"], step)
+        report = make_report(run, None) | {"samples": work["samples"]}
+        _add_result(report, result, replicas, distances)
         results.write_report(report)
+        shown = {"result": asdict(result), "error": results.error}
+        await asyncio.gather(*(launcher.ask(each, "publish", ANSWER_SECONDS, **shown) for each in launcher.ranked()))
         return report
 
     def _prepare(self, _: IsCancelled) -> None:
         check(self.config)
         self.results.connect()
 
-    async def _load(self) -> int:
-        """Wait until peer 0 has loaded the task, and check what depends on its model. Return the size of the flattened model."""
+    async def _load(self) -> None:
+        """Wait until peer 0 has loaded the task, and check what depends on its model."""
         model = await self.launcher.load_first()
 
         def prepare(_: IsCancelled) -> None:
@@ -249,18 +239,6 @@ class LocalRun:
             await self._background.run(prepare)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
-        return int(model["elements"])
-
-    def _rank(self, observer: Observer, peer: int) -> tuple[int, ...]:
-        """Return a key that is greatest for the healthy peer whose local state has had the most updates."""
-        child, status = self.launcher.children[peer], observer.statuses[peer] if observer.statuses else None
-        is_healthy = peer in observer.answered or (observer.shares_batches and bool(child.progress))
-        return (
-            is_healthy,
-            child.ended or status is not None,
-            *(child.progress or (0, 0)),
-            status.samples if status else 0,
-        )
 
     async def _wait_until_training(self) -> float:
         """Wait until all peers train. Return the (monotonic) time at which the last peer began to train."""
@@ -305,55 +283,61 @@ class LocalRun:
 
     # train
 
-    async def train(self, observer: Observer, replica: RemoteReplica) -> str:
-        """Evaluate the mean model and refresh the statuses of the peers until the training ends. Return the reason for the report. An error
-        is stored in the results and not raised, so that the run still writes its report."""
+    async def _train(self) -> str:
+        """Show the loss and the statuses of the peers until the training ends. Return the reason for the report. An error is stored in
+        the results and not raised, so that the run still writes its report."""
+        mine = self.launcher.keyring.credentials()
+        clients = [PeerClient(child.address, mine) for child in self.launcher.children]
         try:
-            return await unless_stopped(
-                self.stop, first_of(self._observe(observer, replica), self._keep_statuses(observer))
-            )
+            await unless_stopped(self.stop, first_of(self._follow_loss(), self._keep_statuses(clients)))
         except Interrupted:
             return INTERRUPTED
         except Fatal as fatal:
             self.results.fatal = fatal
             return fatal.message
         finally:
-            await asyncio.gather(*(client.close() for client in observer.clients))
+            await asyncio.gather(*(client.close() for client in clients))
+        return LIMIT
 
-    async def _observe(self, observer: Observer, replica: RemoteReplica) -> str:
-        config = self.config
-        while True:
-            self.launcher.check()
-            finished = self._all_finished()
-            has_ended = any(child.ended for child in self.launcher.children)
-            if finished:
-                await observer.refresh_statuses()
-            began, busy = time.monotonic(), time.process_time() + replica.busy_seconds
-            if not finished:
-                await self._background.run(replica.back_up)
-            seen = await observer.observe(replica, self._background, self.launcher.holders() if finished else ())
-            if seen is None:
-                if finished and observer.is_final:
-                    return LIMIT
-                await self.launcher.check_answering()
-                continue
-            self._show(observer)
-            known = {"train loss": seen.loss, "consensus distance": seen.consensus_distance}
-            self.results.track({**known, "samples": seen.samples, "seconds": seen.seconds}, int(seen.rounds))
-            if self._alone is not None:
-                self._alone.match_fastest(observer.statuses)
-            if reached := self.results.check_target(seen.loss, seen.seconds):
-                return reached
-            if finished:
-                return LIMIT
-            if has_ended and any(status is not None and status.state == STATE_TRAINING for status in observer.statuses):
-                self.launcher.release_ended()
-            if self._alone is not None:
-                await self._compare(partial(self._alone.train_until, seen.seconds))
-            busy = time.process_time() + replica.busy_seconds - busy
-            share = SHARE if config.target_loss is None else REQUESTED_SHARE
-            pause = pause_after(time.monotonic() - began, busy, config.eval_every, share)
-            await self.launcher.until(self._all_finished, pause)
+    async def _follow_loss(self) -> None:
+        """Add the points that the peers publish to the curve, until all have finished."""
+        launcher = self.launcher
+        while launcher.points or not self._all_finished():
+            await launcher.until(lambda: bool(launcher.points) or self._all_finished())
+            distances = await self._distances([each for each in launcher.children if not each.ended])
+            points, launcher.points = launcher.points, []
+            for point in points:
+                if not self._curve or point[0] > self._curve[-1].seconds:  # two peers may briefly both evaluate
+                    self._add_point(*point, distances)
+            self._show()
+            if self._alone is not None and self._curve:
+                self._alone.match_fastest(self._statuses)
+                await self._compare(partial(self._alone.train_until, self._curve[-1].seconds))
+
+    def _add_point(self, seconds: float, rounds: int, loss: float, samples: int, distances: dict[int, float]) -> None:
+        distance = root_mean_square(distances.values()) if distances else math.nan
+        self._curve.append(Observation(seconds, rounds, loss, distance, samples))
+        known = {"train loss": loss, "consensus distance": distance, "samples": samples, "seconds": seconds}
+        self.results.track(known, rounds)
+
+    def _has_reached_target(self) -> bool:
+        return self._curve[-1].seconds == self.results.seconds_to_target
+
+    async def _distances(self, children: Sequence[Child]) -> dict[int, float]:
+        """Estimate the distance of each model from the run's model, from a sample of their elements."""
+        if self.config.method.shares_batches:
+            return {each.peer: 0.0 for each in children}
+        awake = [each for each in children if not each.is_silent]
+        replies = await asyncio.gather(*(self.launcher.ask(each, "sample", ANSWER_SECONDS) for each in awake))
+        found = {each.peer: reply for each, reply in zip(awake, replies, strict=True) if reply is not None}
+        if not found:
+            return {}
+        samples = torch.tensor([values for _, values in found.values()])
+        mean = model_of(
+            samples, {peer: weight for peer, (weight, _) in found.items()}, parameter_server_of(self.config)
+        )
+        scale = math.sqrt(self.launcher.children[0].model["elements"] / len(mean))
+        return {peer: scale * consensus_distance(row[None], mean) for peer, row in zip(found, samples, strict=True)}
 
     async def _compare(self, train: Callable[[IsCancelled], None]) -> None:
         """Train the single-machine baseline. If this fails, the run continues without the comparison. Raise Interrupted."""
@@ -363,112 +347,132 @@ class LocalRun:
             self._alone = None
             self.view.note(f"{failed.message}; the run continues without the comparison")
 
-    async def _keep_statuses(self, observer: Observer) -> NoReturn:
+    async def _keep_statuses(self, clients: Sequence[PeerClient]) -> NoReturn:
+        async def request(client: PeerClient) -> StatusReply | None:
+            try:
+                return await client.status(timeout=ANSWER_SECONDS)
+            except PeerUnreachable:
+                return None
+
+        launcher = self.launcher
         while True:
-            await observer.refresh_statuses()
-            self.launcher.check()  # `_observe` checks this too, but not while it evaluates a model, which may take long
-            self._show(observer)
+            stopped = [each for each in launcher.children if each.rank is not None and not each.rank.has_final_model]
+            self._statuses = list(await asyncio.gather(*map(request, clients)))
+            launcher.check()
+            launcher.check_answering()
+            if any(status is not None and status.state in (STATE_TRAINING, STATE_RESTING) for status in self._statuses):
+                launcher.release(stopped)
+            self._show()
             await asyncio.sleep(max(STATUS_SECONDS, self.config.peers / STATUSES_A_SECOND))
 
     def _curve_alone(self) -> Sequence[Observation]:
         return self._alone.curve if self._alone is not None else ()
 
-    def _show(self, observer: Observer) -> None:
-        self.view.show(observer.curve, observer.statuses, self._curve_alone())
+    def _show(self) -> None:
+        self.view.show(self._curve, self._statuses, self._curve_alone())
 
     def _all_finished(self) -> bool:
-        """Return whether all running peers have finished their training. Silent peers are ignored, unless all are silent."""
+        """Return whether all running peers have finished their training. Silent peers are ignored, unless all are silent. Raise Fatal."""
+        self.launcher.check()
         running = [child for child in self.launcher.children if not child.ended]
         awaited = [child for child in running if not child.is_silent] or running
-        return all(child.has_final_model is not None for child in awaited)
+        return all(child.rank is not None for child in awaited)
 
     # finish
 
-    def _save_without_peers(self, observer: Observer, replica: RemoteReplica) -> None:
-        replica.cut_off()
-        self._save_model(observer.mean(), replica)
+    async def _end_training(self, reason: str) -> None:
+        """Let all peers leave the run. If they have no final model, the first one gets their mean before that."""
+        launcher = self.launcher
+        await launcher.end_training(reason)
+        ranks = [each.rank for each in launcher.children if each.rank is not None]
+        if ranks and not any(rank.has_final_model for rank in ranks):
+            for child in launcher.ranked()[:1]:
+                if not child.ended:
+                    await launcher.ask(child, "gather", rounds=max(rank.rounds for rank in ranks))
+        await launcher.leave()
 
-    def _save_model(self, vector: Tensor | None, replica: RemoteReplica) -> None:
-        """Write the newest model [d] of the cluster. Do nothing if the peers have not sent one yet."""
-        if vector is not None:
-            self.results.save_model(vector, self._facts(), replica.pack)
+    async def _conclude(self, samples: int | None) -> dict[int, dict[str, Any]]:
+        """Let one peer save and evaluate the model, and the next one if it is lost. Return the results of each peer's own model."""
+        launcher, results = self.launcher, self.results
+        path, spare = results.peer_config.save, results.spare_path
+        # The peers do not have the open files of this process.
+        target = path and str(path).replace("/dev/fd/", f"/proc/{os.getpid()}/fd/")
+        has_failed, replicas = results.fatal is not None, dict[int, dict[str, Any]]()
 
-    def _facts(self) -> dict[str, int]:
-        """Return the rounds and the samples of the run, or nothing if the peers were killed."""
-        found = totals(with_data_shares(self.launcher.summaries, self.config), self.config)
-        return {name: found[name] for name in ("rounds", "samples") if found[name] is not None}
+        async def evaluate_replica(child: Child) -> None:
+            replicas[child.peer] = await launcher.ask(child, "evaluate_replica") or {}
 
-    async def _save_parts(self, observer: Observer, replica: RemoteReplica) -> None:
-        """Write the model of each part of a partitioned run. This overwrites the mean of the whole run."""
-        answered = observer.answered
+        async def evaluate() -> None:
+            for child in launcher.ranked():
+                reply = await launcher.ask(child, "save", path=target, spare=spare and str(spare), samples=samples)
+                if reply is not None:
+                    self._adopt(reply)
+                    is_saved.set()
+                    self.view.show_status("evaluating the final model ...")
+                    if (reply := await launcher.ask(child, "evaluate", has_failed=has_failed)) is not None:
+                        self._adopt(reply)
+                        break
+            if path is not None and path.is_file():
+                await self._save_parts(path)
+            if not launcher.children[0].model["has_one_model"]:
+                await asyncio.gather(*map(evaluate_replica, launcher.ranked()))
+
+        async def give_up() -> None:
+            await is_saved.wait()
+            await self.stop.wait()
+            await asyncio.sleep(FINAL_EVALUATION_SECONDS)
+
+        is_saved = asyncio.Event()
+        await self._show_wait(first_of(evaluate(), give_up()), lambda: "saving and evaluating the final model")
+        if (result := self.result) is not None and launcher.children[0].model["has_one_model"]:
+            common = {name: result.test_results()[name] for name in ("test_loss", "test_accuracy")}
+            return {each.peer: common | {"train_loss": result.train_loss} for each in launcher.children}
+        return replicas
+
+    def _adopt(self, reply: dict[str, Any]) -> None:
+        """Take over what the concluding peer has found."""
+        results = self.results
+        self.result = result = Result(**reply["result"])
+        results.model_path = results.peer_config.save if result.path else None
+        results.best, results.seconds_to_target = result.best, reply["seconds_to_target"]
+        results.is_state_dict, results.why_no_model = reply["is_state_dict"], reply["why_no_model"]
+        if results.fatal is None and reply["fatal"] is not None:
+            results.fatal = Fatal(ExitCode(reply["fatal"][0]), reply["fatal"][1])
+        if result.validation is not None:
+            results.track_validation(Validation.from_dict(result.validation))
+        for message in result.warnings:
+            self.view.emit(message, "said", style="yellow")
+
+    async def _save_parts(self, path: Path) -> None:
+        """Write the model of each part of a partitioned run beside the final one."""
         for part in sorted({each.part for each in self.launcher.splits}):
-            peers = [j for j in part if j in answered]
-            if await observer.fetch(peers) and (mean := observer.mean()) is not None:
-                await asyncio.to_thread(self.results.save_part, peers[0], mean, partial(replica.pack, peers=peers))
+            for child in [each for each in self.launcher.ranked() if each.peer in part][:1]:
+                own = str(path.with_stem(f"{path.stem}-part-{min(part)}"))
+                reply = await self.launcher.ask(child, "save", path=own, spare=None, samples=None)
+                if reply is not None and reply["result"]["path"]:
+                    self.view.emit(f"model of the part with peer {min(part)}: {own}", "model", style="dim", path=own)
 
-    async def _evaluated(self, run: Run, replica: RemoteReplica) -> dict[str, Any]:
-        """Evaluate the final models and return the report. If the user stops the run, the evaluation ends within FINAL_EVALUATION_SECONDS,
-        and the report has null for the missing values."""
-        until = math.inf
-
-        def enough() -> bool:
-            nonlocal until
-            if until == math.inf and self.stop.is_set():
-                until = time.monotonic() + FINAL_EVALUATION_SECONDS
-            return time.monotonic() > until
-
-        if self._alone is not None and run.error is None and run.curve and not self.stop.is_set():
+    async def _catch_up_alone(self) -> None:
+        if self._alone is not None and self.results.fatal is None and self._curve and not self.stop.is_set():
             self.view.show_status("training the single-machine baseline ...")
-            loss = max(min(seen.loss for seen in run.curve), self.config.target_loss or 0.0)
+            loss = max(min(seen.loss for seen in self._curve), self.config.target_loss or 0.0)
+            self._alone.match_fastest(self._statuses)
             with suppress(Interrupted):
                 await self._compare(partial(self._alone.catch_up, loss))
-            run = replace(run, alone=self._curve_alone())
-        making = self._background.run(lambda _: self._checked_report(run, replica, enough))
-        evaluating = asyncio.ensure_future(self._show_wait(making, lambda: "evaluating the final models"))
-        with suppress(Interrupted):
-            await unless_stopped(self.stop, asyncio.shield(evaluating))
-        await asyncio.wait({evaluating}, timeout=FINAL_EVALUATION_SECONDS + 1.0)  # the code of the task may hang
-        if evaluating.done():
-            return evaluating.result()
-        evaluating.cancel()
-        return make_report(run, None)
-
-    def _checked_report(self, run: Run, evaluator: RemoteReplica, cancelled: IsCancelled) -> dict[str, Any]:
-        if (
-            self.config.monitor
-            and run.error is None
-            and run.final is not None
-            and (facts := self._facts()).get("rounds")
-        ):
-            try:
-                run = replace(run, best=evaluator.validate(run.final, facts, cancelled) or run.best)
-            except Cancelled:
-                pass
-            except Fatal as fatal:
-                self.results.fatal = self.results.fatal or fatal
-                run = replace(run, error=fatal.message)
-        report = make_report(run, evaluator, cancelled)
-        if report["train_loss"] is not None:
-            self.results.check_loss(report["train_loss"], evaluator, cancelled)
-        known = [Lowest(*child.lowest) for child in self.launcher.children if child.lowest]
-        is_monitored = (run.best or {}).get("samples") == self._facts().get("samples", -1)  # it is the best model
-        if (
-            known
-            and run.final is not None
-            and report["test_loss"] is not None
-            and not (self.stop.is_set() or is_monitored)
-        ):
-            lowest, test = max(known, key=lambda each: each.round), (report["test_loss"], report["test_accuracy"])
-            self.results.check_collapse(lowest, run.final, test, evaluator, cancelled)
-        return report
 
 
-def _best_of(launcher: Launcher) -> dict[str, Any] | None:
-    """Return the report's entry for the best model of which any peer knows. Those that have its file come first."""
-    known = [child.best for child in launcher.children if child.best is not None]
-    known = [each for each in known if each["path"]] or known
-    sign = 1 if launcher.config.monitor_mode == "min" else -1
-    return min(known, key=lambda each: (-each["series"], sign * each["value"]), default=None)
+def _add_result(
+    report: dict[str, Any], result: Result, replicas: dict[int, dict[str, Any]], distances: dict[int, float]
+) -> None:
+    """Fill the fields of a report that describe the final model, and the model of each peer."""
+    for row in report["peers"]:
+        row.update(replicas.get(row["peer"], {}), consensus_distance=distances.get(row["peer"]))
+    accuracies = [row["test_accuracy"] for row in report["peers"] if row["test_accuracy"] is not None]
+    report.update(result.test_results(), **result.sizes, train_loss=result.train_loss)
+    report["worst_peer_test_accuracy"] = min(accuracies, default=None)
+    report["consensus_distance"] = root_mean_square(distances.values()) if distances else None
+    if report["rounds"] is not None:
+        report["rounds"] = result.facts.get("rounds", report["rounds"])
 
 
 def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:

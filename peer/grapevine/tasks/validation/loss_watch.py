@@ -1,0 +1,64 @@
+"""Follows the training loss of the run's model, for `--target-loss` and for the curve of `grapevine up`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import partial
+
+from torch import Tensor
+
+from grapevine.members.outcome import Outcome
+from grapevine.members.records import Member
+from grapevine.system.exit_codes import ExitCode, Fatal
+from grapevine.system.user_errors import describe_error
+from grapevine.tasks.launch.results import loss_of
+from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.validation.evaluation import REQUESTED_SHARE, SHARE, EvaluationThread, pause_after
+
+
+async def watch_loss(peer: TaskPeer, on_loss: Callable[[Outcome, float], None] | None = None) -> None:
+    """Evaluate the run's model whenever this peer is its evaluator, and end the run at the target. Cancel it to stop. Raises Fatal.
+
+    Args:
+        on_loss: Gets the description and the loss of each model. If given, the first peers of the run must all give it.
+    """
+    config, thread, has_started = peer.config, EvaluationThread(), asyncio.Event()
+    if config.target_loss is None and on_loss is None:
+        return
+
+    def is_able(member: Member) -> bool:
+        if on_loss is not None:
+            return member.slot < config.peers and not peer.monitor.rests(member.slot)
+        if config.method.shares_batches:  # the other working peers may have no target
+            return member.slot == peer.peer
+        return member.limits.target_loss > 0
+
+    async def evaluate(model: Tensor, outcome: Outcome) -> float:
+        loss = await thread.run(partial(loss_of, evaluator, model))
+        if on_loss is not None:
+            on_loss(outcome, loss)
+        return loss
+
+    peer.health.watch("evaluation", thread.current_work)
+    peer.on_start.append(has_started.set)
+    share, elapsed = SHARE if config.target_loss is None else REQUESTED_SHARE, 0.0
+    try:
+        if not peer.seconds():
+            await has_started.wait()
+        evaluator = peer.make_evaluator()
+        while not peer.stop_reason:
+            began = time.monotonic()
+            if peer.end.is_evaluator(is_able):
+                await peer.end.check_target(evaluate, peer.seconds())
+            before, elapsed = elapsed, time.monotonic() - began
+            usual = min(before, elapsed)  # one wait for a lost peer must not cause a long pause
+            await asyncio.sleep(pause_after(usual, usual, config.eval_every, share))
+    except Fatal:
+        raise
+    except Exception as error:
+        message = f"peer {peer.peer}: its model could not be evaluated: {describe_error(error)}"
+        raise Fatal(ExitCode.TASK, message) from error
+    finally:
+        await thread.stop()
