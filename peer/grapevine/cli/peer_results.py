@@ -43,6 +43,7 @@ async def conclude(
         "seconds_to_target": results.seconds_to_target,
         "error": None,
         "model": result.facts.get("model"),
+        "model_round": result.facts.get("rounds"),
         "missing_sites": [
             {"peer": each.site, "cause": each.cause or "returned", "steps": each.steps} for each in missing
         ],

@@ -112,7 +112,8 @@ async def run_peer(
         values = {"loss": report["test_loss"], "accuracy": report["test_accuracy"]}
         known = {name: value for name, value in values.items() if value is not None}
         model = "the final model" if report["model"] == "final" else "its replica"
-        reporter.emit(f"peer {report['peer']}: {model} has {results_text(known | report['metrics'] | known)}", "said")
+        values_text = results_text(known | report["metrics"] | known)
+        reporter.emit(f"peer {report['peer']}: {model} has {values_text} (round {report['model_round']})", "said")
     rescue(results, reporter)
     results.announce()
 

@@ -78,8 +78,8 @@ class SlowToLoad(Linear):
 
 
 class SlowToEvaluateLater(Linear):
-    """A task whose model takes an hour to evaluate, once the file that STALL names exists. So a test can stop a run in the middle of an evaluation.
-    The training itself is fast."""
+    """A task whose model takes an hour to evaluate, once the file that STALL names exists. So a test can stop a run in the middle of an
+    evaluation. The training itself is fast."""
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         if not torch.is_grad_enabled() and Path(os.environ["STALL"]).exists():

@@ -79,7 +79,8 @@ def test_no_file_is_named_that_was_not_written(fault: str, tmp_path: Path) -> No
             else:
                 os.kill(pids_of_peers(process.pid)[0], signal.SIGTERM)
         page = last_state(events)
-        assert not (page["about"]["model"] or (tmp_path / "out/net").exists())
+        assert not page["about"]["model"]
+        assert not (tmp_path / "out/net").exists()
         assert page["end"]["how"] == ("failed" if "folder" in fault else "stopped")
         if "folder" in fault:
             out, err = process.communicate(timeout=DONE_WITHIN)

@@ -27,7 +27,6 @@ from grapevine.system.stopping import has_abandoned_threads
 from grapevine.system.torch_internals import ORIGINAL_MODULE
 from grapevine.system.user_errors import describe_error
 from grapevine.system.version import __version__
-from grapevine.training.devices import CPU
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.replica import Replica
 from grapevine.training.step.optimizer import MasterOptimizer
@@ -40,8 +39,6 @@ OPTION = "--save"
 STATE_DICT = "state_dict"
 #: How many bytes to reserve in the file for the description of one tensor, and for the metadata.
 HEADER_BYTES = 512
-#: The largest piece of a file.
-PART_BYTES = 1 << 20
 
 
 class NotSaved(Exception):
@@ -175,7 +172,7 @@ def _file_of(state: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterat
     yield memoryview(layout.header)
     for piece in itertools.chain.from_iterable(map(pieces_of, layout.tensors.values())):
         copy_bytes(data := torch.empty(piece.nbytes, dtype=torch.uint8), piece)
-        yield from (part.numpy().data for part in torch.split(data, PART_BYTES))
+        yield data.numpy().data
 
 
 def with_own_names(state: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
@@ -190,10 +187,9 @@ def restore_replica(
     state: Mapping[str, Any],
     fingerprint: str = "",
     optimizer: Mapping[str, Any] | None = None,
-    device: torch.device = CPU,
 ) -> Replica:
     """Return a new replica with the state of a snapshot, for `pack_model`. It loads no data. Raises TaskError."""
-    replica = Replica.load(config.task, config.seed, device=device, options=config.task_options)
+    replica = Replica.load(config.task, config.seed, options=config.task_options)
     replica.written = tuple(
         name for name in state.get("written", ()) if name in dict(replica.module.named_parameters())
     )

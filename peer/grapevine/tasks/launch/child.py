@@ -203,6 +203,23 @@ class LocalPeer:
             async with asyncio.timeout(self._peer.stop_seconds):
                 await self._peer.end.gather_stopped(rounds)
 
+    async def dump(self, path: str) -> float | None:
+        """Write this peer's own model [d] to a file for `average`. Return its weight in the mean."""
+        with suppress(OSError, RuntimeError):
+            await asyncio.to_thread(torch.save, self._peer.runner.master.params, path)
+            return self._peer.parts.algorithm.state.weight_in_mean
+        return None
+
+    async def average(self, weights: dict[str, float]) -> None:
+        """Replace the final model by the mean of these files, because the parts of a partitioned run can't reach each other."""
+
+        def average() -> None:
+            model = self._peer.final_model()[0].zero_()
+            for path, weight in weights.items():
+                model.add_(torch.load(path, "cpu", weights_only=True), alpha=weight / sum(weights.values()))
+
+        await asyncio.to_thread(average)
+
     async def save(self, path: str | None, spare: str | None, samples: int | None) -> dict[str, Any]:
         """Write the model to `path`, and `spare` as `Results.spare_path`."""
         config = self._peer.config.model_copy(update={"save": path and Path(path)})

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import tempfile
 import threading
 import time
 import webbrowser
@@ -15,7 +16,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 import torch
@@ -412,8 +412,7 @@ class LocalRun:
                     if (reply := await launcher.ask(child, "evaluate", has_failed=has_failed)) is not None:
                         self._adopt(reply)
                         break
-            if path is not None and path.is_file():
-                await self._save_parts(path)
+                launcher.kill([child])  # it must not write to the file if it wakes up
             if not launcher.children[0].model["has_one_model"]:
                 await asyncio.gather(*map(evaluate_replica, launcher.ranked()))
 
@@ -423,6 +422,8 @@ class LocalRun:
             await asyncio.sleep(FINAL_EVALUATION_SECONDS)
 
         is_saved = asyncio.Event()
+        if launcher.splits:
+            await self._join_parts()
         await self._show_wait(first_of(evaluate(), give_up()), lambda: "saving and evaluating the final model")
         if (result := self.result) is not None and launcher.children[0].model["has_one_model"]:
             common = {name: result.test_results()[name] for name in ("test_loss", "test_accuracy")}
@@ -443,14 +444,29 @@ class LocalRun:
         for message in result.warnings:
             self.view.emit(message, "said", style="yellow")
 
-    async def _save_parts(self, path: Path) -> None:
-        """Write the model of each part of a partitioned run beside the final one."""
-        for part in sorted({each.part for each in self.launcher.splits}):
-            for child in [each for each in self.launcher.ranked() if each.peer in part][:1]:
-                own = str(path.with_stem(f"{path.stem}-part-{min(part)}"))
-                reply = await self.launcher.ask(child, "save", path=own, spare=None, samples=None)
+    async def _join_parts(self) -> None:
+        """Save the model of each part of a partitioned run beside the final one, and give the first peer the mean of all peers."""
+        launcher, path, peers = self.launcher, self.results.peer_config.save, self.launcher.ranked()
+
+        async def average(members: list[Child]) -> None:
+            if found := {files[each.peer]: weights[each.peer] for each in members if weights[each.peer]}:
+                await launcher.ask(members[0], "average", weights=found)
+
+        with tempfile.TemporaryDirectory(prefix="grapevine-parts-") as folder:
+            files = {each.peer: f"{folder}/{each.peer}" for each in peers}
+            weights = {each.peer: await launcher.ask(each, "dump", path=files[each.peer]) for each in peers}
+            for part in sorted({each.part for each in launcher.splits}):
+                members = [each for each in peers if each.peer in part]
+                if not members or path is None:
+                    continue
+                own = path.with_stem(f"{path.stem}-part-{min(part)}")
+                await average(members)
+                reply = await launcher.ask(members[0], "save", path=str(own), spare=None, samples=None)
                 if reply is not None and reply["result"]["path"]:
-                    self.view.emit(f"model of the part with peer {min(part)}: {own}", "model", style="dim", path=own)
+                    self.view.emit(
+                        f"model of the part with peer {min(part)}: {own}", "model", style="dim", path=str(own)
+                    )
+            await average(peers)
 
     async def _catch_up_alone(self) -> None:
         if self._alone is not None and self.results.fatal is None and self._curve and not self.stop.is_set():
