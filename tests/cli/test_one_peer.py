@@ -75,7 +75,7 @@ def test_a_resumed_run_and_its_export_equal_a_plain_loop(
     options = f"--algorithm {algorithm} --optimizer momentum --checkpoint {tmp_path}/run --save {tmp_path}/saved"
     for steps in (3, 6):
         run(grapevine, f"{command} --peers 1 {options} --max-rounds {steps} --report {tmp_path}/report")
-        assert json.loads((tmp_path / "report").read_text())["samples"] == 3 * len(X)
+        assert json.loads((tmp_path / "report").read_text())["samples"] == (steps if command == "up" else 3) * len(X)
         run(grapevine, f"export {tmp_path}/run --save {tmp_path}/exported")
         for name in ("saved", "exported"):
             torch.testing.assert_close(load_file(tmp_path / name), plain_loop(steps, momentum=0.9).state_dict())

@@ -110,17 +110,20 @@ class Conclusion:
             facts["missing_sites"] = ",".join(str(each.site) for each in outcome.missing)
         return facts
 
-    async def evaluate(self, *, needs_loss: bool = False, has_failed: bool = False) -> None:
+    async def evaluate(self, *, needs_all: bool = False, has_failed: bool = False) -> None:
         """Evaluate the saved model once on each dataset, and check that it has neither diverged nor collapsed.
 
         Args:
-            needs_loss: Whether the report has the training loss. Otherwise that is computed only for a check.
+            needs_all: Whether the report needs all values. Otherwise the training loss is computed only for a check, and a failed
+                validation fails the run only with `--monitor`.
             has_failed: Whether another peer has failed the run, so that the model can't be the best one.
         """
         peer, results = self._peer, self._results
         if results.fatal is None:
-            await self._check_loss(is_needed=needs_loss)
-        seen = await self._validate(has_failed=has_failed) if results.fatal is None or needs_loss else None
+            await self._check_loss(is_needed=needs_all)
+        seen = None
+        if results.fatal is None or needs_all:
+            seen = await self._validate(is_required=needs_all or bool(results.config.monitor), has_failed=has_failed)
         if results.fatal is None and peer.outcome is not None and not peer.end.is_stopped:
             await self._check_collapse(seen)
         self.result.best = await asyncio.to_thread(peer.validator.best_model.described)
@@ -147,8 +150,8 @@ class Conclusion:
 
         await self._run(check, "evaluation", "the model was not checked for divergence", is_required=is_required)
 
-    async def _validate(self, *, has_failed: bool) -> Validation | None:
-        """Evaluate the model on the test set. Only with `--monitor` does an error fail the run."""
+    async def _validate(self, *, is_required: bool, has_failed: bool) -> Validation | None:
+        """Evaluate the model on the test set."""
         peer, outcome, config = self._peer, self._peer.outcome, self._results.config
         own = peer.runner.master.rounds, peer.parts.algorithm.state.samples_clock
         is_judged = not (peer.end.is_stopped and has_sites(config))  # another site's test set is not comparable
@@ -156,7 +159,7 @@ class Conclusion:
         counts = own if outcome is None else outcome[:2]
         validate = partial(peer.validator.validate_final, peer.final_model()[0], *counts, is_of_run=is_of_run)
         warning = "the final model has no results on the test set"
-        seen = await self._run(validate, "validation", warning, is_required=bool(config.monitor))
+        seen = await self._run(validate, "validation", warning, is_required=is_required)
         if seen is not None:
             self.result.validation = seen.as_dict()
             self._results.track_validation(seen)

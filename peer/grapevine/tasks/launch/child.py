@@ -237,7 +237,7 @@ class LocalPeer:
     async def evaluate(self, has_failed: bool) -> dict[str, Any]:
         """Evaluate the model that `save` has written."""
         assert self._conclusion is not None
-        await self._conclusion.evaluate(needs_loss=True, has_failed=has_failed)
+        await self._conclusion.evaluate(needs_all=True, has_failed=has_failed)
         return self._concluded(self._conclusion)
 
     def _concluded(self, conclusion: Conclusion) -> dict[str, Any]:
