@@ -109,6 +109,7 @@ class MeanModel:
         mean: The latest complete mean.
         num_left_out: How many peers are missing from the last mean that this peer computed.
         summands: The peers that have contributed to it.
+        gathered: The `bytes_sent` and `bytes_received` for `gather`.
     """
 
     def __init__(
@@ -125,6 +126,7 @@ class MeanModel:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
         self.num_left_out, self.summands = 0, set[int]()
+        self.gathered = Counter[str]()
         self.quarantined, self.interim, self._weight = quarantined, interim, weight
         self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
         self._surveys: deque[int] = deque(maxlen=KEPT_SURVEYS)
@@ -222,6 +224,8 @@ class MeanModel:
                 raise StreamBroken(self._peer)
             for place in self._places():
                 piece = (await self._sum(place, own, weight, children)).div_(total_weight)
+                if request.kind == "gather":
+                    self.gathered.update(bytes_received=len(children) * piece.nbytes)
                 if own.tail is not None and (end := place.stop - self._num_elements + len(own.tail)) > 0:
                     piece[-end:] = own.tail[max(end - len(piece), 0) : end]
                 own.memory()[place] = piece
@@ -238,7 +242,9 @@ class MeanModel:
             weight, total_weight = await self._weights(children, request)
             await parent.write(zeros(1).fill_(total_weight))
             for place in self._places():
-                await parent.write(await self._sum(place, own, weight, children))
+                await parent.write(piece := await self._sum(place, own, weight, children))
+                if request.kind == "gather":
+                    self.gathered.update(bytes_sent=piece.nbytes, bytes_received=len(children) * piece.nbytes)
 
         with ExitStack() as stack:
             children = self._open_children(stack, request)

@@ -23,7 +23,15 @@ from tests.conftest import Grapevine
 from tests.launch.forked_command import ForkedCommand
 from tests.tasks.launch.tasks import Signs, held
 from tests.tasks.launch.test_files import metadata_of
-from tests.tasks.launch.test_up import DONE_WITHIN, HELD_TASK, pids_of_peers, start_command, wait_for, wait_until
+from tests.tasks.launch.test_up import (
+    DONE_WITHIN,
+    HELD_TASK,
+    MODEL_BYTES,
+    pids_of_peers,
+    start_command,
+    wait_for,
+    wait_until,
+)
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 GOSSIP = ("--peers", "3", "--algorithm", "dpsgd", "--chunk-seconds", "0.005", "--straggler", "1=4x")
@@ -114,6 +122,16 @@ def test_the_checkpoints_give_the_model_if_all_peers_are_killed(tmp_path: Path) 
     assert process.returncode == 5, out + err
     assert f"model: {tmp_path / 'net'}" in out
     assert int(metadata_of(tmp_path / "net")["rounds"]) > 0
+
+
+def test_the_means_for_the_curve_do_not_count_as_traffic(grapevine: Grapevine, tmp_path: Path) -> None:
+    words = ("--peers", "2", "--chunk-seconds", "0.3", "--max-rounds", "6")
+    more = ("--algorithm", "dpsgd", "--closing", "barrier", "--wire-dtype", "fp32", "--eval-every", "0.01")
+    assert grapevine("up", *words, *more, "--report", str(tmp_path / "report")).code == 0
+    report = json.loads((tmp_path / "report").read_text())
+    assert report["bytes_sent"] == pytest.approx(
+        (6 + 1) * 2 * MODEL_BYTES, abs=2.5 * MODEL_BYTES
+    )  # with the final mean
 
 
 class Counted(Signs):

@@ -92,10 +92,12 @@ class LocalPeer:
         peer.validator.listeners.append(self._send_validation)
         peer.on_start.append(self._announce_training)
         try:
-            summary = await peer.run(self._address_book, linger=self._linger)
+            summary = (await peer.run(self._address_book, linger=self._linger)).as_dict()
+            for name, num_bytes in peer.end.means.gathered.items():  # the curve is no cost of the algorithm
+                summary[name] = max(summary[name] - num_bytes, 0)
             send("missing_sites", peer.missing_sites)
             send("code_warnings", peer.code.summary())
-            send("summary", summary.as_dict())
+            send("summary", summary)
         except Fatal as fatal:
             send("fatal", (int(fatal.code), fatal.message))
             code = fatal.code
