@@ -216,7 +216,7 @@ def test_a_command_its_resume_and_its_export(
     options = f"{OPTIONS} --algorithm {algorithm} --checkpoint {tmp_path}/run --report {tmp_path}/report"
     for steps in (3, STEPS):
         run(grapevine, f"{command} {options} --max-rounds {steps} --save {tmp_path}/saved")
-        assert json.loads((tmp_path / "report").read_text())["samples"] == 3 * 8
+        assert json.loads((tmp_path / "report").read_text())["samples"] == (steps if command == "up" else 3) * 8
         run(grapevine, f"export {tmp_path}/run --save {tmp_path}/exported")
         expected = plain_file(settings_of(idioms.Everything, 1, algorithm=algorithm, closing=None, max_rounds=steps))
         for name in ("saved", "exported"):
