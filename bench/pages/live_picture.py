@@ -18,8 +18,8 @@ from grapevine.monitoring.terminal.live import LiveView
 from grapevine.options.config import Config, validated
 from grapevine.options.sources import from_file
 from grapevine.system.event_loop import run_loop
-from grapevine.tasks.launch.results import Results
 from grapevine.tasks.launch.up import LocalRun
+from grapevine.tasks.results import Results
 from grapevine.wire.gossip_pb2 import State, StatusReply
 
 

@@ -26,7 +26,7 @@ from grapevine.options.config import validated
 from grapevine.options.plan import Workload, resolve
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.replica import Replica
 from tests.daemon.tasks import Linear

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from grapevine.options.config import validated
-from grapevine.tasks.launch.results import make_evaluator
+from grapevine.tasks.results import make_evaluator
 from grapevine.training import evaluate
 from grapevine.training.evaluate import Cancelled, Evaluator, scalars_of
 from grapevine.training.loading import load_task

@@ -26,7 +26,7 @@ from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.event_loop import Background, IsCancelled
 from grapevine.system.exit_codes import Fatal
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 from tests.daemon.rig import config
 from tests.virtual.cluster import Daemon, VirtualCluster
 from tests.virtual.loop import VirtualLoop, current_process

@@ -29,7 +29,7 @@ from grapevine.system.limits import MAX_LOCAL_PEERS, MAX_PLAN_ROUNDS, MAX_RUNS, 
 from grapevine.system.logs import configure_logs
 
 if TYPE_CHECKING:
-    from grapevine.tasks.launch.results import Results
+    from grapevine.tasks.results import Results
 
     MakeResults = Callable[[Config, Reporter], Results]
 
@@ -88,8 +88,8 @@ def _run_cluster(config: Config, *, open_page: bool, alone: bool, make_results: 
             from grapevine.cli.rescue import export_last, rescue
             from grapevine.launch.slots.process import check_open_files
             from grapevine.monitoring.terminal.live import LiveView, ProgressView
-            from grapevine.tasks.launch.results import Results
             from grapevine.tasks.launch.up import LocalRun
+            from grapevine.tasks.results import Results
 
         check_open_files(0, config.peers)  # before the event loop, which also opens files
         keyring = find_keyring(config.certificates, config.secret_file, os.environ)

@@ -15,8 +15,8 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.stopping import detached
 from grapevine.tasks.conclusion import Conclusion
-from grapevine.tasks.launch.results import Results
 from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.results import Results
 
 #: How long the peer waits for the checkpoint disk to record the end of the run.
 NOTE_SECONDS: Final = 30.0

@@ -12,7 +12,7 @@ from grapevine.checkpoints.snapshot import read_facts
 from grapevine.monitoring.report.best_model import best_path
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 from grapevine.training.loading import shared_options
 
 

@@ -22,7 +22,7 @@ from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.user_errors import describe_error, position_of
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 from grapevine.training.task import TaskError
 
 #: With more peers that share their batches, a simulation takes minutes.

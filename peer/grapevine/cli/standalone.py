@@ -36,9 +36,9 @@ from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
 from grapevine.tasks.device_choice import with_default_device
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.loss_watch import watch_loss
 from grapevine.tasks.peer import TaskPeer
-from grapevine.tasks.validation.loss_watch import watch_loss
+from grapevine.tasks.results import Results
 
 #: How many seconds the peer waits before it sends its next values to an experiment tracker.
 TRACK_SECONDS: Final = 1.0

@@ -17,8 +17,8 @@ from grapevine.monitoring.report.report import Run, make_report
 from grapevine.options.config import Config
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.tasks.launch.results import loss_of
 from grapevine.tasks.launch.single_machine import SingleMachine
+from grapevine.tasks.results import loss_of
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.stragglers import Slowness
 

@@ -65,5 +65,5 @@ One host's `--target-loss` is enough, because the option describes the model, an
 their median counts. The summary names the target that has ended the run.
 
 The task's own code can hang on one peer, for instance in `saved_state`. The others then stop waiting for that peer, and take over its
-duties. Its own final save has a deadline (tasks/launch/results.py).
+duties. Its own final save has a deadline (tasks/results.py).
 """

@@ -18,8 +18,8 @@ from grapevine.monitoring.report.divergence import collapsed, is_suspicious
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.system.event_loop import Background, IsCancelled, first_of
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.tasks.launch.results import Results, code_of_task, loss_of, save_seconds
 from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.results import Results, code_of_task, loss_of, save_seconds
 from grapevine.training.task import TaskError
 
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from grapevine.monitoring.report.divergence import Lowest, divergence, has_colla
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.conclusion import Conclusion
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.replica import Replica
 from tests.daemon.rig import TASK, config

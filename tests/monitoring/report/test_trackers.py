@@ -16,7 +16,7 @@ from grapevine.monitoring.report.trackers import Adapter, Tracker, open_tracker,
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError
 from grapevine.tasks.launch import up
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 
 
 class Broken:

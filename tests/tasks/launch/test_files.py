@@ -23,7 +23,7 @@ from grapevine.monitoring.report.report import open_report
 from grapevine.options.config import validated
 from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.system.output import FileInUse, OutputFile
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.replica import Replica

@@ -22,7 +22,7 @@ from grapevine.tasks.launch import up
 from grapevine.tasks.launch.channel import Channel
 from grapevine.tasks.launch.child import Rank
 from grapevine.tasks.launch.launcher import Child, Launcher
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 from grapevine.wire.gossip_pb2 import StatusReply
 
 HEALTHY = Rank(False, 0, is_finite=True, is_server=False, is_trusted=True, is_current=True, rounds=3)

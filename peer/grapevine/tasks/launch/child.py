@@ -22,6 +22,8 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import torch
 from rich.console import Console
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save_file
 
 from grapevine.assembly.parts import parameter_server_of
 from grapevine.daemon.base_peer import BoundPorts
@@ -47,9 +49,9 @@ from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
 from grapevine.tasks.conclusion import Conclusion, Result
 from grapevine.tasks.launch.channel import Channel
-from grapevine.tasks.launch.results import Results, code_of_task
+from grapevine.tasks.loss_watch import watch_loss
 from grapevine.tasks.peer import TaskPeer
-from grapevine.tasks.validation.loss_watch import watch_loss
+from grapevine.tasks.results import Results, code_of_task
 from grapevine_topology import Solutions, reuse_solutions
 
 log = logging.getLogger("grapevine.cluster")
@@ -207,8 +209,8 @@ class LocalPeer:
 
     async def dump(self, path: str) -> float | None:
         """Write this peer's own model [d] to a file for `average`. Return its weight in the mean."""
-        with suppress(OSError, RuntimeError):
-            await asyncio.to_thread(torch.save, self._peer.runner.master.params, path)
+        with suppress(OSError, RuntimeError, SafetensorError):
+            await asyncio.to_thread(save_file, {"model": self._peer.runner.master.params}, path)
             return self._peer.parts.algorithm.state.weight_in_mean
         return None
 
@@ -218,7 +220,7 @@ class LocalPeer:
         def average() -> None:
             model = self._peer.final_model()[0].zero_()
             for path, weight in weights.items():
-                model.add_(torch.load(path, "cpu", weights_only=True), alpha=weight / sum(weights.values()))
+                model.add_(load_file(path)["model"], alpha=weight / sum(weights.values()))
 
         await asyncio.to_thread(average)
 

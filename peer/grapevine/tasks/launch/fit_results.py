@@ -9,7 +9,7 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import Config
 from grapevine.system.logs import plain
 from grapevine.tasks.launch.fit_files import Outcome
-from grapevine.tasks.launch.results import Results
+from grapevine.tasks.results import Results
 
 
 class FitResults(Results):

@@ -21,8 +21,8 @@ from grapevine.gossip.core.run_length import RunLength
 from grapevine.monitoring.report.observation import Observation
 from grapevine.options.config import Config
 from grapevine.system.event_loop import IsCancelled
-from grapevine.tasks.launch.results import code_of_task, loss_of, make_evaluator
 from grapevine.tasks.placement import AMPLE_VECTORS, place_of_model
+from grapevine.tasks.results import code_of_task, loss_of, make_evaluator
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.data.sampling import SampleStream, partition_dataset, with_sampler
 from grapevine.training.devices import CPU, free_bytes, has_streams

@@ -47,8 +47,8 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
 from grapevine.tasks.conclusion import Result
 from grapevine.tasks.launch.launcher import Child, Launcher
-from grapevine.tasks.launch.results import Results
 from grapevine.tasks.launch.single_machine import SingleMachine
+from grapevine.tasks.results import Results
 from grapevine.tasks.task_end import COMPLETE
 from grapevine.training.devices import device_of_peer
 from grapevine.training.loading import load_task_class

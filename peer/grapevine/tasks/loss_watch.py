@@ -13,8 +13,8 @@ from grapevine.members.outcome import Outcome
 from grapevine.members.records import Member
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.user_errors import describe_error
-from grapevine.tasks.launch.results import loss_of
 from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.results import loss_of
 from grapevine.tasks.validation.evaluation import REQUESTED_SHARE, SHARE, EvaluationThread, pause_after
 
 
