@@ -23,5 +23,5 @@ With the default algorithm, task_steps.py gives the trainer a shard of the batch
 steps 7 to 9 do not exist.
 
 **The other parts.** placement.py chooses threads and devices, and snapshots.py adds the task's state to a snapshot. validation/ evaluates
-the run's model. task_end.py and final_state.py give all peers the same final model. launch/ has `up`, `fit`, and the results of a run.
+the run's model. task_end.py and final_state.py give all peers the same final model, and conclusion.py saves it. launch/ has `up` and `fit`.
 """

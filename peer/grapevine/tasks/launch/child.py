@@ -94,7 +94,7 @@ class LocalPeer:
         peer.validator.listeners.append(self._send_validation)
         peer.on_start.append(self._announce_training)
         try:
-            summary = (await peer.run(self._address_book, linger=self._linger)).as_dict()
+            summary: dict[str, Any] = (await peer.run(self._address_book, linger=self._linger)).as_dict()
             for name, num_bytes in peer.end.means.gathered.items():  # the curve is no cost of the algorithm
                 summary[name] = max(summary[name] - num_bytes, 0)
             send("missing_sites", peer.missing_sites)
