@@ -24,7 +24,7 @@ from collections.abc import MutableMapping
 from contextlib import suppress
 from pathlib import Path
 
-from grapevine.scripts.system.passed_signals import FOR_SCRIPT
+from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.security.secret import VARIABLE, private_file, read_token, split_secrets
 from grapevine.system.text_file import read_text
 

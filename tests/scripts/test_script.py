@@ -17,8 +17,9 @@ from grapevine.scripts import script_process as script
 from grapevine.scripts.channel.messages import DaemonFailed, Joined
 from grapevine.scripts.cluster import Cluster
 from grapevine.scripts.loader.hooks.shared_loop import SplitLoop
-from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
+from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine import ScriptContext
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.own_batches import num_samples
 
 SCRIPT = """
@@ -106,8 +107,8 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
 ) -> None:
     """When the training is complete, a machine that was late gets no more data, and many scripts divide by the number of batches."""
     (tmp_path / "train.py").write_text(f"losses = []\nprint({line})\n")
-    monkeypatch.setattr(DaemonConnection, "_join", lambda _: Joined(0, 0, 0, "", ""))
-    monkeypatch.setattr("grapevine.scripts.cluster.connect", lambda variable, number: Mock())
+    monkeypatch.setattr(EngineConnection, "_join", lambda _: Joined(0, 0, 0, "", ""))
+    monkeypatch.setattr("grapevine.scripts.cluster.connect_or_inherit", lambda variable, number: Mock())
     request = ClusterRequest([], seed=0, split="loader")
     cluster = Cluster("", 0, request)
     cluster._daemon.is_open = False
@@ -135,9 +136,9 @@ def test_a_loop_with_a_seed_needs_its_daemon_only_at_the_first_step(monkeypatch:
     """If the daemon has failed, a loop that catches the error gets the same one again."""
     receive = Mock(side_effect=[DaemonFailed("no port", 2), EOFError])
     monkeypatch.setattr("grapevine.scripts.runtime.daemon_connection.receive", receive)
-    SplitLoop(ScriptContext(DaemonConnection(Mock()), ClusterRequest([], seed=7))).close()
+    SplitLoop(ScriptContext(EngineConnection(Mock()), ClusterRequest([], seed=7))).close()
     receive.assert_not_called()
-    cluster = SplitLoop(ScriptContext(DaemonConnection(Mock()), ClusterRequest([], seed=7)))
+    cluster = SplitLoop(ScriptContext(EngineConnection(Mock()), ClusterRequest([], seed=7)))
     for _ in range(2):
         with pytest.raises(ClusterError, match="no port"):
             cluster.allocate(1)

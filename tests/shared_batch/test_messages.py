@@ -9,6 +9,8 @@ from google.protobuf import text_format
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.scripts.channel.connection import receive, send
+from grapevine.scripts.channel.engines import ENGINE_ENCODING
+from grapevine.scripts.channel.gossip import MixedModel, StepsReport
 from grapevine.scripts.channel.messages import DaemonFailed
 from grapevine.scripts.channel.shared_batches import GradientReduced, StepGradient
 from grapevine.shared_batch.messages import Done, Gradient, Message, Origin, decode, encode
@@ -33,10 +35,18 @@ def test_a_loop_and_its_daemon_can_exchange_models_with_any_number_of_parameters
     loop, daemon = Pipe()
     step = StepGradient(0, Contribution("model", 2.0, MANY, True, ""), 0.1, 2.0, 4)
     result = GradientReduced(AllReduceResult(2.0, MANY, True, ""), None, 0, saves=False)
-    send(loop, step)
-    assert receive(daemon) == step
-    send(daemon, result)
-    assert receive(loop) == result
+    send(loop, step, ENGINE_ENCODING)
+    assert receive(daemon, ENGINE_ENCODING) == step
+    send(daemon, result, ENGINE_ENCODING)
+    assert receive(loop, ENGINE_ENCODING) == result
+
+
+def test_a_script_and_the_daemon_of_a_site_understand_each_other() -> None:
+    loop, daemon = Pipe()
+    send(loop, StepsReport(), ENGINE_ENCODING)
+    assert receive(daemon) == StepsReport()
+    send(daemon, MixedModel())
+    assert receive(loop, ENGINE_ENCODING) == MixedModel()
 
 
 @pytest.mark.parametrize(

@@ -29,8 +29,8 @@ MODULES = {"forward-package": "forward", "forward-hooks": "forward.hooks.hooks",
 def show():
     print(*(name for name, module in MODULES.items() if f"grapevine.scripts.{module}" in sys.modules), flush=True)
 
-cluster.connect = lambda *_: Mock()
-cluster.DaemonConnection._join = lambda _: Joined(0, 0, 0, "", "")
+cluster.connect_or_inherit = lambda *_: Mock()
+cluster.EngineConnection._join = lambda _: Joined(0, 0, 0, "", "")
 for options in (
     {"options": {"algorithm": "dpsgd"}},
     {"split": "loader", "seed": 0},

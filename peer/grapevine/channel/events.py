@@ -303,6 +303,10 @@ class StoppedBySignal(Event):
         return f"the script was stopped by {self.signal}, so its exit code is {self.code} instead of 0"
 
 
+#: The prefix of the warning for a script that wrote its results, although a site was missing at the end, or the run was partitioned.
+ENDED_WITHOUT: Final = "the run ended without"
+
+
 @dataclass(frozen=True)
 class RunIncomplete(Event):
     """The script wrote its results, but the run ended without one of its sites, or without a common model."""

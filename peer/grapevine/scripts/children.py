@@ -24,7 +24,7 @@ import torch
 
 from grapevine.channel.variables import DAEMON, EVENTS, INPUT, UNUSED
 from grapevine.scripts.cluster import Cluster
-from grapevine.scripts.runtime.daemon_connection import PeerNotNeeded
+from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
 from grapevine.scripts.runtime.file_access.paths import is_path
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.system.own_process import command, print_notice

@@ -20,12 +20,14 @@ from torch.optim.optimizer import Optimizer
 
 from grapevine.balancing.summary import total_speedup_message
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.messages import DEFAULT_ENGINE_OFFSET, Interrupt
+from grapevine.scripts.channel.engines import DEFAULT_ENGINE_OFFSET
+from grapevine.scripts.channel.messages import Interrupt
 from grapevine.scripts.channel.reached import ReachedStep
 from grapevine.scripts.runtime import stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection, PeerNotNeeded, connect
+from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.devices.unsupported import unsupported_device, watching_devices
 from grapevine.scripts.runtime.engine import Engine, NoEngine, ScriptContext
+from grapevine.scripts.runtime.engine_connection import EngineConnection, PeerNotNeeded, connect_or_inherit
 from grapevine.scripts.runtime.file_access.listing_order import common_order, sorted_order
 from grapevine.scripts.runtime.file_wiring import begin_files, following
 from grapevine.scripts.runtime.global_hooks import (
@@ -41,7 +43,7 @@ from grapevine.scripts.runtime.randomness.site_random import private_randomness
 from grapevine.scripts.runtime.recovery.sources import SourceDigests
 from grapevine.scripts.runtime.seeds import seed_generators
 from grapevine.scripts.runtime.state.constants import forget_constants
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.scope import JoinScope
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
@@ -160,11 +162,11 @@ class Cluster:
             ClusterError: If the daemon is unreachable.
         """
         import_engine(request)
-        self._request, self._daemon = request, DaemonConnection(connect(variable, number), variable)
+        self._request, self._daemon = request, EngineConnection(connect_or_inherit(variable, number), variable)
         scope = None if optimizers is None else JoinScope(models, optimizers)
         sources = SourceDigests(request.words) if request.words and not number else None
         self.context = ScriptContext(self._daemon, request, number, folder, optimizers, scope, sources)
-        self._call_connection = connect(variable, number + DEFAULT_ENGINE_OFFSET)
+        self._call_connection = connect_or_inherit(variable, number + DEFAULT_ENGINE_OFFSET)
         self._calls: CallLoop | None = None
         if not (request.is_gossip or request.splits_loader):
             from grapevine.scripts.forward.hooks import call_loop

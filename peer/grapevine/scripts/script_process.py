@@ -50,11 +50,12 @@ except UntestedTorch as untested:
 
 from grapevine.channel.variables import CORES, DAEMON, FILES, HOLD, INPUT, PRIVATE, STARTED, STEPS, UNUSED, WARNINGS
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.messages import LIVENESS_OFFSET
+from grapevine.scripts.channel.engines import LIVENESS_OFFSET
 from grapevine.scripts.children import Children
 from grapevine.scripts.cluster import LOADER_ENGINE, Cluster, import_engine
 from grapevine.scripts.runtime import daemon_connection, stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError, PeerNotNeeded, connect
+from grapevine.scripts.runtime.daemon_connection import ClusterError, connect
+from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
 from grapevine.scripts.runtime.file_access.layer import FileLayer
 from grapevine.scripts.runtime.file_access.listing_order import original_order
 from grapevine.scripts.runtime.file_access.policy import paused

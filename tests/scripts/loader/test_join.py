@@ -11,7 +11,7 @@ import torch
 import grapevine
 from grapevine.channel.events import ClusterStarted
 from grapevine.launch.slots.start import InvitationAnswer, Place, take_slot
-from grapevine.scripts.runtime.state.optimizer_state import without_wrapper
+from grapevine.scripts.runtime.state.optimizers import without_wrapper
 from grapevine.security.keyring import new_keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__

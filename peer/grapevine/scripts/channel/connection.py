@@ -9,15 +9,16 @@ import os
 import select
 import socket
 from multiprocessing.connection import Client, Connection
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from grapevine.scripts.channel.gossip import GossipMessage
 from grapevine.scripts.channel.messages import CommonMessage
-from grapevine.scripts.channel.shared_batches import BatchMessage
 from grapevine.wire.encoding import Encoding
 
-Message: TypeAlias = CommonMessage | BatchMessage | GossipMessage
-ENCODING: Final = Encoding[Message](Message)
+#: A named tuple that the encoding of the connection knows.
+Message: TypeAlias = tuple[Any, ...]
+SITE_MESSAGES: Final = CommonMessage | GossipMessage
+ENCODING: Final = Encoding[Message](SITE_MESSAGES)
 
 
 class _PolledConnection(Connection):
@@ -29,14 +30,14 @@ class _PolledConnection(Connection):
         return bool(poller.poll(None if timeout is None else 1000 * max(timeout, 0.0)))
 
 
-def send(connection: Connection, message: Message) -> None:
+def send(connection: Connection, message: Message, encoding: Encoding[Message] = ENCODING) -> None:
     """Send a message to the other process. Raises OSError if that process has ended."""
-    connection.send_bytes(ENCODING.encode(message))
+    connection.send_bytes(encoding.encode(message))
 
 
-def receive(connection: Connection) -> Message:
+def receive(connection: Connection, encoding: Encoding[Message] = ENCODING) -> Message:
     """Wait for the next message of the other process. Raises EOFError or OSError if that process has ended."""
-    return ENCODING.decode(connection.recv_bytes())
+    return encoding.decode(connection.recv_bytes())
 
 
 def open_connection(address: tuple[str, int], key: bytes) -> Connection:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import signal
 from typing import Final, Literal, NamedTuple, TypeAlias
 
 from grapevine.wire.encoding import Amount
 
-#: A script adds this offset to `RegisterLoop.number` for a connection that carries no messages, and only shows that the daemon is alive.
-LIVENESS_OFFSET: Final = 2000
-#: The same offset for the default engine's connection (grapevine/scripts/forward/protocol).
-DEFAULT_ENGINE_OFFSET: Final = 1000
 #: A connection with this number requests a checkpoint, because a signal stops the script. The daemon closes it when that is written.
 STOP_REQUEST: Final = 3000
+#: Schedulers warn a job with these signals. They mean nothing to Grapevine.
+FOR_SCRIPT: Final[tuple[signal.Signals, ...]] = tuple(
+    getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2", "SIGURG", "SIGXCPU") if hasattr(signal, name)
+)
 
 
 # from the loop
@@ -33,12 +34,6 @@ class StateWritten(NamedTuple):
 
     path: str
     steps: int = 0
-
-
-class Exported(NamedTuple):
-    """The reply to `Export`. `path` is the file with the weights, or empty if the loop could not write it."""
-
-    path: str
 
 
 class ProgressReport(NamedTuple):
@@ -102,10 +97,6 @@ class SaveState(NamedTuple):
     """Another peer needs the final state of the loop. The loop replies with `StateWritten`."""
 
 
-class Export(NamedTuple):
-    """`grapevine export` needs the loop's weights, as soon as they are up to date."""
-
-
 class LeftCluster(NamedTuple):
     """The reply to `Finish`: the loop may exit.
 
@@ -135,14 +126,12 @@ class DaemonFailed(NamedTuple):
 CommonMessage: TypeAlias = (
     RegisterLoop
     | StateWritten
-    | Exported
     | ProgressReport
     | Finish
     | Interrupt
     | Joined
     | PeerCountChanged
     | SaveState
-    | Export
     | LeftCluster
     | DaemonFailed
 )

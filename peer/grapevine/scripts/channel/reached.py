@@ -10,10 +10,7 @@ import json
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
-
-#: The prefix of the warning for a script that wrote its results, although a site was missing at the end, or the run was partitioned.
-ENDED_WITHOUT: Final = "the run ended without"
+from typing import NamedTuple
 
 
 class ReachedStep(NamedTuple):

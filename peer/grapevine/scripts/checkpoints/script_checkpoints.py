@@ -228,23 +228,7 @@ def is_last_of_job(path: Path) -> bool:
     return False
 
 
-def seed_for(folder: Path) -> int:
-    """Return the seed of a new run. It depends only on the folder's path, so it matches even if another peer holds the checkpoints."""
-    return zlib.crc32(os.fsencode(folder))
-
-
 # writing
-
-
-def check_writable(folder: Path) -> None:
-    """Create a folder. Raises ConfigError if this process can't write there."""
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        (probe := _temporary(folder)).touch()
-        probe.unlink()
-    except OSError as error:
-        why = "it is a file" if isinstance(error, FileExistsError) else error.strerror
-        raise ConfigError(f"--checkpoint: can't write into {folder}: {why}") from None
 
 
 def end_job(folder: Path) -> None:

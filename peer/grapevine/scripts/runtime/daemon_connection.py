@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -11,41 +9,28 @@ from typing import Final
 
 from torch import Tensor
 
-from grapevine.balancing.pace import FIX_UNCOMPRESSED, slow_link_message
 from grapevine.channel.events import ClusterJoined, ClusterStarted, PageServed, emit
-from grapevine.channel.shared_memory import make_file, map_vector, remove_file
-from grapevine.checkpoints.snapshot import Tree, pack_tree
-from grapevine.scripts.channel.connection import Message, open_connection, receive, send
+from grapevine.channel.shared_memory import make_file, remove_file
+from grapevine.scripts.channel.connection import ENCODING, Message, open_connection, receive, send
 from grapevine.scripts.channel.gossip import FrozenWeightsFile
 from grapevine.scripts.channel.messages import (
-    DEFAULT_ENGINE_OFFSET,
     DaemonFailed,
-    Export,
-    Exported,
     Finish,
     Joined,
     LeftCluster,
     PeerCountChanged,
     RegisterLoop,
     SaveState,
-    StateWritten,
 )
-from grapevine.scripts.channel.shared_batches import CheckpointState, GradientReduced, PeerIdle, SharedVectorFile, Start
 from grapevine.system.own_process import print_notice
 
 #: Grapevine prints a notice if no peer answers within this many seconds.
 SILENT_SECONDS: Final = 30.0
 #: The interval of `DaemonConnection.on_wait`, in seconds.
 WAIT_SECONDS: Final = 10.0
-LENT: Final = "lent "
 DEPARTURES: Final = {"": "", "ended": "a peer left; ", "lost": "a peer is lost; "}
-ROUNDED: Final = "a link is slow, so gradients are quantized to int8; --full-precision disables this"
 #: Whether `grapevine run` started this process. scripts/script_process.py sets it.
 is_launched = False
-
-
-class PeerNotNeeded(SystemExit):
-    """Ends an additional peer of a host, whose results are no longer needed because the host's first peer has ended."""
 
 
 class ClusterError(Exception):
@@ -77,48 +62,21 @@ class DaemonConnection:
 
     The first method that needs the cluster waits until the daemon has joined it, and raises ClusterError if that fails.
 
-    Args:
-        connection: The open connection to the daemon.
-        variable: The daemon's address and key, or the result of `lend`.
-
     Attributes:
-        address: The daemon's address and key, also in a child process.
         on_lost: Called with the reason if the daemon exits.
         on_wait: Called regularly while the loop waits for a message, if it is set.
         can_go_on: Whether the loop continues alone if the daemon fails.
-        must_export: Whether the daemon is waiting for a call of `export`.
     """
 
-    def __init__(self, connection: Connection, variable: str = "") -> None:
+    _encoding = ENCODING
+
+    def __init__(self, connection: Connection) -> None:
         self.is_open, self.can_go_on, self.num_others = True, False, 0
-        self.must_export = False
         self._connection = connection
-        self.address: str = json.loads(variable.removeprefix(LENT))[2] if variable.startswith(LENT) else variable
         self.on_lost: Callable[[str], object] = lambda reason: None
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda message: None
         self.on_wait: Callable[[], object] | None = None
-        self._vectors: dict[int, int] = {}  # address of a vector -> its number
-        self.fix = FIX_UNCOMPRESSED  # the fix to suggest for a slow link
-        self._has_rested = self._has_rounded = False
-        self._is_far_behind = False  # this peer is idle because of a slow link, and has received no state since
         self._joined: Joined | ClusterError | None = None
-        if variable.startswith(LENT) and (joined := json.loads(variable.removeprefix(LENT))[1]):
-            self._joined = Joined(*joined)
-            self.num_others = self._joined.num_others
-
-    def lend(self, for_calls: Connection, *, joins: bool) -> tuple[str, list[int]]:
-        """Prepare to hand both daemon connections to a child process.
-
-        Args:
-            for_calls: The default engine's connection.
-            joins: Whether the daemon joins the cluster before the first step.
-
-        Returns:
-            The value of the child's environment variable, and the file descriptors that it must inherit.
-        """
-        joined = self.join()._replace(num_others=self.num_others) if joins else None
-        descriptors = [self._connection.fileno(), for_calls.fileno()]
-        return LENT + json.dumps([descriptors, joined, self.address]), descriptors
 
     def join(self) -> Joined:
         """Wait until the daemon has joined the cluster. Raises ClusterError."""
@@ -129,16 +87,6 @@ class DaemonConnection:
         if isinstance(self._joined, ClusterError):
             raise self._joined
         return self._joined
-
-    def join_again(self) -> Joined:
-        """Wait until the daemon has joined the next phase of a gossip run. Raises ClusterError."""
-        self.can_go_on = False
-        if not isinstance(joined := self.receive(), Joined):
-            raise ClusterError("the Grapevine daemon of this loop ended before the next phase")
-        self._joined, self.num_others, page = joined, joined.num_others, self.join().page
-        if joined.page != page:
-            emit(PageServed(joined.page))
-        return joined
 
     def _join(self) -> Joined:
         if not self.has_message(SILENT_SECONDS):
@@ -177,52 +125,16 @@ class DaemonConnection:
             return message
         return LeftCluster()
 
-    def allocate(self, num_elements: int) -> Tensor:
-        """Allocate a vector in memory that is shared with the daemon."""
-        self.join()  # it is the daemon that deletes the file
-        path = make_file(4 * num_elements)
-        vector = map_vector(path, num_elements)
-        self._vectors.setdefault(vector.data_ptr(), len(self._vectors))  # a freed vector's address can be reused
-        self.send(SharedVectorFile(self.number_of(vector), str(path), num_elements))
-        return vector
-
-    def number_of(self, vector: Tensor) -> int:
-        return self._vectors[vector.data_ptr()]
-
     def send(self, message: Message) -> None:
         if self.is_open:
             with suppress(OSError, ValueError):  # `receive` notices that the daemon has ended
-                send(self._connection, message)
-
-    def send_state(self, packed: Tensor) -> None:
-        if path := _write(packed, "another peer can't join yet"):
-            self.send(StateWritten(path))
-
-    def send_checkpoint(self, state: CheckpointState, packed: Tensor | None) -> None:
-        self.send(state._replace(path="" if packed is None else _write(packed, "no checkpoint")))
+                send(self._connection, message, self._encoding)
 
     def send_frozen(self, request: FrozenWeightsFile, packed: Tensor) -> None:
-        self.send(request._replace(path=_write(packed, "another peer can't join yet")))
-
-    def export(self, weights: Tree) -> None:
-        """Send the result of `weights.exported`."""
-        self.must_export = False
-        self.send(Exported(_write(pack_tree(weights), "the export failed")))
+        self.send(request._replace(path=write_packed(packed, "another peer can't join yet")))
 
     def has_message(self, seconds: float) -> bool:
         return self._connection.poll(seconds)
-
-    def raise_refusal(self) -> None:
-        """Raise ClusterError if the last messages of a lost daemon forbid the script to continue alone."""
-        with suppress(EOFError, OSError, ValueError):
-            while self.is_open and self.has_message(0):
-                if isinstance(message := receive(self._connection), DaemonFailed) and message.is_refusal:
-                    raise ClusterError(*message[:2])
-
-    def see_news(self) -> None:
-        """Print what the daemon has reported, without waiting."""
-        if self._joined is not None:
-            self.receive(waits=False)
 
     def receive(self, *, waits: bool = True) -> Message | None:
         """Handle notices, and return the next other message. Return None if the connection is lost. Raises ClusterError."""
@@ -237,10 +149,6 @@ class DaemonConnection:
                     if is_refusal or not self.can_go_on:
                         raise ClusterError(text, code)
                     self.lose(text)
-                case PeerIdle(link_seconds):
-                    self._report_rest(link_seconds)
-                case Export():
-                    self.must_export = True
                 case FrozenWeightsFile():
                     self.on_frozen(message)
                 case PeerCountChanged(num_others, departure):
@@ -248,36 +156,25 @@ class DaemonConnection:
                         cause = DEPARTURES[departure] * (num_others < self.num_others)
                         print_notice(f"{cause}connected to {_peers(num_others)} now")
                     self.num_others = num_others
-                case _:
-                    if self._is_far_behind and isinstance(message, Start | GradientReduced):
-                        print_notice(
-                            "the peer that was training is lost; this peer continues with its own, older model"
-                        )
-                    if isinstance(message, GradientReduced) and message.has_quantized and not self._has_rounded:
-                        self._has_rounded = True
-                        print_notice(ROUNDED)
-                    self._is_far_behind = False
+                case _ if self._is_for_loop(message):
                     return message
         return None
+
+    def _is_for_loop(self, message: Message) -> bool:
+        """Hook for a subclass with notices of its own."""
+        return True
 
     def _next(self) -> Message:
         while self.on_wait is not None and not self.has_message(WAIT_SECONDS):
             self.on_wait()
-        return receive(self._connection)
+        return receive(self._connection, self._encoding)
 
     def lose(self, reason: str) -> None:
         self.close()
         self.on_lost(reason)
 
-    def _report_rest(self, link_seconds: float) -> None:
-        self._is_far_behind = link_seconds > 0
-        if not self._has_rested:
-            self._has_rested = True
-            reason = slow_link_message(link_seconds, self.fix) if link_seconds else "the steps are faster without it"
-            print_notice(f"this peer is idle and receives the model later, because {reason}")
 
-
-def _write(packed: Tensor, consequence: str) -> str:
+def write_packed(packed: Tensor, consequence: str) -> str:
     """Write a packed state to a new file, and return its path. On failure, print a warning and return "", so that training continues."""
     path = None
     try:
@@ -296,19 +193,7 @@ def _peers(num_others: int) -> str:
 
 
 def connect(variable: str, number: int) -> Connection:
-    """Connect to the daemon of this loop.
-
-    Args:
-        variable: `HOST:PORT:KEY` of the daemon's listener, or the result of `DaemonConnection.lend`.
-        number: The local rank of the loop, plus `DEFAULT_ENGINE_OFFSET` for the connection of the default engine.
-
-    Raises:
-        ClusterError: If the daemon is unreachable.
-    """
-    if variable.startswith(LENT):
-        descriptor = json.loads(variable.removeprefix(LENT))[0][number >= DEFAULT_ENGINE_OFFSET]
-        os.set_inheritable(descriptor, False)
-        return Connection(descriptor)
+    """Connect the loop with this local rank to its daemon, which listens at `HOST:PORT:KEY`. Raises ClusterError."""
     host, port, key = variable.rsplit(":", 2)
     try:
         connection = open_connection((host, int(port)), bytes.fromhex(key))

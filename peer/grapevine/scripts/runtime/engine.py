@@ -14,7 +14,8 @@ from torch.optim.optimizer import Optimizer
 from grapevine.channel.events import FilesWithWrongWeights, emit
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.checkpoints.script_checkpoints import has_checkpoints
-from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
+from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.file_access.layer import FileLayer
 from grapevine.scripts.runtime.file_access.stage import ScriptPosition
 from grapevine.scripts.runtime.recovery.inventory import Inventory
@@ -44,7 +45,7 @@ class ScriptContext:
         files: The file layer. An engine reports to it through `Engine.position`.
     """
 
-    daemon: DaemonConnection
+    daemon: EngineConnection
     request: ClusterRequest
     local_rank: int = 0
     folder: Path | None = None

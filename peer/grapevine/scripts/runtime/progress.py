@@ -24,7 +24,7 @@ from grapevine.scripts.runtime.global_hooks import (
     hooked,
 )
 from grapevine.scripts.runtime.state.heap import referrers_of
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 
 REPORT_SECONDS: Final = 1.0
 

@@ -12,8 +12,9 @@ from functools import wraps
 from types import FrameType
 from typing import Any, Final
 
+from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.scripts.system.passed_signals import FOR_SCRIPT, Receipts
+from grapevine.scripts.system.passed_signals import Receipts
 
 STOPPING: Final = {getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)}
 #: A second SIGINT within this many seconds counts as a duplicate of the first.

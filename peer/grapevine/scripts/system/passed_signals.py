@@ -12,10 +12,6 @@ import time
 from pathlib import Path
 from typing import Final
 
-#: Schedulers warn a job with these signals. They mean nothing to Grapevine.
-FOR_SCRIPT: Final[tuple[signal.Signals, ...]] = tuple(
-    getattr(signal, name) for name in ("SIGUSR1", "SIGUSR2", "SIGURG", "SIGXCPU") if hasattr(signal, name)
-)
 #: If the script received a signal more than this many seconds before the command did, the two count as separate signals.
 SAME_SECONDS: Final = 5.0
 _NONE, _PASSED = 0.0, -1.0

@@ -9,13 +9,13 @@ from multiprocessing.connection import Connection
 from grapevine.scripts.forward.hooks.link import DaemonLink
 from grapevine.scripts.forward.protocol.local_messages import ScriptRequest
 from grapevine.scripts.forward.protocol.messages import SharedValue
-from grapevine.scripts.runtime.daemon_connection import DaemonConnection
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 
 
 class ValueAgreement:
     """Serves only the process and the thread that create it. All others keep their own values."""
 
-    def __init__(self, daemon: DaemonConnection, connection: Connection) -> None:
+    def __init__(self, daemon: EngineConnection, connection: Connection) -> None:
         self._link = DaemonLink(connection, daemon.raise_refusal)
         self._owner = os.getpid(), threading.get_ident()
 

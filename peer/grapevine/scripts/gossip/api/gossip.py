@@ -34,7 +34,7 @@ from grapevine.scripts.gossip.site.site import common_rate
 from grapevine.scripts.runtime import daemon_connection
 from grapevine.scripts.runtime.daemon_connection import DaemonConnection, connect
 from grapevine.scripts.runtime.daemon_process import start_daemon, wait_for
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.step_settings import StepSettings, rate_of, with_rate
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.training.step.optimizer_reset import reset_state
@@ -166,7 +166,7 @@ class Gossip:
     def _start_daemon(self) -> ClusterRequest:
         process, listener, request = start_daemon(self._arguments)
         self._cleanup.callback(wait_for, process)
-        self._daemon = DaemonConnection(connect(listener, 0), listener)
+        self._daemon = DaemonConnection(connect(listener, 0))
         self._cleanup.callback(self._daemon.close)
         self._daemon.on_wait = self._ranks.keep_alive
         return request

@@ -38,7 +38,7 @@ from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
 from grapevine.scripts.runtime.devices.names import devices_text
 from grapevine.scripts.runtime.devices.transfers import Pair
-from grapevine.scripts.runtime.state.optimizer_state import KNOWN_MODULES, parameters_of
+from grapevine.scripts.runtime.state.optimizers import KNOWN_MODULES, parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 

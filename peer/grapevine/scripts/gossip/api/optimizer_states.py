@@ -25,7 +25,7 @@ from grapevine.scripts.gossip.site.saved_state import (
 )
 from grapevine.scripts.gossip.site.transfers import Transfers, as_real
 from grapevine.scripts.runtime.devices.transfers import Pair
-from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of, restore_numbers
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of, restore_numbers
 from grapevine.scripts.runtime.state.step_settings import numbers
 from grapevine.system.own_process import print_warning
 

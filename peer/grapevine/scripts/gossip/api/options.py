@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from grapevine.scripts.gossip.api.replica import refusal, refuse_known_classes
-from grapevine.scripts.runtime.state.optimizer_state import without_wrapper
+from grapevine.scripts.runtime.state.optimizers import without_wrapper
 
 
 def as_list(value: Any) -> list[Any]:

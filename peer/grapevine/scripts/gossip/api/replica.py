@@ -19,8 +19,8 @@ from grapevine.scripts.gossip.site.model_vector import ModelVector, mixed_buffer
 from grapevine.scripts.gossip.site.transfers import Transfers, as_real
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.state.buffer import saved_buffers
-from grapevine.scripts.runtime.state.constants import has_checksum
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.checksums import has_checksum
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import ORIGINAL_MODULE, non_persistent_buffers, own_buffers, own_parameters
 from grapevine.training.devices import is_supported

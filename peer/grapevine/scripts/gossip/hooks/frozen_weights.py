@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from grapevine.scripts.gossip.site.frozen_weights import Untrained, untrained_in
 from grapevine.scripts.runtime.global_hooks import NEW_PARAMETER, hooked
-from grapevine.scripts.runtime.state.constants import has_checksum
+from grapevine.scripts.runtime.state.checksums import has_checksum
 from grapevine.scripts.runtime.state.model_buffers import models_of
 from grapevine.scripts.runtime.state.scope import join_scope, select
 from grapevine.system.torch_internals import ORIGINAL_MODULE

@@ -15,7 +15,7 @@ from grapevine.scripts.gossip.site.transfers import Transfers, as_real
 from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
 from grapevine.scripts.runtime.patching import unpatched
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers, models_of
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.weights import named_weights
 from grapevine.system.torch_internals import BatchNorm
 

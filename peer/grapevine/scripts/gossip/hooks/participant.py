@@ -39,7 +39,7 @@ from grapevine.scripts.gossip.site.step_times import StepTimes
 from grapevine.scripts.runtime.daemon_connection import DaemonConnection
 from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.state.heap import one_scan
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.step_settings import rate_of, with_rate
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients

@@ -20,7 +20,7 @@ from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
 from grapevine.scripts.gossip.site.ending import leave
 from grapevine.scripts.gossip.site.frozen_weights import OWN_BUFFERS, FrozenWeights, checksum_of
 from grapevine.scripts.gossip.site.transfers import Transfers
-from grapevine.scripts.runtime.daemon_connection import DaemonConnection
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.system.torch_internals import BatchNorm
 
@@ -56,7 +56,7 @@ class Phases:
         planned: The training loop's number of steps, if it is known and this phase began inside the loop.
     """
 
-    def __init__(self, daemon: DaemonConnection, request: ClusterRequest) -> None:
+    def __init__(self, daemon: EngineConnection, request: ClusterRequest) -> None:
         self.number, self.planned = 0, 0
         self.difference: Event | str = ""
         self.frozen = FrozenSearch(has_own_data=request.has_own_data)

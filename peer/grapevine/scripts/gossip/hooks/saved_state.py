@@ -27,7 +27,8 @@ from grapevine.scripts.gossip.site.saved_state import (
     states_by_parameter,
     without_nan,
 )
-from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of, restore_optimizer, schedulers_of
+from grapevine.scripts.runtime.state.optimizer_state import restore_optimizer, schedulers_of
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.training_state import TrainingState
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_warning

@@ -16,7 +16,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.hooks.step_count import StepCount
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.recovery.inventory import Inventory
-from grapevine.scripts.runtime.state.optimizer_state import StateError
+from grapevine.scripts.runtime.state.optimizers import StateError
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice

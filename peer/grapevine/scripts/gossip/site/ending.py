@@ -6,12 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from grapevine.channel.events import RunIncomplete, emit
+from grapevine.channel.events import ENDED_WITHOUT, RunIncomplete, emit
 from grapevine.members.absence import CAUSES
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import LoopEnded, MeanReport
 from grapevine.scripts.channel.messages import LeftCluster
-from grapevine.scripts.channel.reached import ENDED_WITHOUT
 from grapevine.scripts.runtime.daemon_connection import DaemonConnection
 from grapevine.scripts.system.deferred_exit import set_exit_code
 from grapevine.system.exit_codes import ExitCode

@@ -19,7 +19,7 @@ from grapevine.checkpoints.tensor_values import is_plain
 from grapevine.scripts.channel.gossip import FrozenWeight, FrozenWeightsFile, PhaseModel
 from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
-from grapevine.scripts.runtime.state.constants import checksum, has_checksum
+from grapevine.scripts.runtime.state.checksums import checksum, has_checksum
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import (

@@ -11,7 +11,7 @@ from grapevine.options.plan import TrainingPlan, Workload, resolve_request
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.site.second_moments import has_second_moments
 from grapevine.scripts.runtime.daemon_connection import ClusterError
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 

@@ -16,7 +16,7 @@ from torch import Tensor
 from grapevine.checkpoints.packing import pieces_of
 from grapevine.checkpoints.snapshot import BadSnapshot, Tree
 from grapevine.checkpoints.state_files import StateWriter
-from grapevine.scripts.runtime.state.optimizer_state import StateError
+from grapevine.scripts.runtime.state.optimizers import StateError
 from grapevine.system.own_process import print_notice, print_warning
 
 #: The key of a list with the unsharded state of each parameter in the model vector.

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
-from grapevine.channel.events import RunIncomplete, TooLateToJoin, emit
+from grapevine.channel.events import ENDED_WITHOUT, RunIncomplete, TooLateToJoin, emit
 from grapevine.channel.variables import (
     CLUSTER,
     CORES,
@@ -32,7 +32,8 @@ from grapevine.channel.variables import (
     WARNINGS,
 )
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.reached import ENDED_WITHOUT, ReachedStep
+from grapevine.scripts.channel.messages import FOR_SCRIPT
+from grapevine.scripts.channel.reached import ReachedStep
 from grapevine.scripts.channel.reloading import ALL_LOADERS, Reload
 from grapevine.scripts.launch.folders.workplaces import Workplaces, temporary_folder
 from grapevine.scripts.launch.local.gpus import Gpus, find_gpus
@@ -49,7 +50,7 @@ from grapevine.scripts.launch.local.terminals import hidden_terminal
 from grapevine.scripts.launch.local.torchrun import torchrun_variables
 from grapevine.scripts.launch.local.worker_warnings import Warnings
 from grapevine.scripts.launch.sessions.listener import ScriptListener
-from grapevine.scripts.system.passed_signals import FOR_SCRIPT, Receipts
+from grapevine.scripts.system.passed_signals import Receipts
 from grapevine.system.event_loop import Signals, handling
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_variables, print_notice

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from grapevine.channel.events import CheckpointRefused
 from grapevine.channel.variables import CLUSTER
+from grapevine.checkpoints.folder import check_writable, seed_for
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.checkpoints import script_checkpoints as files
 from grapevine.scripts.checkpoints.gossip_commands import recorded_command
@@ -27,12 +28,12 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     """
     if request.checkpoint is None:
         return request
-    files.check_writable(folder := Path(request.checkpoint))
+    check_writable(folder := Path(request.checkpoint))
     _check_engine(request, folder)
     if request.is_gossip:  # its peers have the checkpoints of tasks
         _check_gossip_command(request, folder, words)
         return request._replace(words=words)
-    seed = files.seed_for(folder)
+    seed = seed_for(folder)
     if (found := files.read_newest(folder, print_notice)) is not None:
         seed, changes = found.header.seed, files.changes(found.header, words)
         if changes and not request.resume_changed:

@@ -22,6 +22,7 @@ from grapevine.assembly.parts import BAD_INPUT, make_schedule
 from grapevine.assembly.planning import memory_of, plan_of
 from grapevine.channel.shared_memory import take_vector
 from grapevine.checkpoints.checkpoints import adopt_checkpoints
+from grapevine.checkpoints.folder import seed_for
 from grapevine.checkpoints.phases import folder_of, last_phase, next_run, phase_of
 from grapevine.checkpoints.resumed import newest_settings, resumed_graph
 from grapevine.launch.addresses import page_port
@@ -34,7 +35,6 @@ from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import Joined, LeftCluster
 from grapevine.scripts.checkpoints.gossip_commands import Command, record_command
-from grapevine.scripts.checkpoints.script_checkpoints import seed_for
 from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer, PhaseSession
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_requests import REQUESTS, Absent, SendPhase, as_reply

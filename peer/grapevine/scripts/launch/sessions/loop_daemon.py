@@ -19,13 +19,13 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Final
 
+from grapevine.checkpoints.folder import check_writable
 from grapevine.options.interfaces import GOSSIP, LOOP
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import read_options
-from grapevine.scripts.checkpoints.script_checkpoints import check_writable
+from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.launch.sessions.session import Session
-from grapevine.scripts.system.passed_signals import FOR_SCRIPT
 from grapevine.system.address import Address
 from grapevine.system.event_loop import run_loop
 from grapevine.system.exit_codes import ConfigError

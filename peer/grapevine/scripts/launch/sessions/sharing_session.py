@@ -19,11 +19,8 @@ from grapevine.options.config import SCRIPT
 from grapevine.options.request import OF_LOGS, SHARED_BATCH, ClusterRequest
 from grapevine.options.run_names import seed_of
 from grapevine.options.sources import default_preset
-from grapevine.scripts.channel.messages import (
-    DEFAULT_ENGINE_OFFSET,
-    LeftCluster,
-    PeerCountChanged,
-)
+from grapevine.scripts.channel.engines import DEFAULT_ENGINE_OFFSET
+from grapevine.scripts.channel.messages import LeftCluster, PeerCountChanged
 from grapevine.scripts.forward.daemon.checkpoints import CallCheckpoints
 from grapevine.scripts.forward.daemon.driver import CallDriver
 from grapevine.scripts.forward.daemon.log_store import LogStore

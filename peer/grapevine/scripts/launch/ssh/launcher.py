@@ -9,7 +9,8 @@ import time
 from contextlib import closing, suppress
 from typing import Final
 
-from grapevine.scripts.channel.reached import ENDED_WITHOUT
+from grapevine.channel.events import ENDED_WITHOUT
+from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.scripts.launch.ssh.attempt import Attempt
 from grapevine.scripts.launch.ssh.connection import Lost, Unusable
 from grapevine.scripts.launch.ssh.job import Job
@@ -17,7 +18,6 @@ from grapevine.scripts.launch.ssh.messages import DropCheckpoints, Keep, Stop
 from grapevine.scripts.launch.ssh.results import Results
 from grapevine.scripts.launch.ssh.supervisor import Supervisor
 from grapevine.scripts.launch.ssh.terminal import Terminal
-from grapevine.scripts.system.passed_signals import FOR_SCRIPT
 from grapevine.system.event_loop import Interrupted, Signals, first_of, handling, unless_stopped
 from grapevine.system.exit_codes import ConfigError, ExitCode
 

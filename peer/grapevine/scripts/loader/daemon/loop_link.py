@@ -16,11 +16,10 @@ from torch import Tensor
 from grapevine.allreduce.vector_sum import time_limit
 from grapevine.channel.shared_memory import make_file, map_vector, remove_file, take_bytes, take_vector
 from grapevine.daemon.step_driver import StepDriver
-from grapevine.scripts.channel.connection import ENCODING, Message
+from grapevine.scripts.channel.connection import Message
+from grapevine.scripts.channel.engines import ENGINE_ENCODING, Export, Exported
 from grapevine.scripts.channel.messages import (
     DaemonFailed,
-    Export,
-    Exported,
     Finish,
     Interrupt,
     LeftCluster,
@@ -113,7 +112,7 @@ class LoopLink:
 
     def run(self) -> None:
         """Read the messages of the loop from now on."""
-        self._socket.listen(ENCODING.decode, self._receive, self._on_end)
+        self._socket.listen(ENGINE_ENCODING.decode, self._receive, self._on_end)
 
     def close(self) -> None:
         self._socket.close()
@@ -141,7 +140,7 @@ class LoopLink:
 
     def send(self, message: Message) -> None:
         self._is_computing |= isinstance(message, Start | Restore | GradientReduced)
-        self._socket.write(ENCODING.encode(message))
+        self._socket.write(ENGINE_ENCODING.encode(message))
 
     # messages of the loop
 

@@ -23,7 +23,7 @@ from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.recovery.step_reads import OTHER_RESULTS, StepReads
 from grapevine.scripts.runtime.state.generators import random_state, restore_random
 from grapevine.scripts.runtime.state.heap import one_scan
-from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning

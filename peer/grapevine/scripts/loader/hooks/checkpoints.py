@@ -10,8 +10,8 @@ from torch import Tensor
 
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree
 from grapevine.scripts.channel.shared_batches import CheckpointState
-from grapevine.scripts.runtime.daemon_connection import DaemonConnection
-from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of
+from grapevine.scripts.runtime.engine_connection import EngineConnection
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.weights import named_weights, names_in, plain_tensors
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 
@@ -24,7 +24,7 @@ class CheckpointSender:
     """
 
     def __init__(
-        self, daemon: DaemonConnection, gradients: Gradients, sources: Callable[[], Mapping[str, str]]
+        self, daemon: EngineConnection, gradients: Gradients, sources: Callable[[], Mapping[str, str]]
     ) -> None:
         self._daemon, self._gradients, self._sources = daemon, gradients, sources
         self._weights: dict[str, Tensor] = {}

@@ -22,7 +22,7 @@ from grapevine.scripts.loader.hooks.loop_status import LoopStatus
 from grapevine.scripts.loader.hooks.pace_report import PaceReporter
 from grapevine.scripts.loader.hooks.shard_control import ShardControl
 from grapevine.scripts.loader.hooks.state_transfer import StateReceiver, StateSender
-from grapevine.scripts.runtime.daemon_connection import DaemonConnection
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 
@@ -36,7 +36,7 @@ class GradientExchange:
 
     def __init__(
         self,
-        daemon: DaemonConnection,
+        daemon: EngineConnection,
         status: LoopStatus,
         batches: Batches,
         gradients: Gradients,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from grapevine.balancing.pace import SpeedupMeter
-from grapevine.scripts.runtime.daemon_connection import DaemonConnection
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.scripts.system.run_queue import RunQueue
@@ -16,7 +16,7 @@ from grapevine.system.own_process import print_notice
 class PaceReporter:
     """Records each step in a `SpeedupMeter`, and prints its messages."""
 
-    def __init__(self, daemon: DaemonConnection, batches: Batches, gradients: Gradients, pace: SpeedupMeter) -> None:
+    def __init__(self, daemon: EngineConnection, batches: Batches, gradients: Gradients, pace: SpeedupMeter) -> None:
         self._daemon = daemon
         self._batches = batches
         self._gradients = gradients

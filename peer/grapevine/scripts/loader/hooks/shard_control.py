@@ -9,7 +9,7 @@ from grapevine.balancing.shards import ShardAssignment
 from grapevine.scripts.channel.shared_batches import (
     GradientReduced,
 )
-from grapevine.scripts.runtime.daemon_connection import DaemonConnection
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.system.own_process import print_notice
 
@@ -22,7 +22,7 @@ class ShardControl:
         reported_samples: The number of samples per step, if the script reports it with `Cluster.step`.
     """
 
-    def __init__(self, daemon: DaemonConnection, batches: Batches, pace: SpeedupMeter) -> None:
+    def __init__(self, daemon: EngineConnection, batches: Batches, pace: SpeedupMeter) -> None:
         self._daemon = daemon
         self._batches = batches
         self._pace = pace

@@ -20,9 +20,10 @@ from grapevine.scripts.loader.hooks.catch_up import CatchUp
 from grapevine.scripts.loader.hooks.checkpoints import CheckpointSender
 from grapevine.scripts.loader.hooks.loop_status import LoopStatus
 from grapevine.scripts.loader.hooks.shard_control import ShardControl
-from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
+from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.batches import Batches, TrainingComplete
-from grapevine.scripts.runtime.state.optimizer_state import StateError, parameters_of
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.weights import exported
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_notice
@@ -41,7 +42,7 @@ class StateSender:
     """
 
     def __init__(
-        self, daemon: DaemonConnection, status: LoopStatus, gradients: Gradients, catch_up: CatchUp, pace: SpeedupMeter
+        self, daemon: EngineConnection, status: LoopStatus, gradients: Gradients, catch_up: CatchUp, pace: SpeedupMeter
     ) -> None:
         self._daemon = daemon
         self._status = status
@@ -112,7 +113,7 @@ class StateReceiver:
 
     def __init__(
         self,
-        daemon: DaemonConnection,
+        daemon: EngineConnection,
         status: LoopStatus,
         batches: Batches,
         gradients: Gradients,

@@ -54,7 +54,7 @@ from grapevine.scripts.runtime.recovery.variables import (
 )
 from grapevine.scripts.runtime.state.constants import is_large
 from grapevine.scripts.runtime.state.heap import all_modules, instances_of, one_scan
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.scope import join_scope
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning

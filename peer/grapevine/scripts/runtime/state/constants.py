@@ -10,28 +10,22 @@ import math
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-import torch
 from torch import Tensor
-from torch.nn.parameter import UninitializedBuffer, UninitializedParameter
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from grapevine.scripts.runtime.state.checksums import checksum, has_checksum, plain_vector
 from grapevine.scripts.runtime.state.heap import all_modules
-from grapevine.scripts.runtime.state.optimizer_state import StateError
+from grapevine.scripts.runtime.state.optimizers import StateError
 from grapevine.system.torch_internals import (
-    as_plain_tensors,
-    is_traceable_wrapper_subclass,
     own_buffers,
     own_parameters,
 )
 
 #: Smaller tensors are always sent.
 MIN_BYTES: Final = 1 << 14
-#: A checksum sums rows of ROW elements, NUM_ROWS at a time, which bounds its memory.
-ROW, NUM_ROWS = 1021, 4096
 #: The number of values sampled from a constant tensor, and their relative tolerance, because peers may use different dtypes.
 NUM_SAMPLES: Final = 16
 TOLERANCE: Final = 0.02
-_INTEGERS: Final = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 #: A tensor in a state, or the values sampled from a constant one.
 Saved: TypeAlias = Tensor | list[float]
@@ -42,33 +36,6 @@ _checksums: Final = WeakTensorKeyDictionary()
 def is_large(tensor: Tensor) -> bool:
     """Return whether a tensor supports checksums and is large enough to need one."""
     return has_checksum(tensor) and tensor.nbytes >= MIN_BYTES
-
-
-def has_checksum(tensor: Tensor) -> bool:
-    if (
-        isinstance(tensor, UninitializedParameter | UninitializedBuffer)
-        or tensor.is_meta
-        or tensor.is_quantized
-        or is_traceable_wrapper_subclass(tensor)
-    ):
-        return False
-    return tensor.layout is torch.strided and tensor.itemsize in _INTEGERS
-
-
-def checksum(tensor: Tensor) -> Tensor:
-    """Return a number that changes with any bit of a tensor. It is on the tensor's device, so this does not wait for the device."""
-    words = _flat(tensor).view(_INTEGERS[tensor.itemsize])
-    end = len(words) - len(words) % ROW
-    sums = torch.zeros(ROW, dtype=torch.int64, device=words.device)
-    for rows in words[:end].view(-1, ROW).split(NUM_ROWS):  # type: ignore[no-untyped-call]
-        sums += rows.sum(0)
-    sums[: len(words) - end] += words[end:]
-    return (sums * torch.arange(1, 2 * ROW, 2, device=words.device)).sum()
-
-
-def _flat(tensor: Tensor) -> Tensor:
-    with as_plain_tensors():
-        return tensor.detach().reshape(-1)
 
 
 def record_constants() -> None:
@@ -104,5 +71,5 @@ def check_constant(tensor: Tensor, samples: Sequence[float]) -> None:
 
 
 def _samples(tensor: Tensor) -> list[float]:
-    values = _flat(tensor)[:: tensor.numel() // NUM_SAMPLES + 1].cpu()
+    values = plain_vector(tensor)[:: tensor.numel() // NUM_SAMPLES + 1].cpu()
     return (values.abs() if values.is_complex() else values).float().nan_to_num(0, 0, 0).clamp(-1e4, 1e4).tolist()

@@ -12,30 +12,12 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from grapevine.scripts.runtime.state.heap import instances_of
-from grapevine.scripts.runtime.state.step_settings import numbers, replace
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of, restore_numbers
+from grapevine.scripts.runtime.state.step_settings import numbers
 from grapevine.system.torch_internals import INNER_SCHEDULERS, is_traceable_wrapper_subclass
 
 #: Marks the attributes of an object in an optimizer's state, such as GaLore's projector or an 8-bit quantized tensor.
 OBJECT: Final = "__object__"
-#: The optimizers in these modules add no noise.
-KNOWN_MODULES: Final = ("torch.optim.", "transformers.optimization")
-#: These packages wrap the optimizers of the user.
-WRAPPING_PACKAGES: Final = {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"}
-
-
-class StateError(Exception):
-    """The training state can't be serialized, or does not match the script."""
-
-
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
-
-
-def without_wrapper(optimizer: Any) -> Optimizer:
-    """Unwrap an optimizer that a framework has wrapped. Other optimizers are returned unchanged."""
-    is_wrapper = type(optimizer).__module__.partition(".")[0] in WRAPPING_PACKAGES
-    inner: Optimizer = getattr(optimizer, "optimizer", optimizer) if is_wrapper else optimizer
-    return inner
 
 
 def schedulers_of(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
@@ -44,13 +26,6 @@ def schedulers_of(optimizers: Sequence[Optimizer]) -> list[LRScheduler]:
     inner = {id(child): number for each in found for number, child in enumerate(getattr(each, INNER_SCHEDULERS, ()))}
     found.sort(key=lambda each: (inner.get(id(each), -1), type(each).__name__))
     return [each for optimizer in optimizers for each in found if getattr(each, "optimizer", None) is optimizer]
-
-
-def restore_numbers(group: dict[str, Any], values: dict[str, Any]) -> None:
-    own = numbers(group)
-    for name, value in values.items():
-        if name in own and own[name] != value:
-            replace(group, name, value)
 
 
 def read_schedules(optimizers: Sequence[Optimizer], scalers: Sequence[GradScaler]) -> dict[str, Any]:

@@ -23,9 +23,9 @@ from grapevine.scripts.runtime.global_hooks import (
     hooked,
 )
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.scripts.runtime.state.constants import checksum, has_checksum
+from grapevine.scripts.runtime.state.checksums import checksum, has_checksum
 from grapevine.scripts.runtime.state.heap import all_modules, instances_of, outermost_modules
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.system.torch_internals import tree_leaves, version_of
 
 

@@ -15,14 +15,13 @@ from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.state.constants import Saved, check_constant, save
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers, untrained_weights
 from grapevine.scripts.runtime.state.optimizer_state import (
-    StateError,
-    parameters_of,
     read_optimizer,
     read_schedules,
     restore_optimizer,
     restore_schedules,
     schedulers_of,
 )
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]

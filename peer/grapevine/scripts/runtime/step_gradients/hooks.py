@@ -33,7 +33,8 @@ from grapevine.scripts.runtime.global_hooks import (
 from grapevine.scripts.runtime.patching import Method, before_clipping, patched
 from grapevine.scripts.runtime.recovery.inventory import Trained
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of, read_optimizer, restore_optimizer
+from grapevine.scripts.runtime.state.optimizer_state import read_optimizer, restore_optimizer
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.step_settings import StepSettings
 from grapevine.scripts.runtime.state.training_state import TrainingState, read_state, restore_state
 from grapevine.scripts.runtime.step_gradients.agreement import Agreement

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.scripts.runtime.patching import Method, outside_compiler, patched
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.scripts.runtime.step_gradients.hooks import Closure, Gradients
 from grapevine.scripts.runtime.step_gradients.step_frames import call_on_return, is_nested_step, wrapper_frame

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.step_settings import StepSettings
 
 

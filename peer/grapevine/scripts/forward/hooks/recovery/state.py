@@ -22,14 +22,13 @@ from grapevine.scripts.runtime.state.constants import check_constant, save
 from grapevine.scripts.runtime.state.generators import random_state, restore_random
 from grapevine.scripts.runtime.state.heap import one_scan
 from grapevine.scripts.runtime.state.optimizer_state import (
-    StateError,
-    parameters_of,
     read_optimizer,
     read_schedules,
     restore_optimizer,
     restore_schedules,
     schedulers_of,
 )
+from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.weights import can_travel, named_weights, names_in
 from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import accelerators_of

@@ -21,7 +21,7 @@ from grapevine.scripts.forward.hooks.tensors.digests import number_of
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import GRADIENTS
 from grapevine.scripts.runtime.devices.transfers import overwrite
-from grapevine.scripts.runtime.state.optimizer_state import parameters_of
+from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.weights import can_travel
 from grapevine.system.torch_internals import tree_leaves
 
