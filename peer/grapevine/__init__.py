@@ -64,7 +64,11 @@ def __getattr__(name: str) -> Any:
             from grapevine.scripts.gossip.api.gossip import Gossip
 
             return Gossip
-        if name in ("part", "clock", "Cluster", "ClusterError"):
+        if name == "ClusterError":
+            from grapevine.scripts.runtime.daemon_connection import ClusterError
+
+            return ClusterError
+        if name in ("part", "clock", "Cluster"):
             from grapevine.scripts import cluster
 
             return getattr(cluster, name)

@@ -20,7 +20,7 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.options.config import SCRIPT, validated
 from grapevine.options.request import SHARED_BATCH
-from grapevine.scripts.export import checkpoints_in, newest_state, write_mean, write_weights
+from grapevine.scripts.site_export import write_mean
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
@@ -167,6 +167,8 @@ async def export_running(
         await crawl.refresh()
         answering = crawl.answering
         if answering and answering[0].task == SCRIPT and answering[0].algorithm == SHARED_BATCH:
+            from grapevine.scripts.export import write_weights
+
             foremost = crawl.client(max(answering, key=lambda each: each.round).peer)
             write_weights(memoryview(await foremost.script_weights(MAX_STATE_BYTES, SILENCE_SECONDS)), path, reporter)
             return
@@ -190,9 +192,12 @@ def export_checkpoints(
 
     With `shared-batch`, it uses only the newest checkpoint."""
     mean, reporter = Mean(task, options), Reporter(console)
-    if of_script := checkpoints_in(folders):
-        write_weights(newest_state(of_script, reporter), path, reporter)
-        return
+    if any(any(folder.glob("script-*.ckpt")) for folder in folders):
+        from grapevine.scripts.export import checkpoints_in, newest_state, write_weights
+
+        if of_script := checkpoints_in(folders):
+            write_weights(newest_state(of_script, reporter), path, reporter)
+            return
     if (phase := max(map(last_phase, folders))) > 1:
         earlier = f"for an earlier one, export {folders[0] / 'phase-1'} or another number"
         reporter.emit(f"this is phase {phase} of the script; {earlier}", "export-phase", phase=phase)

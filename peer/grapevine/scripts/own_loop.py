@@ -132,7 +132,7 @@ def _start(
     arguments: Sequence[object], models: list[nn.Module], optimizers: list[Optimizer], began_at: float
 ) -> Cluster:
     """Start the daemon with these arguments, and return the active cluster. Raises ClusterError."""
-    daemon, listener, request = start_daemon(arguments)
+    daemon, listener, request = start_daemon("grapevine.scripts.launch.sessions.loop_daemon", arguments)
     cluster = None
     try:
         cluster = JoinedCluster(listener, 0, request, optimizers, models=models)

@@ -1,4 +1,4 @@
-"""Starts the daemon of `grapevine.join` or `grapevine.Gossip` as a child process (scripts/launch/sessions/loop_daemon.py)."""
+"""Starts the daemon of `grapevine.join` or `grapevine.Gossip` as a child process."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from grapevine.system.own_process import command
 LEAVE_SECONDS: Final = 10.0
 
 
-def start_daemon(arguments: Sequence[Any]) -> tuple[subprocess.Popen[str], str, ClusterRequest]:
-    """Return the daemon, its address and the checked options, given the arguments of its `request_of_join`. Raises ClusterError."""
+def start_daemon(module: str, arguments: Sequence[Any]) -> tuple[subprocess.Popen[str], str, ClusterRequest]:
+    """Run a module with the arguments of `request_of_join`. Return the daemon, its address and the checked options. Raises ClusterError."""
     try:
         check_sizes({"address": arguments[0], "config": arguments[1], **arguments[2]})
     except ConfigError as error:
         raise ClusterError(str(error), ExitCode.CONFIG) from None
     daemon = subprocess.Popen(
-        command("grapevine.scripts.launch.sessions.loop_daemon", json.dumps(arguments, default=str), *sys.argv[:1]),
+        command(module, json.dumps(arguments, default=str), *sys.argv[:1]),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL if sys.stderr is None else None,  # None: it was closed at the start

@@ -30,7 +30,7 @@ from grapevine.scripts.gossip.hooks.saved_state import Received
 from grapevine.scripts.gossip.protocol.site_standing import batch_sizes, batch_weight, has_same_batches, highest_step
 from grapevine.scripts.gossip.site.saved_state import IN_VECTOR_ORDER
 from grapevine.scripts.gossip.site.transfers import Transfers
-from grapevine.scripts.launch.sessions.loop_daemon import request_of_join
+from grapevine.scripts.launch.sessions.site_daemon import request_of_join
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from tests.scripts.gossip.api.groups import X, network, train_on
 

@@ -164,7 +164,7 @@ class Gossip:
         self._cleanup.callback(self._hooks.close)
 
     def _start_daemon(self) -> ClusterRequest:
-        process, listener, request = start_daemon(self._arguments)
+        process, listener, request = start_daemon("grapevine.scripts.launch.sessions.site_daemon", self._arguments)
         self._cleanup.callback(wait_for, process)
         self._daemon = DaemonConnection(connect(listener, 0))
         self._cleanup.callback(self._daemon.close)

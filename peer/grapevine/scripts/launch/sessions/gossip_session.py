@@ -9,7 +9,7 @@ import asyncio
 import gc
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -34,7 +34,6 @@ from grapevine.options.plan import Origins, TrainingPlan, Workload
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.channel.messages import Joined, LeftCluster
-from grapevine.scripts.checkpoints.gossip_commands import Command, record_command
 from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer, PhaseSession
 from grapevine.scripts.gossip.daemon.script_connection import ScriptConnection
 from grapevine.scripts.gossip.daemon.script_requests import REQUESTS, Absent, SendPhase, as_reply
@@ -75,10 +74,18 @@ class _Loop:
 
 
 class GossipSession(Session):
-    def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
+    """Calls `on_model` on a thread when a loop begins a phase."""
+
+    def __init__(
+        self,
+        request: ClusterRequest,
+        stopped: asyncio.Event | None = None,
+        on_model: Callable[[PhaseModel], object] = id,
+    ) -> None:
         if request.checkpoint is not None:  # a run keeps its name when it continues
             request = request._replace(run_seed=seed_for(Path(request.checkpoint)))
         super().__init__(request, stopped)
+        self._on_model = on_model
         self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
         self._shown: set[TrainingPlan | MemoryNeed] = set()
         self._absences, self._have_stepped = Absences(request), set[int]()
@@ -144,7 +151,7 @@ class GossipSession(Session):
             file = ModelFile(model.path)
             vector = take_vector(Path(model.path), model.num_elements)
             self._have_stepped.add(loop.number)
-            await asyncio.to_thread(self._record_command, model)
+            await asyncio.to_thread(self._on_model, model)
             await self._wait_for_turn(loop.number)
             serve = partial(self._serve_phase, loop, model, vector)
             left = await (self.search.run(options, serve) if loop.slot is None else serve(loop.slot))
@@ -157,13 +164,6 @@ class GossipSession(Session):
                 self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), file)
             loop.phase += 1
             loop.script.send(left)
-
-    def _record_command(self, model: PhaseModel) -> None:
-        request = self._request
-        if request.checkpoint is not None and model.sources is not None:
-            command = Command(request.words, dict(model.sources))
-            with suppress(OSError):  # the checkpoints report a full disk
-                record_command(Path(request.checkpoint), command, is_only=request.seed is not None)
 
     async def _serve_phase(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
         """Train or fast-forward through one phase, and return its outcome. Errors that the slot search should retry are raised."""
