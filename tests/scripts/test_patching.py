@@ -33,7 +33,7 @@ from grapevine.scripts.runtime.patching import (
     replaced_value,
     unpatched,
 )
-from grapevine.system.torch_internals import CLIPPING, load_compiler
+from grapevine.scripts.system.torch_internals import CLIPPING, load_compiler
 from grapevine.system.user_code import origin_of
 
 ENTRIES = [(targets, name) for group in GROUPS for targets in group.targets for name in targets.names.split()]

@@ -1,4 +1,4 @@
-"""Tests that tasks need nothing from scripts/, and that a script loads only its own engine."""
+"""Tests that tasks and sites need nothing from scripts/, and that a script loads only its own engine."""
 
 from __future__ import annotations
 
@@ -6,12 +6,16 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 import grapevine
 import grapevine_topology
+from grapevine.launch.addresses import free_address
 
 pytestmark = pytest.mark.slow
 
@@ -64,16 +68,56 @@ def test_a_script_loads_only_its_engine_and_can_switch_to_loader_sharding(tmp_pa
     ]
 
 
-@pytest.mark.processes
-def test_a_task_trains_without_the_code_for_scripts(tmp_path: Path) -> None:
-    shutil.copytree(Path(grapevine.__file__).parent, tmp_path / "grapevine", ignore=shutil.ignore_patterns("scripts"))
-    path = os.pathsep.join(map(str, (tmp_path, Path(grapevine_topology.__file__).parents[1])))
-    program = """
-import importlib.util, grapevine.cli.entry, grapevine.cli.simulate, grapevine.cli.standalone
-assert importlib.util.find_spec("grapevine.scripts") is None
-grapevine.cli.entry.main()
+#: Its arguments are an address and the number of steps.
+LOOP = """
+import sys, torch, grapevine, grapevine.callbacks
+from safetensors.torch import save_file
+
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters())
+assert issubclass(grapevine.ClusterError, Exception)
+with grapevine.Gossip(model, optimizer, sys.argv[1], peers=2, min_peers=1, checkpoint="site", metrics_port=-1) as gossip:
+    print("begins at", gossip.step)
+    for _ in gossip.steps(int(sys.argv[2])):
+        optimizer.zero_grad()
+        model(torch.ones(2, 4)).square().mean().backward()
+        optimizer.step()
+save_file(model.state_dict(), "site.safetensors")
 """
-    words = ["up", "--peers", "2", "--max-rounds", "2", "--metrics-port", "-1", "--save", "model.safetensors"]
-    environment = {**os.environ, "PYTHONPATH": path}
-    subprocess.run([sys.executable, "-c", program, *words], cwd=tmp_path, env=environment, timeout=300, check=True)
-    assert (tmp_path / "model.safetensors").exists()
+
+
+@pytest.fixture
+def python(tmp_path: Path) -> Callable[[str], str]:
+    """Return a function that runs Python with a copy of Grapevine that lacks scripts/, and returns the output."""
+    copy = tmp_path / "packages" / "grapevine"
+    shutil.copytree(Path(grapevine.__file__).parent, copy, ignore=shutil.ignore_patterns("scripts"))
+    (copy / "scripts.py").write_text(
+        "raise ImportError('deleted')"
+    )  # or an editable installation could find the original
+    path = os.pathsep.join(map(str, (copy.parent, Path(grapevine_topology.__file__).parents[1])))
+    variables = os.environ | {"PYTHONPATH": path}
+    return lambda words: subprocess.check_output(
+        [sys.executable, *words.split()], cwd=tmp_path, env=variables, text=True, timeout=300
+    )
+
+
+@pytest.mark.processes
+def test_a_task_trains_resumes_and_exports_without_the_code_for_scripts(
+    python: Callable[[str], str], tmp_path: Path
+) -> None:
+    assert "simulate" in python("-m grapevine --help")
+    python("-m grapevine up --peers 2 --max-rounds 2 --metrics-port -1 --checkpoint saved")
+    python("-m grapevine up --peers 2 --max-rounds 4 --metrics-port -1 --checkpoint saved --save model.safetensors")
+    python("-m grapevine export saved --save exported.safetensors")
+    assert load_file(tmp_path / "exported.safetensors").keys() == load_file(tmp_path / "model.safetensors").keys()
+
+
+@pytest.mark.processes
+def test_a_site_trains_resumes_and_exports_without_the_code_for_scripts(
+    python: Callable[[str], str], tmp_path: Path
+) -> None:
+    (tmp_path / "loop.py").write_text(LOOP)
+    assert "begins at 0" in python(f"loop.py {free_address()} 5")
+    assert "begins at 5" in python(f"loop.py {free_address()} 9")
+    python("-m grapevine export site --save exported.safetensors")
+    torch.testing.assert_close(load_file(tmp_path / "exported.safetensors"), load_file(tmp_path / "site.safetensors"))

@@ -1,4 +1,4 @@
-"""The private names of torch stand in one module, and a missing one ends each command with one sentence."""
+"""The private names of torch stand in one module of each package. A missing one ends only the commands that need it, with one sentence."""
 
 from __future__ import annotations
 
@@ -15,12 +15,16 @@ from typing import Any
 import pytest
 import torch
 
-from grapevine.system import torch_internals
+from grapevine.launch.addresses import free_address
+from grapevine.scripts.system import site_internals, torch_internals
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 from grapevine.system.torch_internals import NEWEST, OLDEST
+from grapevine.training.torch_internals import storage_id
+from tests.system.test_layout import LOOP
 
 MODULE = Path(torch_internals.__file__)
-SOURCE, ROOT = MODULE.parents[1], Path(__file__).parents[2]
+SOURCE, ROOT = MODULE.parents[2], Path(__file__).parents[2]
+MODULES = {*SOURCE.rglob("torch_internals.py"), Path(site_internals.__file__)}
 #: The names of Python and of tqdm that begin with an underscore.
 OF_OTHERS = {
     *("_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_instances", "_target", "_args", "_fd"),
@@ -30,7 +34,7 @@ OF_OTHERS = {
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 #: The private names that torch is known to have.
 KNOWN = {
-    *re.findall(r'[.:"](_[A-Za-z]\w*)', MODULE.read_text()),
+    *re.findall(r'[.:"](_[A-Za-z]\w*)', "".join(each.read_text() for each in MODULES)),
     *filter(PRIVATE.fullmatch, (*dir(torch.nn.Module()), *dir(torch.Tensor))),
 }
 
@@ -55,7 +59,7 @@ def private_names(source: str) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_no_other_module_has_private_names_of_torch() -> None:
-    paths = set(SOURCE.rglob("*.py")) - {MODULE, MODULE.parents[1] / "scripts/system/loader_internals.py"}
+    paths = set(SOURCE.rglob("*.py")) - MODULES - {SOURCE / "scripts/system/loader_internals.py"}
     assert not {(path.name, name) for path in paths for name in private_names(path.read_text())}
 
 
@@ -83,16 +87,16 @@ def test_the_named_versions_are_the_tested_ones() -> None:
 
 
 def older_torch(monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[str, Any]:
-    """Return the contents of the module for a torch that lacks these names."""
+    """Return the contents of all these modules for a torch that lacks these names."""
     for name in names:
         monkeypatch.delattr(name, raising=False)
-    return run_path(str(MODULE))
+    return {name: value for each in MODULES for name, value in run_path(str(each)).items()}
 
 
 def test_the_users_of_a_storage_are_counted_without_the_function_of_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     count = older_torch(monkeypatch, "torch._C._storage_Use_Count")["storage_use_count"]
     tensor = torch.zeros(4)
-    memory = torch_internals.storage_id(tensor.untyped_storage())
+    memory = storage_id(tensor.untyped_storage())
     alone, views = count(memory), [tensor[1:], tensor.detach()]
     assert count(memory) == torch_internals.storage_use_count(memory) == alone + 2
     views.clear()
@@ -118,7 +122,7 @@ def test_torchscript_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_attribute_of_instances_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.optim.lr_scheduler, "SequentialLR", torch.optim.lr_scheduler.StepLR)
     with pytest.raises(UntestedTorch, match=r"lacks torch\.optim\.lr_scheduler\.SequentialLR\._schedulers,"):
-        run_path(str(MODULE))
+        run_path(site_internals.__file__)
 
 
 @pytest.mark.slow
@@ -160,3 +164,16 @@ def test_a_missing_name_gives_one_sentence(words: str, name: str, tmp_path: Path
     assert done.returncode == ExitCode.CONFIG, done.stderr
     assert "Traceback" not in done.stderr
     assert len(re.findall(f"lacks {name}.*tested versions, torch {OLDEST} to {NEWEST}", done.stderr)) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_task_and_a_site_train_without_the_names_that_only_scripts_use(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import torch\ndel torch.autograd._is_checkpoint_valid\n")
+    (tmp_path / "loop.py").write_text(LOOP)
+    variables = os.environ | {"PYTHONPATH": str(tmp_path)}
+    task = "-m grapevine peer --peers 1 --max-rounds 2 --metrics-port -1 --save task.safetensors"
+    for words in (task, f"loop.py {free_address()} 3"):
+        subprocess.run([sys.executable, *words.split()], cwd=tmp_path, env=variables, timeout=300, check=True)
+    assert (tmp_path / "task.safetensors").exists()
+    assert (tmp_path / "site.safetensors").exists()

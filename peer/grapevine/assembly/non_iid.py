@@ -13,7 +13,7 @@ from grapevine.options.plan import TrainingPlan
 from grapevine.options.request import MIXING_GRADIENTS
 from grapevine.system.logs import event
 from grapevine.system.own_process import print_notice
-from grapevine.system.torch_internals import BatchNorm
+from grapevine.training.torch_internals import BatchNorm
 
 log = logging.getLogger("grapevine.peer")
 

@@ -40,7 +40,7 @@ from grapevine.system.quick_imports import quick_imports
 try:
     import_began, run_queue = time.monotonic() - time.process_time(), RunQueue()
     with quick_imports():
-        import grapevine.system.torch_internals
+        import grapevine.scripts.system.torch_internals
     # The script would pay for these imports without Grapevine too, but it would not compete with other processes for a core.
     import_seconds = time.monotonic() - import_began - run_queue.take()
     with quick_imports():

@@ -28,10 +28,10 @@ def search_as_script(folder: Path, *late_modules: str) -> None:
         late_modules: Modules that Grapevine may import later. They are loaded now if the folder shadows a standard module.
     """
     if sys.stdlib_module_names & {path.stem for path in folder.iterdir()}:
-        from grapevine.system.torch_internals import load_compiler
+        from grapevine.system.torch_internals import import_compiler
 
         # torch imports these two later, and they would find a `queue.py` of the user.
-        load_compiler()
+        import_compiler()
         import_module("multiprocessing.queues")
         for name in late_modules:
             import_module(name)

@@ -36,7 +36,6 @@ from grapevine.options.memory import MemoryNeed
 from grapevine.system.allocator import keep_free_memory, release_free_memory
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
-from grapevine.system.torch_internals import BatchNorm
 from grapevine.tasks.device_choice import on_first_usable, warn_about_unused_device
 from grapevine.tasks.placement import (
     first_chunk,
@@ -61,6 +60,7 @@ from grapevine.training.problem import describe_problem
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.step.update_rules import OwnRule
 from grapevine.training.task import explained
+from grapevine.training.torch_internals import BatchNorm
 from grapevine.training.vector_pool import VectorPool
 from grapevine.transport.base import Identity
 from grapevine.transport.model_difference import TensorFacts

@@ -10,9 +10,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import CALL_REPLACEMENT, plain_call_of, tree_leaves, version_of
+from grapevine.system.torch_internals import tree_leaves, version_of
 from grapevine.training.devices import CPU
 from grapevine.training.moving import moved, tensors_of
+from grapevine.training.torch_internals import CALL_REPLACEMENT, plain_call_of
 
 
 @contextmanager

@@ -14,7 +14,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.system.torch_internals import input_metadata
+from grapevine.training.torch_internals import input_metadata
 
 INITIAL_SCALE: Final = 2.0**16
 #: The scale doubles after this many passes without an overflow.

@@ -18,13 +18,13 @@ from torch.utils.data import Dataset
 
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import validated
-from grapevine.system.torch_internals import SCRIPT_MODULE
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.checksums import ordered_checksum
 from grapevine.training.model.replica import Replica, StateInUse
 from grapevine.training.step.optimizer import MasterOptimizer
+from grapevine.training.torch_internals import SCRIPT_MODULE
 from grapevine.training.vector_pool import VectorPool
 from tests.training.conformance.tasks import Classifier
 

@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from grapevine.scripts.runtime.patch_targets import DEFAULT, EVERY, GOSSIP, JOIN
 from grapevine.scripts.runtime.patching import Method, outside_compiler
-from grapevine.system.torch_internals import loaded_compiler
+from grapevine.scripts.system.torch_internals import loaded_compiler
 
 
 class Hook(NamedTuple):

@@ -23,9 +23,9 @@ from torch.nn.parallel import DistributedDataParallel
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.patching import Method, patched, replaced_value
 from grapevine.scripts.runtime.state.heap import instances_of
-from grapevine.system import torch_internals
+from grapevine.scripts.system import torch_internals
+from grapevine.scripts.system.torch_internals import call_module, communication_hook_of
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.torch_internals import call_module, communication_hook_of
 
 #: Classes and hooks with such names take the gradients of a model during its backward pass, or replace its parameters.
 OTHER_PARALLELISM: Final = re.compile(

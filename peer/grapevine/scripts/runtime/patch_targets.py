@@ -17,7 +17,19 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from grapevine.system import torch_internals as internals
+from grapevine.scripts.system import torch_internals
+from grapevine.scripts.system.site_internals import NormBase
+from grapevine.scripts.system.torch_internals import (
+    GET_ITERATOR,
+    NEXT_INDEX,
+    REGISTER_BUILTIN_HOOK,
+    RUN_BACKWARD,
+    UNSCALE_GRADIENTS,
+    LoaderIterator,
+    MapFetcher,
+    StreamFetcher,
+)
+from grapevine.training.torch_internals import BatchNorm
 
 EVERY: Final = "every engine"
 RUN: Final = "`grapevine run`"
@@ -64,7 +76,7 @@ GROUPS: Final = (
         EVERY,
         "to see losses, and to all-reduce before a gradient is used",
         Targets("torch.autograd", "backward"),
-        Targets(GradScaler, f"__init__ scale unscale_ step {internals.UNSCALE_GRADIENTS}"),
+        Targets(GradScaler, f"__init__ scale unscale_ step {UNSCALE_GRADIENTS}"),
     ),
     Group(
         EVERY,
@@ -76,12 +88,12 @@ GROUPS: Final = (
         "[a process group of size 1](../scripts/own-script.md#scripts-for-torchrun), and to notice FSDP",
         Targets(
             DistributedDataParallel,
-            f"__init__ __setstate__ forward register_comm_hook {internals.REGISTER_BUILTIN_HOOK}",
+            f"__init__ __setstate__ forward register_comm_hook {REGISTER_BUILTIN_HOOK}",
         ),
         Targets(DistributedDataParallel, "__call__", are_values=True),
         # Some builds lack torch.distributed.
-        Targets("torch.distributed:Reducer", getattr(internals, "START_REDUCER", "")),
-        Targets("torch.distributed.rendezvous", getattr(internals, "CREATE_STORE", "")),
+        Targets("torch.distributed:Reducer", getattr(torch_internals, "START_REDUCER", "")),
+        Targets("torch.distributed.rendezvous", getattr(torch_internals, "CREATE_STORE", "")),
         Targets("torch.nn:Module", "register_forward_pre_hook"),
     ),
     Group(
@@ -142,9 +154,9 @@ GROUPS: Final = (
     Group(
         EVERY,
         "to notice when a batch is loaded, and to load only what is needed",
-        Targets(internals.LoaderIterator, "__next__"),
-        Targets(internals.MapFetcher, "fetch"),
-        Targets(internals.StreamFetcher, "fetch"),
+        Targets(LoaderIterator, "__next__"),
+        Targets(MapFetcher, "fetch"),
+        Targets(StreamFetcher, "fetch"),
     ),
     Group(
         RUN,
@@ -178,7 +190,7 @@ GROUPS: Final = (
         DEFAULT,
         "to skip the gradients in a fast-forward",
         Targets("torch.nn:Module", "zero_grad"),
-        Targets("torch.autograd", internals.RUN_BACKWARD),
+        Targets("torch.autograd", RUN_BACKWARD),
     ),
     Group(
         EVERY,
@@ -189,7 +201,7 @@ GROUPS: Final = (
     Group(
         DEFAULT,
         "[to skip batches, and to load them once per host](../scripts/restarts.md#fast-forward)",
-        Targets(DataLoader, internals.GET_ITERATOR),
+        Targets(DataLoader, GET_ITERATOR),
         Targets("torch", "tensor as_tensor asarray"),
         Targets(Tensor, "new_tensor"),
         Targets("torch.autograd:Variable", "__new__"),
@@ -218,10 +230,10 @@ GROUPS: Final = (
         f"{LOADER}, {GOSSIP}",
         "to give each peer its shard of the training batches",
         Targets(DataLoader, "__iter__"),
-        Targets(internals.LoaderIterator, f"__init__ {internals.NEXT_INDEX}"),
-        Targets(internals.StreamFetcher, "__init__"),
+        Targets(LoaderIterator, f"__init__ {NEXT_INDEX}"),
+        Targets(StreamFetcher, "__init__"),
         Targets("torch.nn:Module", "train"),
-        Targets(internals.BatchNorm, "__init__"),
+        Targets(BatchNorm, "__init__"),
         Targets(Optimizer, "__init__"),
     ),
     Group(GOSSIP, "to notice weights that the script loads", Targets("torch.nn:Module", "load_state_dict")),
@@ -242,7 +254,7 @@ GROUPS: Final = (
     Group(
         FEDERATED,
         "to [freeze the statistics of BatchNorm](../guides/federated.md#batchnorm)",
-        Targets(internals.NormBase, "reset_running_stats"),
+        Targets(NormBase, "reset_running_stats"),
     ),
 )
 

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.runtime.patch_targets import check_declared
-from grapevine.system.torch_internals import CLIPPING, build_function_tables, script_operators
+from grapevine.scripts.system.torch_internals import CLIPPING, build_function_tables, script_operators
 
 Method = Callable[..., Any]
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from torch.utils.data import DataLoader
 from torch.utils.data._utils import signal_handling
 
-from grapevine.system.torch_internals import MultiProcessIterator, SingleProcessIterator, pin_batch
+from grapevine.scripts.system.torch_internals import MultiProcessIterator, SingleProcessIterator, pin_batch
 
 
 class Feed(Protocol):

@@ -19,7 +19,6 @@ from torch.utils.data import Dataset
 
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.system.logs import event
-from grapevine.system.torch_internals import next_node_number
 from grapevine.training.chunks.counting import Factors, LossCounter
 from grapevine.training.chunks.split_check import SplitCheck, quick_check
 from grapevine.training.data.reading import batch_reader, first_samples, own_data, some_samples
@@ -30,6 +29,7 @@ from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import Batch, Task, TaskError, num_samples
+from grapevine.training.torch_internals import next_node_number
 from grapevine.training.usage import Marks
 from grapevine.training.vector_pool import VectorPool
 

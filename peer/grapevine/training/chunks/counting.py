@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from torch import Tensor
 
-from grapevine.system.torch_internals import SAVED_OTHER, SAVED_REDUCTION, SAVED_TOTAL_WEIGHT, input_metadata
 from grapevine.training.moving import tensors_of
 from grapevine.training.task import Batch
+from grapevine.training.torch_internals import SAVED_OTHER, SAVED_REDUCTION, SAVED_TOTAL_WEIGHT, input_metadata
 
 #: The value of an operator's argument `reduction` that means "mean".
 MEAN: Final = 1

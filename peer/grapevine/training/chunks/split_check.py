@@ -22,7 +22,7 @@ from torch.utils.data import Dataset, default_collate
 
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.gossip.core.algorithm import blocks_beside
-from grapevine.system.torch_internals import BatchNorm, loaded_compiler
+from grapevine.system.torch_internals import is_compiler_loaded
 from grapevine.training.chunks.counting import LossCounter, are_same_count, divisors_of, find_rule
 from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
 from grapevine.training.data.reading import copied
@@ -32,6 +32,7 @@ from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import seeded
 from grapevine.training.task import Batch, Task, num_samples
+from grapevine.training.torch_internals import BatchNorm
 
 #: The check compares this many batches. Those without a gradient are replaced, up to `MAX_BATCHES`.
 CHECKED_BATCHES: Final = 4
@@ -103,7 +104,7 @@ class SplitCheck:
         watch = self._watch
         with ExitStack() as stack:
             stack.enter_context(selected(self._device))
-            if loaded_compiler() is not None:
+            if is_compiler_loaded():
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             try:
                 stack.enter_context(_without_zero_weights(self._model))

@@ -18,10 +18,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from grapevine.system import torch_internals as internals
 from grapevine.training.chunks.counting import MEAN
 from grapevine.training.fixed_random import UNIFORM, replace_draw
 from grapevine.training.moving import tensors_of
+from grapevine.training.torch_internals import TorchDispatchMode, backward_pass_id, calls_compiled_code, schema_of
 
 #: The position of the divisor among the arguments.
 DIVISIONS: Final = {"div": 1, "reciprocal": 0}
@@ -32,7 +32,7 @@ MAX_VALUES: Final = 16
 HIDDEN_COUNT: Final = "torch.compile hides the number by which the loss divides; compute the loss outside of it"
 
 
-class SplitWatch(internals.TorchDispatchMode):
+class SplitWatch(TorchDispatchMode):
     """A dispatch mode for the forward and backward passes of a split check.
 
     Attributes:
@@ -94,7 +94,7 @@ class SplitWatch(internals.TorchDispatchMode):
             self._doubt_outside_model("the loss uses a higher-order operator")
             return self._track(operator(*args, **options), [args, options])
         name = operator.overloadpacket.__name__.rstrip("_")
-        names = [each.name for each in internals.schema_of(operator).arguments]
+        names = [each.name for each in schema_of(operator).arguments]
         named = dict(zip(names, args, strict=False)) | options
         dropout = next((each for each in ("dropout_p", "dropout") if each in names), None)
         if dropout in options:
@@ -107,7 +107,7 @@ class SplitWatch(internals.TorchDispatchMode):
             replace_draw(name, named, result, 0.01 if self.draws_low and name in UNIFORM else 0.5)
             if isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2:
                 self._doubt_outside_model("a random number may choose a branch in the loss, as with mixup")
-        if internals.backward_pass_id() < 0:
+        if backward_pass_id() < 0:
             self._inspect(operator, name, named, result)
             self._track(result, named)
         return result
@@ -125,7 +125,7 @@ class SplitWatch(internals.TorchDispatchMode):
         if not self._origins_of(named):
             return
         if name.startswith(("nll_loss", "mean", "div")) and _tensors(result)[0].dim() == 0:
-            self.is_loss_compiled |= any(map(internals.calls_compiled_code, _frames()))
+            self.is_loss_compiled |= any(map(calls_compiled_code, _frames()))
         if name.startswith("nll_loss") and named.get("reduction") == MEAN:
             self._divisors.append((total := float(result[1]), self._origins_of(named["target"])))
             self._class_totals += [] if named.get("weight") is None else [total]

@@ -8,9 +8,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import own_buffers, own_children, own_parameters
+from grapevine.system.torch_internals import own_buffers, own_parameters
 from grapevine.training.model.rollback import is_alias, storage_of
 from grapevine.training.task import TaskError
+from grapevine.training.torch_internals import own_children
 
 
 class Entries:

@@ -25,13 +25,14 @@ from grapevine.checkpoints.encoding import TensorTable, Unsupported, decode, enc
 from grapevine.checkpoints.registered import Stateful
 from grapevine.checkpoints.tensor_values import dense
 from grapevine.system.logs import event
-from grapevine.system.torch_internals import EXTRA_STATE, non_persistent_buffers, own_buffers, own_parameters
+from grapevine.system.torch_internals import non_persistent_buffers, own_buffers, own_parameters
 from grapevine.training.devices import is_single_threaded
 from grapevine.training.model.checksums import ordered_checksum
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.references import tensors_in
 from grapevine.training.model.rollback import storage_of
 from grapevine.training.task import Task, TaskError, explained
+from grapevine.training.torch_internals import EXTRA_STATE
 
 log = logging.getLogger("grapevine.peer")
 

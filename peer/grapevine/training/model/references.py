@@ -16,8 +16,8 @@ from typing import Any, Final
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from grapevine.system.torch_internals import SCRIPT_MODULE
 from grapevine.training.task import Task
+from grapevine.training.torch_internals import SCRIPT_MODULE
 
 CONTAINERS: Final = (dict, list, set, deque)
 #: A longer container holds data instead of training state.

@@ -20,8 +20,9 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.nn.utils.parametrize import is_parametrized
 
-from grapevine.system import torch_internals as internals
+from grapevine.system.torch_internals import is_compiler_loaded, tree_leaves
 from grapevine.training.model.references import CONTAINERS, MAX_ITEMS, reachable
+from grapevine.training.torch_internals import SCRIPT_MODULE, TorchDispatchMode, has_storage, schema_of, storage_id
 
 #: Tensors and arrays up to this number of elements are always copied.
 SMALL: Final = 1 << 16
@@ -29,15 +30,9 @@ SMALL: Final = 1 << 16
 
 def storage_of(tensor: Tensor) -> int:
     """Return a number that identifies a tensor's memory, or 0 for a tensor without plain memory, such as a sparse one."""
-    if (
-        is_lazy(tensor)
-        or tensor.is_meta
-        or tensor.is_nested
-        or tensor.is_quantized
-        or not internals.has_storage(tensor)
-    ):
+    if is_lazy(tensor) or tensor.is_meta or tensor.is_nested or tensor.is_quantized or not has_storage(tensor):
         return 0
-    return internals.storage_id(tensor.untyped_storage())
+    return storage_id(tensor.untyped_storage())
 
 
 def is_alias(first: Tensor, second: Tensor) -> bool:
@@ -103,7 +98,7 @@ class Rollback:
             self._undo.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
         elif type(value) is random.Random:
             self._undo.append(partial(value.setstate, value.getstate()))
-        elif isinstance(value, nn.Module) and isinstance(value, internals.SCRIPT_MODULE):
+        elif isinstance(value, nn.Module) and isinstance(value, SCRIPT_MODULE):
             attributes = [*value.named_buffers(recurse=False), ("training", getattr(value, "training", False))]
             self._undo += [partial(setattr, value, name, each) for name, each in attributes]
         elif isinstance(value, nn.Module) and is_parametrized(value):  # `remove_parametrizations` changes the class
@@ -114,7 +109,7 @@ class Rollback:
 
     def __enter__(self) -> Self:
         if self._watches:
-            if internals.loaded_compiler() is not None:
+            if is_compiler_loaded():
                 self._exit.enter_context(torch.compiler.set_stance("force_eager"))
             self._exit.enter_context(_WriteWatch(self._before_write))
         return self
@@ -181,7 +176,7 @@ def refill(container: Any, before: Any) -> bool:
     return is_changed
 
 
-class _WriteWatch(internals.TorchDispatchMode):
+class _WriteWatch(TorchDispatchMode):
     """Reports each tensor before an operator writes to it. Unlike a version counter, it also sees writes through `.data`."""
 
     supports_higher_order_operators = True
@@ -192,10 +187,10 @@ class _WriteWatch(internals.TorchDispatchMode):
 
     def _dispatch(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
         options = options or {}
-        if hasattr(operator, "overloadpacket") and (schema := internals.schema_of(operator)).is_mutable:
+        if hasattr(operator, "overloadpacket") and (schema := schema_of(operator)).is_mutable:
             for i, argument in enumerate(schema.arguments):
                 if argument.alias_info is not None and argument.alias_info.is_write:
-                    for each in internals.tree_leaves(args[i] if i < len(args) else options.get(argument.name)):
+                    for each in tree_leaves(args[i] if i < len(args) else options.get(argument.name)):
                         if isinstance(each, Tensor):
                             self._before_write(each)
         return operator(*args, **options)

@@ -18,12 +18,12 @@ from rich import filesize
 from torch import Tensor
 
 from grapevine.system.logs import event
-from grapevine.system.torch_internals import TorchDispatchMode
 from grapevine.training.devices import CPU, free_bytes, is_out_of_memory
 from grapevine.training.model.references import tensors_in
 from grapevine.training.model.rollback import Rollback, storage_of
 from grapevine.training.step.optimizer_forms import groups_of
 from grapevine.training.task import Optimizer
+from grapevine.training.torch_internals import TorchDispatchMode
 
 log = logging.getLogger("grapevine.peer")
 

@@ -8,10 +8,10 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from grapevine.gossip.core.run_length import TICKS
-from grapevine.system.torch_internals import step_post_hooks
 from grapevine.training.step.optimizer_forms import groups_of
 from grapevine.training.step.own_optimizer import has_step_hooks, takes_num_steps
 from grapevine.training.task import Optimizer, Task, explained, overrides
+from grapevine.training.torch_internals import step_post_hooks
 
 #: The settings of a parameter group that torch's schedulers change or derive from the learning rate.
 SCHEDULED: Final = ("lr", "momentum", "betas", "initial_lr", "max_lr", "min_lr", "swa_lr")

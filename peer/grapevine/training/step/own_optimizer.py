@@ -13,12 +13,12 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.system.logs import event
-from grapevine.system.torch_internals import step_post_hooks, step_pre_hooks, tree_map_only
 from grapevine.training.hooks import VALIDATION_END, hooks_of
 from grapevine.training.model.references import reachable, tensors_in
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.step.optimizer_forms import Scheduled, drives, groups_of, is_optimizer, parse
 from grapevine.training.task import AS_SCRIPT, Optimizer, Task, TaskError, explained, mentions, overrides
+from grapevine.training.torch_internals import step_post_hooks, step_pre_hooks, tree_map_only
 
 log = logging.getLogger("grapevine.peer")
 

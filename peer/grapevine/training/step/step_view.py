@@ -8,13 +8,13 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from grapevine.system.torch_internals import views_like
 from grapevine.training.devices import free_bytes, has_streams
 from grapevine.training.model.entries import checked_value
 from grapevine.training.model.fair_lock import FairLock
 from grapevine.training.model.flat import Binding, FlatModel, Layout
 from grapevine.training.model.rollback import storage_of
 from grapevine.training.task import Task, has_step_code
+from grapevine.training.torch_internals import views_like
 
 
 class StepView:

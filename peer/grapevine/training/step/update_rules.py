@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 from grapevine.gossip.core.algorithm import SecondMoment, blocks_beside
 from grapevine.gossip.core.descent import Descent, descent_of, normalizes_steps
-from grapevine.system.torch_internals import tree_map_only
 from grapevine.training.devices import CPU, has_streams, is_out_of_memory
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.references import kept_in
@@ -33,6 +32,7 @@ from grapevine.training.step.own_optimizer import (
 from grapevine.training.step.schedulers import Schedulers
 from grapevine.training.step.step_view import StepView
 from grapevine.training.task import Optimizer, Task, TaskError, overrides
+from grapevine.training.torch_internals import tree_map_only
 
 #: The key of a task's own schedule in the state of its optimizer.
 SCHEDULE: Final = "grapevine schedule"

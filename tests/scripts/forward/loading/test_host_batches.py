@@ -22,7 +22,7 @@ from grapevine.scripts.forward.hooks.loading.fetching import load
 from grapevine.scripts.forward.hooks.loading.host_batches import HostBatches, publish
 from grapevine.scripts.forward.hooks.loading.skipping import LoaderHistory
 from grapevine.scripts.system.loader_internals import fed_iterator
-from grapevine.system.torch_internals import MapFetcher
+from grapevine.scripts.system.torch_internals import MapFetcher
 from tests.scripts.machines import Start
 
 Hosts = tuple[HostBatches, HostBatches]

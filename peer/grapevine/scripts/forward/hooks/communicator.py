@@ -59,7 +59,7 @@ from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
-from grapevine.system.torch_internals import backward_pass_id
+from grapevine.training.torch_internals import backward_pass_id
 
 #: A peer that runs out of memory in a forward pass waits this long for another peer's outputs.
 OUT_OF_MEMORY_WAIT_SECONDS: Final = 30.0

@@ -9,7 +9,7 @@ from typing import Any
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.scripts.gossip.api.replica import refusal
-from grapevine.system.torch_internals import INNER_SCHEDULERS
+from grapevine.scripts.system.site_internals import INNER_SCHEDULERS
 
 
 def position_of(scheduler: Any) -> int:

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.system.torch_internals import transform_level
+from grapevine.scripts.system.torch_internals import transform_level
 
 
 class FirstInputs:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.system.torch_internals import NormBase
+from grapevine.scripts.system.site_internals import NormBase
 
 #: The first batch counts as usual unless it multiplies the largest variance of a layer by this factor.
 MAX_GROWTH: Final = 10.0

@@ -25,7 +25,7 @@ from grapevine.scripts.runtime.global_hooks import (
     hooked,
 )
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.system.torch_internals import LoaderIterator
+from grapevine.scripts.system.torch_internals import LoaderIterator
 from grapevine.system.user_code import OWN_FOLDER
 
 #: Instructions that never fall through to the next one.

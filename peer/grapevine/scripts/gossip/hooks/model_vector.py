@@ -17,7 +17,7 @@ from grapevine.scripts.runtime.patching import unpatched
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers, models_of
 from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.weights import named_weights
-from grapevine.system.torch_internals import BatchNorm
+from grapevine.training.torch_internals import BatchNorm
 
 #: A sample of the model has about this many elements from each of this many parameters.
 NUM_SAMPLED: Final = 8

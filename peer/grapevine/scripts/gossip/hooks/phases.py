@@ -22,7 +22,7 @@ from grapevine.scripts.gossip.site.frozen_weights import OWN_BUFFERS, FrozenWeig
 from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.system.own_process import print_notice, print_warning
-from grapevine.system.torch_internals import BatchNorm
+from grapevine.training.torch_internals import BatchNorm
 
 BATCH_NORM: Final = (
     "BatchNorm trains with the statistics of each site's own data, so the model loses accuracy on strongly non-IID data; in that "

@@ -20,14 +20,10 @@ from grapevine.scripts.channel.gossip import FrozenWeight, FrozenWeightsFile, Ph
 from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection
 from grapevine.scripts.runtime.state.checksums import checksum, has_checksum
+from grapevine.scripts.system.site_internals import NormBase
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
-from grapevine.system.torch_internals import (
-    NormBase,
-    non_persistent_buffers,
-    own_buffers,
-    own_parameters,
-)
+from grapevine.system.torch_internals import non_persistent_buffers, own_buffers, own_parameters
 
 #: All private buffers share one 16-bit checksum. A longer one would let another site recover a single value by brute force.
 SHORT: Final = 0xFFFF

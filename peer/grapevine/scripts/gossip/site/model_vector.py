@@ -18,7 +18,7 @@ from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.runtime.devices.transfers import Pair, pairs_of
 from grapevine.scripts.runtime.state.buffer import Buffer
 from grapevine.scripts.runtime.state.optimizers import parameters_of
-from grapevine.system.torch_internals import NormBase
+from grapevine.scripts.system.site_internals import NormBase
 
 #: A buffer with a value of this magnitude is not averaged.
 LARGEST: Final = 1e30

@@ -7,6 +7,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import grapevine.scripts.system.site_internals
+import grapevine.scripts.system.torch_internals  # noqa: F401  # if a name is missing, this process prints the error for all scripts
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.checkpoints.gossip_commands import Command, record_command

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from grapevine.system.torch_internals import copy_each
+from grapevine.scripts.system.site_internals import copy_each
 from grapevine.training.devices import has_pinned_memory, has_streams, is_accelerator
 
 #: A bucket of several tensors has at most this many bytes. This limits the additional memory on the device.

@@ -45,7 +45,7 @@ from grapevine.scripts.runtime.loader.step_samples import StepSamples
 from grapevine.scripts.runtime.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.seeds import seed_generators, seeded_numpy
-from grapevine.system.torch_internals import (
+from grapevine.scripts.system.torch_internals import (
     BASE_SEED,
     NEXT_INDEX,
     SAMPLER_ITERATOR,

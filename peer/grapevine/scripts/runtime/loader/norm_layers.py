@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.state.heap import instances_of
-from grapevine.system.torch_internals import BatchNorm
+from grapevine.training.torch_internals import BatchNorm
 
 #: A sample needs this many values per channel. Two would do, but the inputs of later steps can be smaller.
 MIN_VALUES: Final = 4

@@ -13,7 +13,7 @@ from typing import Any
 
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.state.heap import instances_of
-from grapevine.system.torch_internals import MapFetcher
+from grapevine.scripts.system.torch_internals import MapFetcher
 
 
 class _SkippedIndices(list[Any]):

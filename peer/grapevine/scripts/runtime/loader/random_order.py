@@ -20,7 +20,7 @@ from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
 
-from grapevine.system.torch_internals import SAMPLER_ITERATOR, index_sampler
+from grapevine.scripts.system.torch_internals import SAMPLER_ITERATOR, index_sampler
 from grapevine.training.devices import generator_state, restore_generator, seed_accelerator
 
 #: `rotate` changes the order of at most this many batches.

@@ -16,7 +16,7 @@ from grapevine.balancing.shards import ShardRange
 from grapevine.scripts.runtime.loader.placeholders import placeholder_batches
 from grapevine.scripts.runtime.loader.random_order import CommonRandom
 from grapevine.scripts.runtime.patching import Method, patched, unpatched
-from grapevine.system.torch_internals import StreamFetcher
+from grapevine.scripts.system.torch_internals import StreamFetcher
 
 #: Keeps the patches of a worker process until it ends.
 _patches = ExitStack()

@@ -35,9 +35,9 @@ from grapevine.scripts.runtime.global_hooks import (
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.randomness.global_generators import FRESH, REPEATABLE, GlobalGenerators
 from grapevine.scripts.runtime.randomness.noise_warning import NoiseWarning
+from grapevine.scripts.system.torch_internals import NEXT_INDEX, LoaderIterator
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.generators import fill, words_of
-from grapevine.system.torch_internals import NEXT_INDEX, LoaderIterator
 
 #: This many results of `numpy.random.default_rng()` during setup are reproducible. Later ones differ in each process.
 MAX_GENERATORS: Final = 10_000

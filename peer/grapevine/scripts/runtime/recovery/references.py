@@ -28,8 +28,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
 from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS
-from grapevine.system.torch_internals import CHILDREN, LoaderIterator
+from grapevine.scripts.system.torch_internals import LoaderIterator
 from grapevine.system.user_code import is_user_file, origin_of
+from grapevine.training.torch_internals import CHILDREN
 
 #: A walk follows at most this many references inside the objects of libraries. The user's own objects have no limit.
 MAX_LIBRARY_REFERENCES: Final = 100_000

@@ -22,8 +22,8 @@ from grapevine.scripts.runtime.recovery.exports import Place, is_exported, runni
 from grapevine.scripts.runtime.recovery.reads import Read, ReadRecorder
 from grapevine.scripts.runtime.recovery.step_log import StepLog
 from grapevine.scripts.runtime.state.read_keys import module_of, read_key
+from grapevine.scripts.system.torch_internals import untraced
 from grapevine.system.own_process import print_warning
-from grapevine.system.torch_internals import untraced
 
 #: The limits for the compressed values of evaluations, and for each other log. Together they must fit into a snapshot of gossip.
 EVALUATION_BYTES: Final = 32 << 20

@@ -30,7 +30,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 from torch.optim.lr_scheduler import LRScheduler
 
-from grapevine.system.torch_internals import CHILDREN, own_children
+from grapevine.training.torch_internals import CHILDREN, own_children
 
 _OF_STATES: Final = (nn.Module, LRScheduler)
 _scanned: Final = ContextVar[list[weakref.ref[Any]] | None]("scanned", default=None)

@@ -14,7 +14,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from grapevine.scripts.runtime.state.heap import instances_of
 from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of, restore_numbers
 from grapevine.scripts.runtime.state.step_settings import numbers
-from grapevine.system.torch_internals import INNER_SCHEDULERS, is_traceable_wrapper_subclass
+from grapevine.scripts.system.site_internals import INNER_SCHEDULERS
+from grapevine.system.torch_internals import is_traceable_wrapper_subclass
 
 #: Marks the attributes of an object in an optimizer's state, such as GaLore's projector or an 8-bit quantized tensor.
 OBJECT: Final = "__object__"

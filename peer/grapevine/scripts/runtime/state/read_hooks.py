@@ -17,7 +17,7 @@ from torch.compiler import is_dynamo_compiling
 from grapevine.scripts.runtime.patching import Method, calling_frame, patched
 from grapevine.scripts.runtime.state.read_keys import OPTIMIZER, module_of
 from grapevine.scripts.runtime.state.scope import join_scope
-from grapevine.system.torch_internals import LoaderIterator
+from grapevine.scripts.system.torch_internals import LoaderIterator
 
 METHODS: Final = ("item", "tolist", "numpy", "__bool__", "__float__", "__int__", "__index__", "__repr__")
 #: These are methods, and also functions of torch.

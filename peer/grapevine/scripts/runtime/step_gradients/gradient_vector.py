@@ -16,7 +16,8 @@ from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, co
 from grapevine.scripts.runtime.step_gradients.agreement import NUM_MARKS
 from grapevine.scripts.runtime.step_gradients.factors import Factors
 from grapevine.scripts.runtime.step_gradients.mean_buffers import ROUNDING, MeanBuffers
-from grapevine.system.torch_internals import storage_id, storage_use_count
+from grapevine.scripts.system.torch_internals import storage_use_count
+from grapevine.training.torch_internals import storage_id
 
 #: The attribute of a gradient which shows that it is the mean of all peers.
 IS_MEAN: Final = "_is_mean_of_peers"

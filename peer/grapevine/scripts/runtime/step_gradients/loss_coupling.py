@@ -12,7 +12,7 @@ from collections.abc import Hashable
 from typing import Any, Final, NamedTuple
 
 from grapevine.scripts.runtime.step_gradients.loss_terms import Shape, inputs_of, reduced_lengths, shape_of
-from grapevine.system.torch_internals import SAVED_REDUCTION
+from grapevine.training.torch_internals import SAVED_REDUCTION
 
 #: All operations up to this depth are compared. Below it, only those that reduce or mix values are, because reading shapes is slow.
 NEAR: Final = 16

@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.runtime.step_gradients.loss_terms import inputs_of, shape_of
-from grapevine.system.torch_internals import (
+from grapevine.scripts.system.torch_internals import (
     SAVED_INDICES,
-    SAVED_OTHER,
     SAVED_POS_WEIGHT,
     SAVED_SELF,
     SAVED_TARGET,
     SAVED_WEIGHT,
 )
+from grapevine.training.torch_internals import SAVED_OTHER
 
 #: This many sharded steps are examined. A constant must look like a statistic in most of them, because some do by chance.
 NUM_STEPS, MIN_MATCHES = 12, 8

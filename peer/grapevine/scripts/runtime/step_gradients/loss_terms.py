@@ -9,16 +9,8 @@ from typing import Any, Final, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import (
-    SAVED_DIM,
-    SAVED_EXPONENT,
-    SAVED_ORD,
-    SAVED_OTHER,
-    SAVED_REDUCTION,
-    SAVED_SELF,
-    SAVED_TOTAL_WEIGHT,
-    input_metadata,
-)
+from grapevine.scripts.system.torch_internals import SAVED_DIM, SAVED_EXPONENT, SAVED_ORD, SAVED_SELF
+from grapevine.training.torch_internals import SAVED_OTHER, SAVED_REDUCTION, SAVED_TOTAL_WEIGHT, input_metadata
 
 #: How torch stores whether a loss function returns a mean or a sum.
 MEAN, SUM = 1, 2

@@ -25,7 +25,8 @@ from grapevine.scripts.runtime.step_gradients.loss_coupling import CouplingCheck
 from grapevine.scripts.runtime.step_gradients.loss_reduction import Problem, Reduction, ReductionInference
 from grapevine.scripts.runtime.step_gradients.loss_statistics import Constant, StatisticsCheck, read_constants
 from grapevine.scripts.runtime.step_gradients.loss_terms import MAX_OPERATIONS, Term, terms_of
-from grapevine.system.torch_internals import NOT_INLINED, backward_pass_id, is_view
+from grapevine.scripts.system.torch_internals import NOT_INLINED, is_view
+from grapevine.training.torch_internals import backward_pass_id
 
 MIXED: Final = (
     "the loss is neither a mean nor a sum over the batch, for instance because it adds one to the other, so the result differs from that "

@@ -26,7 +26,7 @@ from grapevine.scripts.runtime.step_gradients.hooks import Closure, Gradients
 from grapevine.scripts.runtime.step_gradients.step_frames import call_on_return, is_nested_step, wrapper_frame
 from grapevine.scripts.runtime.step_gradients.step_probe import StepProbe
 from grapevine.scripts.runtime.step_gradients.update_rules import UpdateRules
-from grapevine.system.torch_internals import step_post_hooks
+from grapevine.training.torch_internals import step_post_hooks
 
 
 class SiteGradients(Gradients):

@@ -19,15 +19,10 @@ from grapevine.checkpoints.tensor_values import Deferred
 from grapevine.scripts.forward.hooks.calls.sharded_call import ShardedCall, ShardedOutput
 from grapevine.scripts.forward.hooks.calls.shards import Shard
 from grapevine.scripts.forward.hooks.tensors.call_context import Precision
+from grapevine.scripts.system.torch_internals import is_view, make_wrapper_subclass, untraced
 from grapevine.system.own_process import print_warning
-from grapevine.system.torch_internals import (
-    as_plain_tensors,
-    is_view,
-    make_wrapper_subclass,
-    tree_leaves,
-    tree_map_only,
-    untraced,
-)
+from grapevine.system.torch_internals import as_plain_tensors, tree_leaves
+from grapevine.training.torch_internals import tree_map_only
 
 T: Final[Any] = Tensor
 #: These functions read only a tensor's metadata.

@@ -67,8 +67,9 @@ from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import LogEntry, split
 from grapevine.scripts.runtime.devices.timing import Stopwatch
 from grapevine.scripts.runtime.devices.transfers import upload
-from grapevine.system.torch_internals import call_module, next_node_number, own_children
+from grapevine.scripts.system.torch_internals import call_module
 from grapevine.training.devices import synchronize
+from grapevine.training.torch_internals import next_node_number, own_children
 
 #: Two candidate weightings of a mean agree if no sample's weight differs by more than this.
 AGREEMENT: Final = 1e-9

@@ -29,12 +29,9 @@ from grapevine.scripts.forward.hooks.tensors.graphs import backward
 from grapevine.scripts.forward.hooks.tensors.rows import slice_samples
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import ShardSizes
-from grapevine.system.torch_internals import (
-    as_plain_tensors,
-    backward_keeps_graph,
-    backward_pass_id,
-    backward_reaches_all_leaves,
-)
+from grapevine.scripts.system.torch_internals import backward_keeps_graph, backward_reaches_all_leaves
+from grapevine.system.torch_internals import as_plain_tensors
+from grapevine.training.torch_internals import backward_pass_id
 
 #: A peer that can't recompute a shard for `gather_ahead` sends this value, so that all peers discard the sum.
 _UNAVAILABLE: Final = 2.0**80

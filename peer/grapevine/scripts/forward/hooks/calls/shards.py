@@ -38,9 +38,10 @@ from grapevine.scripts.forward.hooks.tensors.trees import (
     tensors_of,
 )
 from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.scripts.system.torch_internals import call_module, with_torch_function
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.torch_internals import call_module, next_node_number, with_torch_function
 from grapevine.training.devices import synchronize
+from grapevine.training.torch_internals import next_node_number
 
 WEIGHTS_CHANGED: Final = (
     "this peer must recompute a shard, but the script changed the weights after the forward pass; read the model's outputs and "

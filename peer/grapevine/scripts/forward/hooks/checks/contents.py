@@ -14,7 +14,8 @@ from torch import Tensor, nn
 
 from grapevine.scripts.forward.hooks.tensors.flat_buffers import FlatBuffers, flat_copy
 from grapevine.scripts.runtime.devices.transfers import bytes_of, overwrite
-from grapevine.system.torch_internals import has_storage, storage_id, version_of
+from grapevine.system.torch_internals import version_of
+from grapevine.training.torch_internals import has_storage, storage_id
 
 #: Tensors and arrays up to this many elements are copied. For larger or trainable tensors, the check intercepts the writing operators.
 MAX_ELEMENTS: Final = 1 << 16

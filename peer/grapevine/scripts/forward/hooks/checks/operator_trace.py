@@ -26,8 +26,10 @@ from grapevine.scripts.forward.hooks.profile.sharding_spec import (
     NotShardable,
     side_effect,
 )
-from grapevine.system import torch_internals as internals
+from grapevine.scripts.system.torch_internals import ITEM_OPERATOR, AccumulateGrad, is_view, running_node
+from grapevine.system.torch_internals import as_plain_tensors
 from grapevine.training.fixed_random import UNIFORM, replace_draw
+from grapevine.training.torch_internals import TorchDispatchMode, backward_pass_id, has_storage, schema_of, storage_id
 
 #: The seed of the default generators during a check. A generator with another seed belongs to the script.
 SEED: Final = 0x6772_6170
@@ -73,13 +75,13 @@ def _operator_info(operator: Any) -> _OperatorInfo:
     if not hasattr(operator, "overloadpacket"):  # it takes functions, as flex_attention does
         return _OperatorInfo(operator.name())
     name = operator.overloadpacket.__name__.rstrip("_")
-    declared = internals.schema_of(operator).arguments
+    declared = schema_of(operator).arguments
     arguments = [each.name for each in declared]
     uses_rng = torch.Tag.nondeterministic_seeded in operator.tags
     written = [each.name for each in declared if each.alias_info is not None and each.alias_info.is_write]
     defaults = {each.name: each.default_value for each in declared if each.name in ("reduction", "ignore_index")}
     dropout = next((each for each in DROPOUT if each in arguments), None)
-    is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", internals.ITEM_OPERATOR)
+    is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", ITEM_OPERATOR)
     is_usual = not (written or uses_rng or dropout or defaults or is_named or "running_mean" in arguments)
     is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
     return _OperatorInfo(
@@ -120,7 +122,7 @@ class OperatorTrace:
         self.roundoff = self.scalar_roundoff = 0.0
 
 
-class OperatorTracer(internals.TorchDispatchMode):
+class OperatorTracer(TorchDispatchMode):
     """A dispatch mode that traces one run and prevents side effects on tensors.
 
     Args:
@@ -176,7 +178,7 @@ class OperatorTracer(internals.TorchDispatchMode):
             self.stop(READS_VALUES)
 
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), options: Any = None) -> Any:
-        with internals.as_plain_tensors():  # a subclass has already seen the function that calls this operator
+        with as_plain_tensors():  # a subclass has already seen the function that calls this operator
             return self._dispatch(operator, args, options)
 
     def _dispatch(self, operator: Any, args: Any, options: Any) -> Any:
@@ -192,7 +194,7 @@ class OperatorTracer(internals.TorchDispatchMode):
             operator(*args, **options) if info.is_usual else self._run_special(operator, info, [*args], {**options})
         )
         results = _tensors((result,))
-        is_forward = internals.backward_pass_id() < 0
+        is_forward = backward_pass_id() < 0
         for each in results:
             memory = _memory(each)
             if depends_on_samples:
@@ -221,7 +223,7 @@ class OperatorTracer(internals.TorchDispatchMode):
         """Run an operator that needs special handling: check its side effects, disable its dropout and replace its random numbers."""
         name = info.name
         named = info.defaults | dict(zip(info.arguments, args, strict=False)) | options
-        if name == internals.ITEM_OPERATOR:
+        if name == ITEM_OPERATOR:
             self.before_read(args[0])
         if name == "fill" and _is_ddp_usage_flag(args[0]):
             return args[0]
@@ -250,7 +252,7 @@ class OperatorTracer(internals.TorchDispatchMode):
         elif name == "sort" and self.trace.uses_rng and _memory(args[0]) not in self._sample_dependent:
             # Sorting random numbers makes a permutation. Their constant replacements would give the identity, which hides any mixing.
             result[1].copy_(result[1].roll(1, named.get("dim", -1)))
-        elif internals.backward_pass_id() < 0:
+        elif backward_pass_id() < 0:
             self._note_division(name, args, named, result)
         return result
 
@@ -302,7 +304,7 @@ class _FunctionTracer(TorchFunctionMode):
             return function(*args, **options)
         tracer.before_write(args[1:3])
         # Activation checkpointing reruns the layer in the backward pass, where each peer would update the statistics from its own shard.
-        if internals.backward_pass_id() >= 0:
+        if backward_pass_id() >= 0:
             tracer.stop(side_effect("updates BatchNorm statistics again in the backward pass"))
         tracer.trace.uses_batch_statistics = True
         x = args[0]
@@ -320,8 +322,8 @@ def _is_ddp_usage_flag(tensor: Tensor) -> bool:
 
     Its reducer does that in a C++ hook on the gradient accumulator, even while it is disabled (scripts/runtime/group_of_one.py).
     """
-    is_flag = tensor.dtype == torch.int32 and not tensor.dim() and internals.is_view(tensor)
-    return is_flag and isinstance(internals.running_node(), internals.AccumulateGrad)
+    is_flag = tensor.dtype == torch.int32 and not tensor.dim() and is_view(tensor)
+    return is_flag and isinstance(running_node(), AccumulateGrad)
 
 
 def _is_alias(a: Tensor, b: Tensor | None) -> bool:
@@ -332,4 +334,4 @@ def _is_alias(a: Tensor, b: Tensor | None) -> bool:
 
 def _memory(tensor: Tensor) -> int:
     """Return a number that views of the same memory have in common."""
-    return internals.storage_id(tensor.untyped_storage()) if internals.has_storage(tensor) else id(tensor)
+    return storage_id(tensor.untyped_storage()) if has_storage(tensor) else id(tensor)

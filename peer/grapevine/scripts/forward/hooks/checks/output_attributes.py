@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from grapevine.scripts.forward.hooks.profile.sharding_spec import NotShardable, side_effect
 from grapevine.scripts.forward.hooks.tensors.packing import CALL_BYTES
 from grapevine.scripts.forward.hooks.tensors.trees import PLAIN, OpaqueValue, flatten_tree, tensors_of
-from grapevine.system.torch_internals import has_storage, storage_id
+from grapevine.training.torch_internals import has_storage, storage_id
 
 
 class _Unassigned:

@@ -26,8 +26,10 @@ from grapevine.scripts.forward.hooks.checks.containers import ContainerSnapshot
 from grapevine.scripts.forward.hooks.checks.contents import KINDS
 from grapevine.scripts.forward.hooks.tensors.inventory import values_in
 from grapevine.scripts.forward.hooks.tensors.trees import PLAIN
-from grapevine.system.torch_internals import hooks_of, own_buffers, own_children, own_parameters
+from grapevine.scripts.system.torch_internals import hooks_of
+from grapevine.system.torch_internals import own_buffers, own_parameters
 from grapevine.system.user_code import is_user_code
+from grapevine.training.torch_internals import own_children
 
 #: Containers are watched down to MAX_DEPTH. For those with more than MAX_ITEMS items, only the length is watched.
 MAX_DEPTH: Final = 3

@@ -35,7 +35,8 @@ from grapevine.scripts.forward.hooks.tensors.trees import (
     tensors_of,
 )
 from grapevine.scripts.runtime.devices.transfers import fetch
-from grapevine.system import torch_internals as internals
+from grapevine.system.torch_internals import is_compiler_loaded, own_buffers
+from grapevine.training.torch_internals import next_node_number
 
 #: Returns the `grad_outputs` for the backward pass of a run, given its outputs and its operator trace.
 GradOutputsFn: TypeAlias = Callable[[list[Tensor], OperatorTrace], Sequence[Tensor | None]]
@@ -127,11 +128,11 @@ class Sandbox:
             stack.enter_context(torch.inference_mode(False))
             stack.enter_context(seeded_rng(device, SEED))
             stack.enter_context(self._precision.restored(autocast=False))
-            if internals.loaded_compiler() is not None:
+            if is_compiler_loaded():
                 stack.enter_context(torch.compiler.set_stance("force_eager"))
             copies = {id(each): each.clone() for each in self._statistics}
             if copies:
-                for buffers in map(internals.own_buffers, self.layers):
+                for buffers in map(own_buffers, self.layers):
                     if replaced := {name: each for name, each in buffers.items() if id(each) in copies}:
                         stack.callback(buffers.update, replaced)
                         buffers.update({name: copies[id(each)] for name, each in replaced.items()})
@@ -168,7 +169,7 @@ class Sandbox:
         leaves = leaves if options.rows is None else slice_arguments(leaves, options.batch_dims, options.rows)
         arguments = self._arguments.build([each.clone() if isinstance(each, Tensor) else each for each in leaves])
         given = flatten_tree(arguments)
-        first = internals.next_node_number()
+        first = next_node_number()
         gradients: dict[int, Tensor] = {}
         others = flatten_tree((arguments[0][1:], arguments[1]))
         tracer = OperatorTracer(

@@ -31,7 +31,7 @@ from grapevine.scripts.forward.hooks.profile.sharding_spec import (
 )
 from grapevine.scripts.forward.hooks.tensors.call_context import has_hooks
 from grapevine.scripts.forward.hooks.tensors.trees import FlatTree
-from grapevine.system.torch_internals import SCRIPT_MODULE
+from grapevine.training.torch_internals import SCRIPT_MODULE
 
 
 class ShardabilityCheck:

@@ -25,7 +25,8 @@ from grapevine.scripts.forward.hooks.checks.reachable import (
 )
 from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
-from grapevine.system.torch_internals import own_buffers, own_children, own_parameters
+from grapevine.system.torch_internals import own_buffers, own_parameters
+from grapevine.training.torch_internals import own_children
 
 CANNOT_UNDO: Final = (
     "the model modified a parameter or a large buffer during a sharded forward pass, and Grapevine can't undo that; "

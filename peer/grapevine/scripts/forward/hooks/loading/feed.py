@@ -30,7 +30,7 @@ from grapevine.scripts.forward.hooks.tensors.digests import number_of
 from grapevine.scripts.runtime import local_time
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.system.loader_internals import fed_iterator
-from grapevine.system.torch_internals import GET_ITERATOR
+from grapevine.scripts.system.torch_internals import GET_ITERATOR
 
 #: A peer waits this many seconds for a batch from the host's first peer, plus a multiple of the last batch's loading time.
 WAIT_SECONDS: Final = 5.0

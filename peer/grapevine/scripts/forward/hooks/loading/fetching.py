@@ -18,7 +18,7 @@ from grapevine.scripts.forward.hooks.loading.host_batches import BatchDestinatio
 from grapevine.scripts.forward.hooks.loading.outline import VALUE_BYTES, BatchOutline, UnsupportedValue
 from grapevine.scripts.runtime import local_time
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.system.torch_internals import MapFetcher, StreamFetcher
+from grapevine.scripts.system.torch_internals import MapFetcher, StreamFetcher
 
 _states: WeakKeyDictionary[Any, DatasetState] = WeakKeyDictionary()
 

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 from grapevine.scripts.forward.hooks.reduction.placeholders import GradientPlaceholders
 from grapevine.scripts.runtime.state.optimizers import parameters_of
-from grapevine.system.torch_internals import step_post_hooks, step_pre_hooks
+from grapevine.training.torch_internals import step_post_hooks, step_pre_hooks
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 

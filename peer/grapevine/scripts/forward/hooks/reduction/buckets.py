@@ -27,7 +27,7 @@ from grapevine.scripts.forward.hooks.reduction.group import BaseGroup, GroupFail
 from grapevine.scripts.forward.protocol.local_messages import FAILED, Role
 from grapevine.scripts.runtime import local_time
 from grapevine.scripts.runtime.devices.staging import Staging
-from grapevine.system.torch_internals import accumulation_hooks
+from grapevine.scripts.system.torch_internals import accumulation_hooks
 
 #: The target number of buckets. Their size is clamped to the range from MIN_BYTES to MAX_BYTES.
 NUM_BUCKETS: Final = 16

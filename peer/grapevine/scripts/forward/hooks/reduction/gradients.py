@@ -42,7 +42,8 @@ from grapevine.scripts.forward.protocol.messages import GRADIENTS, STREAMED_BYTE
 from grapevine.scripts.runtime import local_time
 from grapevine.scripts.runtime.devices.timing import Stopwatch
 from grapevine.scripts.runtime.devices.transfers import start_fetch, upload
-from grapevine.system.torch_internals import storage_id, storage_use_count
+from grapevine.scripts.system.torch_internals import storage_use_count
+from grapevine.training.torch_internals import storage_id
 
 #: Backward passes are retained until the all-reduce, so that a lost peer's shards can be recomputed. These limits bound their memory and
 #: their number.

@@ -22,8 +22,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.cuda import nccl
 
+from grapevine.scripts.system.torch_internals import gloo_options, set_timeout
 from grapevine.system.own_process import print_notice
-from grapevine.system.torch_internals import gloo_options, set_timeout
 
 #: "on": also use a group on the CPU, where the daemon is faster. "off": use none.
 SWITCH: Final = "GRAPEVINE_GROUP"

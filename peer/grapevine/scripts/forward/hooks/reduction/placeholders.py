@@ -19,12 +19,9 @@ from torch import Tensor, nn
 
 from grapevine.scripts.forward.hooks.reduction.gradient_layout import GRAD
 from grapevine.scripts.runtime.patching import replaced_value
-from grapevine.system.torch_internals import (
-    has_storage,
-    storage_id,
-    storage_use_count,
-    version_of,
-)
+from grapevine.scripts.system.torch_internals import storage_use_count
+from grapevine.system.torch_internals import version_of
+from grapevine.training.torch_internals import has_storage, storage_id
 
 _get_grad: Final = GRAD.__get__
 _set_grad: Final = GRAD.__set__

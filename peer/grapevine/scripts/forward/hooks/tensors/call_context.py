@@ -11,19 +11,19 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.scripts.forward.hooks.tensors.inventory import values_in
-from grapevine.system.torch_internals import (
+from grapevine.scripts.system.site_internals import NormBase
+from grapevine.scripts.system.torch_internals import (
     GLOBAL_HOOKS,
-    NormBase,
-    backward_pass_id,
     gradient_hooks_of,
     hooks_of,
     is_tracing,
     num_dispatch_modes,
-    own_buffers,
     saved_tensors_hooks,
     transform_level,
 )
+from grapevine.system.torch_internals import own_buffers
 from grapevine.training.devices import generator_state, is_accelerator, restore_generator, seed_accelerator
+from grapevine.training.torch_internals import backward_pass_id
 
 #: The forward hooks of these packages only prepare a forward pass. The shardability check still covers them.
 KNOWN_PACKAGES: Final = {"torch", "transformers", "peft", "accelerate"}

@@ -11,7 +11,9 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.runtime.devices.transfers import upload
-from grapevine.system.torch_internals import concatenated, copy_each, views_like, without_autocast
+from grapevine.scripts.system.site_internals import copy_each
+from grapevine.scripts.system.torch_internals import concatenated, without_autocast
+from grapevine.training.torch_internals import views_like
 
 
 def flat_copy(tensors: Sequence[Tensor]) -> Tensor:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.forward.hooks.tensors.subclasses import plain_alias
-from grapevine.system.torch_internals import node_number
+from grapevine.scripts.system.torch_internals import node_number
 
 
 def backward(results: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:

@@ -10,7 +10,8 @@ from typing import Any, Final
 
 from torch import nn
 
-from grapevine.system.torch_internals import own_children, own_parameters
+from grapevine.system.torch_internals import own_parameters
+from grapevine.training.torch_internals import own_children
 
 _values: Final = methodcaller("values")
 _listing_methods: Final = attrgetter("parameters", "named_parameters", "modules", "named_modules")

@@ -14,7 +14,7 @@ from torch import Tensor
 from grapevine.scripts.forward.hooks.tensors.subclasses import PLAIN as PLAIN
 from grapevine.scripts.forward.hooks.tensors.subclasses import Metadata, ResultType, plain_alias
 from grapevine.scripts.forward.hooks.tensors.subclasses import OpaqueValue as OpaqueValue
-from grapevine.system.torch_internals import TREE_NODES
+from grapevine.scripts.system.torch_internals import TREE_NODES
 
 #: Deeper or larger values are not flattened.
 MAX_DEPTH: Final = 8
