@@ -204,7 +204,7 @@ SHORT_TESTS := test_python_versions or test_counters or test_loop_end or test_re
 # all tests that start no peer as a process, and each engine with real processes
 MORE_TESTS := not processes or files_of_a_late_machine or local_processes_share or run_resumes_with_more \
   or two_training_loops or two_copies_share_the_batches or trains_alone_with_one or traceback_of_python or test_divided
-VERSIONED := $(if $(SHORT),,$(addprefix tests/,channel checkpoints options security topology training transport)) tests/scripts tests/system \
+VERSIONED := $(if $(SHORT),,$(addprefix tests/,channel checkpoints options security topology training transport)) tests/scripts tests/sites tests/system \
   -k '$(SHORT_TESTS)$(if $(SHORT),, or $(MORE_TESTS))'
 # old packages use what their newest dependencies deprecate
 FOR_oldest := -W ignore::DeprecationWarning

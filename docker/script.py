@@ -24,8 +24,8 @@ from collections.abc import MutableMapping
 from contextlib import suppress
 from pathlib import Path
 
-from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.security.secret import VARIABLE, private_file, read_token, split_secrets
+from grapevine.sites.channel.messages import FOR_SCRIPT
 from grapevine.system.text_file import read_text
 
 from . import health, join

@@ -18,7 +18,7 @@ USUAL: Final = tuple(PRELOAD)
 FOR_TESTS: Final = (
     OPTIMIZER_MODULE,
     "grapevine.scripts.launch.sessions.loop_daemon",
-    "grapevine.scripts.launch.sessions.gossip_session",
+    "grapevine.sites.daemon.gossip_session",
     "grapevine.scripts.launch.sessions.sharing_session",
     "grapevine.scripts.launch.ssh.launcher",
     "grapevine.scripts.cluster",

@@ -37,9 +37,9 @@ if TYPE_CHECKING:
     from grapevine.scripts.cluster import Cluster as Cluster
     from grapevine.scripts.cluster import clock as clock
     from grapevine.scripts.cluster import part as part
-    from grapevine.scripts.gossip.api.gossip import Gossip as Gossip
     from grapevine.scripts.own_loop import join as join
-    from grapevine.scripts.runtime.daemon_connection import ClusterError as ClusterError
+    from grapevine.sites.api.gossip import Gossip as Gossip
+    from grapevine.sites.core.daemon_connection import ClusterError as ClusterError
     from grapevine.tasks.launch.fit import FitError as FitError
     from grapevine.tasks.launch.fit import FitResult as FitResult
     from grapevine.tasks.launch.fit import fit as fit
@@ -61,11 +61,11 @@ def __getattr__(name: str) -> Any:
 
             return join
         if name == "Gossip":
-            from grapevine.scripts.gossip.api.gossip import Gossip
+            from grapevine.sites.api.gossip import Gossip
 
             return Gossip
         if name == "ClusterError":
-            from grapevine.scripts.runtime.daemon_connection import ClusterError
+            from grapevine.sites.core.daemon_connection import ClusterError
 
             return ClusterError
         if name in ("part", "clock", "Cluster"):

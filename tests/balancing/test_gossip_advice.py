@@ -16,8 +16,8 @@ from grapevine.daemon.watches.ring_watch import RingWatch
 from grapevine.options.config import validated
 from grapevine.options.methods import METHODS
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.gossip import MixedModel
-from grapevine.scripts.gossip.site.step_times import StepTimes
+from grapevine.sites.channel.gossip import MixedModel
+from grapevine.sites.core.step_times import StepTimes
 from grapevine.system.exit_codes import ConfigError
 
 DPSGD = {"algorithm": "dpsgd"}

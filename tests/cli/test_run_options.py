@@ -15,9 +15,9 @@ from grapevine.options.config import validated
 from grapevine.options.methods import METHODS
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import REFUSED, read_options
-from grapevine.scripts.launch.sessions.site_daemon import request_of_join
 from grapevine.scripts.own_loop import join
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.daemon.site_daemon import request_of_join
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from tests.conftest import Grapevine
 

@@ -9,13 +9,13 @@ from torch import nn
 
 from grapevine.channel.shared_memory import remove_file, take_vector
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.scripts.channel.gossip import MOMENT_PARTS
 from grapevine.scripts.forward.hooks.recovery.state import TrainingObjects, read_state, restore_state
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
-from grapevine.scripts.gossip.site.second_moments import SecondMoments
-from grapevine.scripts.runtime.devices import transfers
 from grapevine.scripts.runtime.loader.random_order import StepRandom
 from grapevine.scripts.runtime.recovery.inventory import Inventory
+from grapevine.sites.channel.gossip import MOMENT_PARTS
+from grapevine.sites.core import device_copies as transfers
+from grapevine.sites.core.second_moments import SecondMoments
 from grapevine.training.seeding import seeded
 from tests.devices import fake
 from tests.devices.device import IS_FAKE, open_device

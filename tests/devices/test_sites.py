@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from tests.devices.device import device_type
-from tests.scripts.gossip.api.equality import check_equality
-from tests.scripts.gossip.api.groups import groups
+from tests.sites.api.equality import check_equality
+from tests.sites.api.groups import groups
 
 
 @pytest.mark.slow

@@ -10,8 +10,8 @@ import pytest
 from grapevine.gossip.ending import RETURN_SECONDS
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.site_lengths import Lengths, SitePlan
-from grapevine.scripts.gossip.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
-from grapevine.scripts.gossip.protocol.rates import Rates
+from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
+from grapevine.sites.protocol.rates import Rates
 
 AT_TEN = LoopProgress(steps=10, rounds=10)
 

@@ -10,7 +10,7 @@ import pytest
 from grapevine.members.absence import Absence
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.script_status import ScriptStatus
-from grapevine.scripts.gossip.protocol.missing_sites import MissingSites
+from grapevine.sites.protocol.missing_sites import MissingSites
 from grapevine.transport.records import decode_script, encode_script
 from grapevine.wire.gossip_pb2 import Digest
 

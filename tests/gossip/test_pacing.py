@@ -8,7 +8,7 @@ import pytest
 
 from grapevine.balancing.shards import WHOLE, ShardRange
 from grapevine.members.loop_progress import LoopProgress
-from grapevine.scripts.gossip.protocol.pacing import Pacing
+from grapevine.sites.protocol.pacing import Pacing
 
 BATCH = 64
 

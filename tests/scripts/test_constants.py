@@ -17,13 +17,13 @@ from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.scripts.forward.hooks.recovery import state as of_calls
 from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.state import training_state as of_loader
-from grapevine.scripts.runtime.state.checksums import ROW, checksum
 from grapevine.scripts.runtime.state.constants import forget_constants, record_constants
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
 from grapevine.scripts.runtime.state.optimizer_state import read_optimizer, restore_optimizer
-from grapevine.scripts.runtime.state.optimizers import StateError
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.scripts.runtime.step_gradients.mean_buffers import MIN_ELEMENTS
+from grapevine.sites.core.checksums import ROW, checksum
+from grapevine.sites.core.optimizers import StateError
 
 SIZE = 1 << 16
 NUM_TABLES = 6

@@ -11,10 +11,10 @@ from torch.optim import SGD
 
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.scripts.forward.hooks.recovery import state as of_calls
-from grapevine.scripts.runtime.devices.transfers import copy_from_host, copy_to_host, overwrite, pairs_of
 from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.state import training_state
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
+from grapevine.sites.core.device_copies import copy_from_host, copy_to_host, overwrite, pairs_of
 
 pytestmark = pytest.mark.slow
 

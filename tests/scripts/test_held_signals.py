@@ -11,7 +11,7 @@ import pytest
 
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import read
-from grapevine.scripts.launch.sessions.stop_requests import Saver, StopRequests
+from grapevine.sites.daemon.stop_requests import Saver, StopRequests
 from tests.ports import free_address
 from tests.scripts.machines import Start
 from tests.virtual.trainer import in_virtual_time

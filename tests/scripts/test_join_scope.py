@@ -14,13 +14,13 @@ from torch import nn
 import grapevine
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.scripts.forward.hooks.recovery.state import TrainingObjects, read_state, restore_state
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.loader.position import ShardPosition
 from grapevine.scripts.runtime.recovery.inventory import Inventory, Trained
 from grapevine.scripts.runtime.state import training_state
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
 from grapevine.scripts.runtime.state.scope import JoinScope
 from grapevine.scripts.runtime.state.weights import exported
+from grapevine.sites.core.daemon_connection import ClusterError
 from tests.ports import free_address
 from tests.scripts.machines import Start
 

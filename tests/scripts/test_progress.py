@@ -15,11 +15,11 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from tqdm import tqdm  # type: ignore[import-untyped]
 
-from grapevine.scripts.channel.messages import ProgressReport
-from grapevine.scripts.daemon.time_left import TimeLeft
 from grapevine.scripts.runtime import progress
-from grapevine.scripts.runtime.devices.names import device_name
 from grapevine.scripts.runtime.patching import outside_compiler
+from grapevine.sites.channel.messages import ProgressReport
+from grapevine.sites.core.device_names import device_name
+from grapevine.sites.daemon.time_left import TimeLeft
 from tests.scripts.machines import Start
 
 

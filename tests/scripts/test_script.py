@@ -14,13 +14,13 @@ import pytest
 from grapevine.channel.variables import DAEMON, FILES
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts import script_process as script
-from grapevine.scripts.channel.messages import DaemonFailed, Joined
 from grapevine.scripts.cluster import Cluster
 from grapevine.scripts.loader.hooks.shared_loop import SplitLoop
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine import ScriptContext
 from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.own_batches import num_samples
+from grapevine.sites.channel.messages import DaemonFailed, Joined
+from grapevine.sites.core.daemon_connection import ClusterError
 
 SCRIPT = """
 import sys
@@ -135,7 +135,7 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
 def test_a_loop_with_a_seed_needs_its_daemon_only_at_the_first_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the daemon has failed, a loop that catches the error gets the same one again."""
     receive = Mock(side_effect=[DaemonFailed("no port", 2), EOFError])
-    monkeypatch.setattr("grapevine.scripts.runtime.daemon_connection.receive", receive)
+    monkeypatch.setattr("grapevine.sites.core.daemon_connection.receive", receive)
     SplitLoop(ScriptContext(EngineConnection(Mock()), ClusterRequest([], seed=7))).close()
     receive.assert_not_called()
     cluster = SplitLoop(ScriptContext(EngineConnection(Mock()), ClusterRequest([], seed=7)))

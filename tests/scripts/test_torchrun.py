@@ -13,9 +13,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from grapevine.cli.places import passed_on
 from grapevine.options.scripts import read_options
-from grapevine.scripts.launch.sessions.site_daemon import request_of_join
 from grapevine.scripts.runtime.group_of_one import group_of_one
 from grapevine.scripts.runtime.torchrun_hint import TORCHRUN_HINT, needs_torchrun
+from grapevine.sites.daemon.site_daemon import request_of_join
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from tests.ports import free_address
 from tests.scripts.forward.imagined import SCRIPTS

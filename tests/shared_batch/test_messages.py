@@ -8,12 +8,12 @@ import pytest
 from google.protobuf import text_format
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
-from grapevine.scripts.channel.connection import receive, send
 from grapevine.scripts.channel.engines import ENGINE_ENCODING
-from grapevine.scripts.channel.gossip import MixedModel, StepsReport
-from grapevine.scripts.channel.messages import DaemonFailed
 from grapevine.scripts.channel.shared_batches import GradientReduced, StepGradient
 from grapevine.shared_batch.messages import Done, Gradient, Message, Origin, decode, encode
+from grapevine.sites.channel.connection import receive, send
+from grapevine.sites.channel.gossip import MixedModel, StepsReport
+from grapevine.sites.channel.messages import DaemonFailed
 from tests.wire.fuzzing import envelope_of
 
 #: A model with 100,000 parameters, of which the last one has a gradient.

@@ -26,7 +26,7 @@ from pathlib import Path
 from unittest.mock import Mock
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts import cluster, script_process
-from grapevine.scripts.channel.messages import Joined
+from grapevine.sites.channel.messages import Joined
 
 MODULES = {"forward-package": "forward", "forward-hooks": "forward.hooks.hooks", "loader": "loader", "gossip": "gossip"}
 

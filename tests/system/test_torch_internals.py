@@ -16,7 +16,8 @@ import pytest
 import torch
 
 from grapevine.launch.addresses import free_address
-from grapevine.scripts.system import site_internals, torch_internals
+from grapevine.scripts.system import torch_internals
+from grapevine.sites import torch_internals as site_internals
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 from grapevine.system.torch_internals import NEWEST, OLDEST
 from grapevine.training.torch_internals import storage_id

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from grapevine.scripts.gossip.api.gossip import Gossip
-from grapevine.scripts.gossip.api.schedule import position_of
+from grapevine.sites.api.gossip import Gossip
+from grapevine.sites.api.schedule import position_of
 
 
 class FrameworkSite:

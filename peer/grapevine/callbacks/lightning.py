@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from grapevine.callbacks.framework_site import FrameworkSite
-from grapevine.scripts.gossip.api.replica import refusal
+from grapevine.sites.api.replica import refusal
 
 # Lightning has two packages, and each accepts only its own class.
 _PACKAGES = [name for name in ("lightning.pytorch", "pytorch_lightning") if name in sys.modules] or [

@@ -20,8 +20,8 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.options.config import SCRIPT, validated
 from grapevine.options.request import SHARED_BATCH
-from grapevine.scripts.site_export import write_mean
 from grapevine.security.keyring import Keyring
+from grapevine.sites.export import write_mean
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.output import OutputFile
 from grapevine.training.loading import declared_options, load_task_class, shared_options

@@ -158,7 +158,7 @@ def _variable(text: str) -> tuple[str, str]:
 
 def take_gpus(step: Step, local: int | None) -> int | None:
     """Let this process and its children see only the GPUs of this task. Return the value for `--local`."""
-    from grapevine.scripts.launch.local.gpus import find_gpus
+    from grapevine.launch.gpus import find_gpus
 
     visible = find_gpus()
     if own := step.gpus(visible.names):

@@ -1,4 +1,4 @@
-"""Describes how long federated training continued without the data of one site. scripts/gossip/protocol/missing_sites.py measures this."""
+"""Describes how long federated training continued without the data of one site. sites/protocol/missing_sites.py measures this."""
 
 from __future__ import annotations
 

@@ -21,10 +21,8 @@ from torch.optim.optimizer import Optimizer
 from grapevine.balancing.summary import total_speedup_message
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.engines import DEFAULT_ENGINE_OFFSET
-from grapevine.scripts.channel.messages import Interrupt
 from grapevine.scripts.channel.reached import ReachedStep
 from grapevine.scripts.runtime import stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.devices.unsupported import unsupported_device, watching_devices
 from grapevine.scripts.runtime.engine import Engine, NoEngine, ScriptContext
 from grapevine.scripts.runtime.engine_connection import EngineConnection, PeerNotNeeded, connect_or_inherit
@@ -43,8 +41,10 @@ from grapevine.scripts.runtime.randomness.site_random import private_randomness
 from grapevine.scripts.runtime.recovery.sources import SourceDigests
 from grapevine.scripts.runtime.seeds import seed_generators
 from grapevine.scripts.runtime.state.constants import forget_constants
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.scope import JoinScope
+from grapevine.sites.channel.messages import Interrupt
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 

@@ -9,7 +9,7 @@ from grapevine.checkpoints.snapshot import BadSnapshot, unpack_tree
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.scripts.checkpoints import script_checkpoints as files
 from grapevine.scripts.runtime.state.weights import weights_in
-from grapevine.scripts.site_export import write_state_dict
+from grapevine.sites.export import write_state_dict
 from grapevine.system.exit_codes import ConfigError
 
 

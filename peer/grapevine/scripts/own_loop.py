@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.scripts.cluster import Cluster
-from grapevine.scripts.runtime.daemon_connection import ClusterError
-from grapevine.scripts.runtime.daemon_process import start_daemon, wait_for
 from grapevine.scripts.runtime.group_of_one import refuse_other_parallelism
 from grapevine.scripts.runtime.state.model_buffers import models_of
-from grapevine.scripts.runtime.state.optimizers import parameters_of, without_wrapper
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_process import start_daemon, wait_for
+from grapevine.sites.core.optimizers import parameters_of, without_wrapper
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 

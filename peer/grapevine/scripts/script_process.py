@@ -53,8 +53,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.scripts.channel.engines import LIVENESS_OFFSET
 from grapevine.scripts.children import Children
 from grapevine.scripts.cluster import LOADER_ENGINE, Cluster, import_engine
-from grapevine.scripts.runtime import daemon_connection, stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError, connect
+from grapevine.scripts.runtime import stop_signals
 from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
 from grapevine.scripts.runtime.file_access.layer import FileLayer
 from grapevine.scripts.runtime.file_access.listing_order import original_order
@@ -65,6 +64,8 @@ from grapevine.scripts.runtime.progress import counted_steps
 from grapevine.scripts.runtime.standard_input import common_input
 from grapevine.scripts.runtime.stop_signals import SAME_SIGNAL_SECONDS
 from grapevine.scripts.runtime.torchrun_hint import TORCHRUN_HINT, needs_torchrun
+from grapevine.sites.core import daemon_connection
+from grapevine.sites.core.daemon_connection import ClusterError, connect
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, on_warning, print_notice
 from grapevine.system.user_code import OWN_FOLDER
 from grapevine.system.user_modules import search_as_script

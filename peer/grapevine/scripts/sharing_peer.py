@@ -23,11 +23,11 @@ from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.monitoring.report.totals import Exchanges, Totals
 from grapevine.options.config import SCRIPT, Config
 from grapevine.scripts.daemon.eager_joining import EagerJoining
-from grapevine.scripts.daemon.script_peer import OnCaller, ScriptPeer
 from grapevine.scripts.forward.daemon.driver import CallDriver
 from grapevine.scripts.forward.daemon.script_watch import ScriptWatch
 from grapevine.scripts.forward.protocol.encoding import PREFIX
 from grapevine.scripts.loader.daemon.loop_link import LoopLink, Work
+from grapevine.sites.daemon.script_peer import OnCaller, ScriptPeer
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.chunks.accumulator import Samples
 from grapevine.transport.base import Transport

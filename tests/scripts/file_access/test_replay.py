@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.file_access import history, journal, replay, scratch, survey
 from grapevine.scripts.runtime.file_access.policy import paused
+from grapevine.sites.core.daemon_connection import ClusterError
 from tests.scripts.file_access.peers import Peer, contents
 
 

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
 from tests.scripts.forward.imagined import habits, imagined
 
 

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from grapevine.scripts.forward.hooks.checks import sandbox
 from grapevine.scripts.forward.hooks.profile.sharding_spec import side_effect
 from grapevine.scripts.forward.protocol.messages import LogEntry, Position
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
 from tests.scripts.forward.imagined import imagined
 
 

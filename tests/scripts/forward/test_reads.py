@@ -14,8 +14,8 @@ from torch import Tensor
 from grapevine.scripts.forward.hooks.recovery import reads
 from grapevine.scripts.forward.hooks.recovery.reads import TensorReadLog
 from grapevine.scripts.forward.protocol.messages import LogEntry, join
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.state.read_hooks import seen_reads
+from grapevine.sites.core.daemon_connection import ClusterError
 
 RIGHT = torch.arange(1.0, 41.0)
 

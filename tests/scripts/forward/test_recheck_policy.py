@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from grapevine.scripts.forward.hooks.profile import recheck_policy
 from grapevine.scripts.forward.hooks.profile.sharding_spec import MIXES_SAMPLES
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
 from tests.scripts.forward.imagined import habits, imagined
 
 

@@ -36,9 +36,9 @@ from grapevine.scripts.forward.protocol.messages import NewEntry, PeerStatus, Po
 from grapevine.scripts.forward.protocol.records import GRADIENT_SUMS, LogRecord, key_of
 from grapevine.scripts.forward.protocol.replica import LogReplica
 from grapevine.scripts.forward.protocol.routes import role_of
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
 from grapevine.scripts.runtime.recovery.inventory import Inventory
+from grapevine.sites.core.daemon_connection import ClusterError
 from tests.scripts.forward_protocol.script import ROWS, Job, Script, read_state, restore_state
 
 #: An all-reduce fails after so many seconds.

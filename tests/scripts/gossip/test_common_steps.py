@@ -7,10 +7,10 @@ from unittest.mock import MagicMock
 
 import torch
 
-from grapevine.scripts.channel.gossip import MixedModel, StepsReport
-from grapevine.scripts.channel.messages import SaveState
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.skipped_state import Moment
+from grapevine.sites.channel.gossip import MixedModel, StepsReport
+from grapevine.sites.channel.messages import SaveState
 
 
 def test_a_request_during_an_optimizer_step_gets_the_state_before_the_next_step() -> None:

@@ -12,7 +12,7 @@ import torch
 from torch.optim import SGD, lr_scheduler
 
 from grapevine.scripts.gossip.hooks.first_statistics import FirstStatistics
-from grapevine.scripts.gossip.site.base_settings import SettingsHistory
+from grapevine.sites.core.base_settings import SettingsHistory
 from tests.scripts.gossip.test_sites import lines, run
 from tests.scripts.machines import Start
 

@@ -13,16 +13,16 @@ import torch
 from torch import nn
 
 from grapevine.checkpoints.snapshot import pack_tree
-from grapevine.scripts.channel.gossip import FrozenWeight, FrozenWeightsFile, MixedModel
-from grapevine.scripts.gossip.daemon.frozen_copy import PIECE_BYTES, FrozenCopy
-from grapevine.scripts.gossip.daemon.script_requests import SendFrozen, SendPhase
 from grapevine.scripts.gossip.hooks.saved_state import Received
-from grapevine.scripts.gossip.site.frozen_weights import FrozenWeights, Untrained
-from grapevine.scripts.gossip.site.transfers import Transfers
-from grapevine.scripts.launch.sessions import earlier_phases
-from grapevine.scripts.runtime.daemon_connection import ClusterError
-from grapevine.scripts.runtime.state.step_settings import StepSettings
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.channel.gossip import FrozenWeight, FrozenWeightsFile, MixedModel
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.frozen_weights import FrozenWeights, Untrained
+from grapevine.sites.core.step_settings import StepSettings
+from grapevine.sites.core.transfers import Transfers
+from grapevine.sites.daemon import earlier_phases
+from grapevine.sites.daemon.frozen_copy import PIECE_BYTES, FrozenCopy
+from grapevine.sites.daemon.script_requests import SendFrozen, SendPhase
 
 NAN = torch.full((2,), math.nan)
 

@@ -16,13 +16,13 @@ from grapevine.checkpoints import state_files
 from grapevine.checkpoints.packing import PIECE_BYTES
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.checkpoints.state_files import StateWriter, move_to_file, take_state
-from grapevine.scripts.channel.gossip import MixedModel
 from grapevine.scripts.daemon import script_saving
-from grapevine.scripts.gossip.daemon.script_link import WAITING_STATE_SECONDS, ScriptLink
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
 from grapevine.scripts.gossip.hooks.saved_state import Received, own_state
-from grapevine.scripts.gossip.site.saved_state import write_state
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.channel.gossip import MixedModel
+from grapevine.sites.core.saved_state import write_state
+from grapevine.sites.daemon.script_link import WAITING_STATE_SECONDS, ScriptLink
 from tests.virtual.trainer import in_virtual_time
 
 

@@ -7,9 +7,9 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 
-from grapevine.scripts.channel.gossip import MeanReport, MixedModel, StepsReport
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.life_cycle import LifeCycle
+from grapevine.sites.channel.gossip import MeanReport, MixedModel, StepsReport
 
 pytestmark = pytest.mark.slow
 

@@ -10,9 +10,9 @@ import pytest
 
 from grapevine.members.absence import Absence
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.gossip import MeanReport
 from grapevine.scripts.gossip.hooks.outcome import Outcome
 from grapevine.security.authority_folder import AuthorityFolder
+from grapevine.sites.channel.gossip import MeanReport
 from grapevine.system.exit_codes import ExitCode
 from tests.ports import free_address
 from tests.scripts.gossip.runs import QUIET, TRAIN, check_same_model
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.processes
 
 IMPATIENT: Final = """
 import runpy
-from grapevine.scripts.gossip.daemon import script_end
+from grapevine.sites.daemon import script_end
 script_end.RETURN_SECONDS = 0.5
 runpy.run_module("grapevine", run_name="__main__")
 """

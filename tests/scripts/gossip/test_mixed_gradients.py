@@ -17,14 +17,14 @@ from grapevine.assembly.parts import make_schedule
 from grapevine.gossip.mixing.neighbor_gradients import KEPT_ROUNDS, NeighborGradients
 from grapevine.options.config import validated
 from grapevine.options.scripts import read_options
-from grapevine.scripts.gossip.site.gradient_mixing import exchanges_gradients
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.gradient_mixing import exchanges_gradients
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.compression import FP32, wire_format
 from grapevine.wire.wire_dtype import WireDtype
-from tests.scripts.gossip.daemon.allocations import Allocations
 from tests.scripts.gossip.runs import run_local
 from tests.scripts.machines import Start
+from tests.sites.daemon.allocations import Allocations
 
 STEPS = 12
 #: Each machine has other data, and another scale of its GradScaler.

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from grapevine.scripts.gossip.site.model_vector import mixed_buffers
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
+from grapevine.sites.core.model_vector import mixed_buffers
 from tests.scripts.gossip.runs import printed, run_local
 from tests.scripts.machines import Start
 

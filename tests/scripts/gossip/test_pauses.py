@@ -37,7 +37,7 @@ def step():
 #: Runs `grapevine` with daemons that wait for a script on a busy computer.
 PATIENT = """
 import runpy
-from grapevine.scripts.gossip.daemon import interim_means
+from grapevine.sites.daemon import interim_means
 
 interim_means.GRACE_SECONDS = interim_means.MIXING_SECONDS = 20.0
 runpy.run_module("grapevine", run_name="__main__")

@@ -8,8 +8,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from grapevine.scripts.channel.gossip import FrozenWeight
-from grapevine.scripts.gossip.daemon.frozen_copy import differing
+from grapevine.sites.channel.gossip import FrozenWeight
+from grapevine.sites.daemon.frozen_copy import differing
 from grapevine.system.exit_codes import ExitCode
 from tests.conftest import Grapevine
 from tests.ports import free_address

@@ -15,11 +15,11 @@ from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 
 from grapevine.channel.shared_memory import remove_file, take_vector
 from grapevine.options.scripts import read_options
-from grapevine.scripts.channel.gossip import MOMENT_PARTS
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
-from grapevine.scripts.gossip.site.gradient_mixing import complete_plan, exchanges_gradients
-from grapevine.scripts.gossip.site.second_moments import SecondMoments
-from grapevine.scripts.gossip.site.transfers import as_real
+from grapevine.sites.channel.gossip import MOMENT_PARTS
+from grapevine.sites.core.gradient_mixing import complete_plan, exchanges_gradients
+from grapevine.sites.core.second_moments import SecondMoments
+from grapevine.sites.core.transfers import as_real
 from grapevine.system.exit_codes import ConfigError
 from grapevine.wire.slice_header import Span
 from tests.scripts.gossip.runs import printed, run_local

@@ -14,10 +14,10 @@ from torch.optim import lr_scheduler as schedules
 from torch.utils.data import DataLoader, TensorDataset
 
 from grapevine.members.site_lengths import SitePlan
-from grapevine.scripts.channel.gossip import SumKey
 from grapevine.scripts.gossip.hooks.step_count import StepCount
 from grapevine.scripts.gossip.hooks.training_length import planned_steps
 from grapevine.scripts.runtime.loader.batches import Batches
+from grapevine.sites.channel.gossip import SumKey
 
 
 def make_step(count: StepCount, plan: SitePlan, num_optimizers: int = 1) -> list[SumKey]:

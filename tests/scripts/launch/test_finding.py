@@ -92,7 +92,7 @@ async def test_a_machine_that_waits_says_what_may_be_wrong(asked: Asked, monkeyp
             notices.append(sentence)
             taken.close()
 
-        monkeypatch.setattr("grapevine.scripts.launch.sessions.session.print_notice", read)
+        monkeypatch.setattr("grapevine.sites.daemon.session.print_notice", read)
         slot = await find(ClusterRequest([address]))
     assert slot.config.listen == address
     (notice,) = notices
@@ -143,7 +143,7 @@ async def test_only_a_host_that_was_started_by_hand_waits_for_hours(
     typed: dict[str, object], is_launched: bool, expected: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notices: list[str] = []
-    monkeypatch.setattr("grapevine.scripts.launch.sessions.session.print_notice", notices.append)
+    monkeypatch.setattr("grapevine.sites.daemon.session.print_notice", notices.append)
     monkeypatch.setattr(start, "time", SimpleNamespace(monotonic=count(0, 300).__next__))
     monkeypatch.setattr(start, "SLOW_RETRY_SECONDS", 0.0)
     monkeypatch.setattr(start, "can_listen", lambda _: False)

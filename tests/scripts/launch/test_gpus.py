@@ -9,10 +9,11 @@ import pytest
 import torch
 from pydantic import ValidationError
 
+from grapevine.launch import gpus
+from grapevine.launch.gpus import Gpus, find_gpus, torch_build
 from grapevine.options.config import Config
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.launch.local import gpus, processes
-from grapevine.scripts.launch.local.gpus import Gpus, find_gpus, torch_build
+from grapevine.scripts.launch.local import processes
 from grapevine.system.exit_codes import ConfigError
 from grapevine.training.devices import device_of_peer
 from tests.ports import free_address

@@ -126,7 +126,7 @@ async def test_no_second_run_begins_while_a_peer_is_paused_or_joins(network: Net
 async def test_a_caller_stops_a_new_run_once_and_is_then_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first machine may be unable to reach the caller, which can be behind a router."""
     events: list[str] = []
-    monkeypatch.setattr("grapevine.scripts.launch.sessions.session.print_notice", events.append)
+    monkeypatch.setattr("grapevine.sites.daemon.session.print_notice", events.append)
     request = ClusterRequest([free_address()])
     session, slot = SharingSession(request), await find(request)
     for state in ("starting", "starting", "training", "training"):

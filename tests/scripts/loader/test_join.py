@@ -11,8 +11,8 @@ import torch
 import grapevine
 from grapevine.channel.events import ClusterStarted
 from grapevine.launch.slots.start import InvitationAnswer, Place, take_slot
-from grapevine.scripts.runtime.state.optimizers import without_wrapper
 from grapevine.security.keyring import new_keyring
+from grapevine.sites.core.optimizers import without_wrapper
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.version import __version__
 from grapevine.wire.gossip_pb2 import Invitation, StatusReply

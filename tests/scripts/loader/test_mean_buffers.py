@@ -7,8 +7,8 @@ import weakref
 import torch
 from torch import nn
 
-from grapevine.scripts.runtime.state.buffer import Buffer
 from grapevine.scripts.runtime.step_gradients.mean_buffers import MIN_ELEMENTS, MeanBuffers
+from grapevine.sites.core.buffer import Buffer
 
 
 def test_a_single_change_counts_also_if_the_vector_is_replaced_before_the_step() -> None:

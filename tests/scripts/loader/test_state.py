@@ -18,8 +18,8 @@ from torch.optim.swa_utils import AveragedModel
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.scripts.loader.hooks.shared_loop import MAX_LATE
 from grapevine.scripts.runtime.recovery.inventory import Inventory
-from grapevine.scripts.runtime.state.optimizers import StateError
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.core.optimizers import StateError
 from tests.scripts.loader.two_processes import BATCH, LocalAdder
 
 

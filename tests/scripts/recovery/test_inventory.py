@@ -18,11 +18,11 @@ from torch import nn
 import grapevine
 from grapevine.checkpoints.registered import REGISTERED
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.loader.position import ShardPosition
 from grapevine.scripts.runtime.recovery import changes, references, variables
 from grapevine.scripts.runtime.recovery.inventory import Inventory, Trained
 from grapevine.scripts.runtime.state.heap import instances_of, referred_instances_of
+from grapevine.sites.core.daemon_connection import ClusterError
 
 STEPS = 8
 #: `out` stands for a model's outputs: the step's number in the run, and zeros in a replay.

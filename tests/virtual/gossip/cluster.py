@@ -18,9 +18,9 @@ from grapevine.daemon.peer import Peer
 from grapevine.options.config import Config, validated
 from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import read_options
-from grapevine.scripts.channel.messages import Interrupt
-from grapevine.scripts.gossip.daemon import script_connection
-from grapevine.scripts.gossip.daemon.gossip_peer import GossipPeer, PhaseSession
+from grapevine.sites.channel.messages import Interrupt
+from grapevine.sites.daemon import script_connection
+from grapevine.sites.daemon.gossip_peer import GossipPeer, PhaseSession
 from grapevine.system.exit_codes import Fatal
 from tests.transport.memory import MemoryNetwork
 from tests.virtual.cluster import KEEPALIVE_SECONDS, Transport, Wiring

@@ -21,8 +21,9 @@ from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.plan import Workload, resolve_request
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.connection import ENCODING, Message
-from grapevine.scripts.channel.gossip import (
+from grapevine.scripts.gossip.hooks.outcome import Outcome
+from grapevine.sites.channel.connection import ENCODING, Message
+from grapevine.sites.channel.gossip import (
     MOMENT_PARTS,
     NUM_MARKS,
     BaseSettings,
@@ -33,9 +34,8 @@ from grapevine.scripts.channel.gossip import (
     PhaseModel,
     StepsReport,
 )
-from grapevine.scripts.channel.messages import Finish, LeftCluster, SaveState, StateWritten
-from grapevine.scripts.channel.slots import make_slots, map_slots
-from grapevine.scripts.gossip.hooks.outcome import Outcome
+from grapevine.sites.channel.messages import Finish, LeftCluster, SaveState, StateWritten
+from grapevine.sites.channel.slots import make_slots, map_slots
 from grapevine.wire.slice_header import Span
 
 BATCH_SIZE: Final = 16

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from grapevine.channel.shared_memory import make_vector_file, take_vector
-from grapevine.scripts.channel.gossip import MOMENT_PARTS, PhaseModel, StepsReport
-from grapevine.scripts.gossip.daemon.shared_moments import SharedMoments
+from grapevine.sites.channel.gossip import MOMENT_PARTS, PhaseModel, StepsReport
+from grapevine.sites.daemon.shared_moments import SharedMoments
 from tests.virtual.gossip.cluster import Fault, Plan, simulate
 from tests.virtual.gossip.oracles import common_model
 from tests.virtual.gossip.script import STEP_SECONDS, Problem

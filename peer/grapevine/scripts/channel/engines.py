@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from grapevine.scripts.channel.connection import SITE_MESSAGES, Message
 from grapevine.scripts.channel.shared_batches import BatchMessage
+from grapevine.sites.channel.connection import SITE_MESSAGES, Message
 from grapevine.wire.encoding import Encoding
 
 #: A script adds this offset to `RegisterLoop.number` for a connection that carries no messages, and only shows that the daemon is alive.

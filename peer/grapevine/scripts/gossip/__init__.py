@@ -1,30 +1,30 @@
 """Gossip for scripts (`--algorithm`). The algorithms are those of tasks.
 
-site/ runs in the script's process. hooks/ drives it for an unchanged script, and api/ for `grapevine.Gossip`. daemon/ makes the script
-the trainer of a peer, and protocol/ keeps the scripts of all peers in step.
-The two processes exchange the messages of scripts/channel/gossip.py. The round itself is in grapevine/gossip/.
+sites/core/ runs in the script's process. hooks/ drives it for an unchanged script, and sites/api/ for `grapevine.Gossip`. daemon/ makes the script
+the trainer of a peer, and sites/protocol/ keeps the scripts of all peers in step.
+The two processes exchange the messages of sites/channel/gossip.py. The round itself is in grapevine/gossip/.
 
 A script's peer starts at its first step, when the model is known. **For most algorithms,** the script is a trainer with local steps:
 
-1. site/site.py writes the change of the model into a shared vector.
-2. daemon/script_trainer.py adds the change to the open round. So a round closes without asking a slow or paused script.
-3. daemon/script_link.py gives the script the mixed model, plus its steps that are in no round yet.
-4. Each peer computes its own shard from the throughputs in all membership records (protocol/pacing.py).
-5. While the script evaluates or saves, hooks/pauses.py swaps in the mean of all models (daemon/interim_means.py).
+1. sites/core/site.py writes the change of the model into a shared vector.
+2. sites/daemon/script_trainer.py adds the change to the open round. So a round closes without asking a slow or paused script.
+3. sites/daemon/script_link.py gives the script the mixed model, plus its steps that are in no round yet.
+4. Each peer computes its own shard from the throughputs in all membership records (sites/protocol/pacing.py).
+5. While the script evaluates or saves, hooks/pauses.py swaps in the mean of all models (sites/daemon/interim_means.py).
 6. hooks/loop_end.py detects the end of the training loop. When enough scripts have reached it (grapevine/gossip/ending.py), the peers
    average their models (grapevine/daemon/final_model.py).
 
 **With `ring-all-reduce` without local steps,** it contributes gradients instead:
 
-1. hooks/common_steps.py hands each gradient to daemon/gradient_link.py.
-2. daemon/gradient_ring.py all-reduces small headers, and then the gradients. With the headers, the peers also vote on the optimizer
-   settings (protocol/settings_vote.py). Only its sender withholds a gradient, so different verdicts can't split the ring.
-3. The mean becomes an entry of daemon/gradient_log.py. Each script applies these in order, one in each step; a straggler does so later.
+1. hooks/common_steps.py hands each gradient to sites/daemon/gradient_link.py.
+2. sites/daemon/gradient_ring.py all-reduces small headers, and then the gradients. With the headers, the peers also vote on the optimizer
+   settings (sites/protocol/settings_vote.py). Only its sender withholds a gradient, so different verdicts can't split the ring.
+3. The mean becomes an entry of sites/daemon/gradient_log.py. Each script applies these in order, one in each step; a straggler does so later.
 4. A script that missed entries, or has different weights, gets a snapshot: a state of the script, and the entries after it.
 
 **A site with private data** exchanges its gradient after all clipping and noise
 (scripts/runtime/step_gradients/site_hooks.py). All sites use the step count of the largest one (hooks/step_count.py), and stay in step
-(protocol/lockstep.py, protocol/rates.py).
+(sites/protocol/lockstep.py, sites/protocol/rates.py).
 
 **Design decisions.**
 

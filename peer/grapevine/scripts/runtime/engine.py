@@ -14,7 +14,6 @@ from torch.optim.optimizer import Optimizer
 from grapevine.channel.events import FilesWithWrongWeights, emit
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.checkpoints.script_checkpoints import has_checkpoints
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.file_access.layer import FileLayer
 from grapevine.scripts.runtime.file_access.stage import ScriptPosition
@@ -24,6 +23,7 @@ from grapevine.scripts.runtime.recovery.sources import SourceDigests
 from grapevine.scripts.runtime.start_cost import StartCost
 from grapevine.scripts.runtime.state.constants import record_constants
 from grapevine.scripts.runtime.state.scope import JoinScope
+from grapevine.sites.core.daemon_connection import ClusterError
 
 
 @dataclass(slots=True, eq=False)

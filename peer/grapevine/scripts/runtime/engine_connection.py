@@ -14,15 +14,15 @@ from grapevine.balancing.pace import FIX_UNCOMPRESSED, slow_link_message
 from grapevine.channel.events import PageServed, emit
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.checkpoints.snapshot import Tree, pack_tree
-from grapevine.scripts.channel.connection import Message, receive
 from grapevine.scripts.channel.engines import DEFAULT_ENGINE_OFFSET, ENGINE_ENCODING, Export, Exported
-from grapevine.scripts.channel.messages import (
+from grapevine.scripts.channel.shared_batches import CheckpointState, GradientReduced, PeerIdle, SharedVectorFile, Start
+from grapevine.sites.channel.connection import Message, receive
+from grapevine.sites.channel.messages import (
     DaemonFailed,
     Joined,
     StateWritten,
 )
-from grapevine.scripts.channel.shared_batches import CheckpointState, GradientReduced, PeerIdle, SharedVectorFile, Start
-from grapevine.scripts.runtime.daemon_connection import ClusterError, DaemonConnection, connect, write_packed
+from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection, connect, write_packed
 from grapevine.system.own_process import print_notice
 
 LENT: Final = "lent "

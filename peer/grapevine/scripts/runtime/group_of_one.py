@@ -20,11 +20,11 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.patching import Method, patched, replaced_value
 from grapevine.scripts.runtime.state.heap import instances_of
 from grapevine.scripts.system import torch_internals
 from grapevine.scripts.system.torch_internals import call_module, communication_hook_of
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 
 #: Classes and hooks with such names take the gradients of a model during its backward pass, or replace its parameters.

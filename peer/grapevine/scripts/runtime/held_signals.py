@@ -20,14 +20,14 @@ from types import FrameType
 from typing import Any, Final
 
 from grapevine.options.request import CHECKPOINT_AT_STOP_SECONDS
-from grapevine.scripts.channel.messages import FOR_SCRIPT, STOP_REQUEST
 from grapevine.scripts.runtime import local_time
-from grapevine.scripts.runtime.daemon_connection import ClusterError, connect
 from grapevine.scripts.runtime.global_hooks import IN_FORKED_CHILD, hooked
 from grapevine.scripts.runtime.loader.worker_shield import WorkerShield
 from grapevine.scripts.runtime.patching import Method, patched, unpatched
 from grapevine.scripts.runtime.stop_signals import SAME_SIGNAL_SECONDS, STOPPING
 from grapevine.scripts.system.passed_signals import Receipts
+from grapevine.sites.channel.messages import FOR_SCRIPT, STOP_REQUEST
+from grapevine.sites.core.daemon_connection import ClusterError, connect
 from grapevine.system.own_process import print_notice, print_warning
 
 #: A scheduler's warnings stop a script that has no handler for them.

@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from grapevine.scripts.system import torch_internals
-from grapevine.scripts.system.site_internals import NormBase
 from grapevine.scripts.system.torch_internals import (
     GET_ITERATOR,
     NEXT_INDEX,
@@ -29,6 +28,7 @@ from grapevine.scripts.system.torch_internals import (
     MapFetcher,
     StreamFetcher,
 )
+from grapevine.sites.torch_internals import NormBase
 from grapevine.training.torch_internals import BatchNorm
 
 EVERY: Final = "every engine"

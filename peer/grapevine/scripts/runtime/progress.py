@@ -17,14 +17,14 @@ from typing import Any, Final
 
 from torch.optim.optimizer import Optimizer
 
-from grapevine.scripts.channel.messages import ProgressReport
-from grapevine.scripts.runtime.devices.names import devices_text
 from grapevine.scripts.runtime.global_hooks import (
     AFTER_STEP,
     hooked,
 )
 from grapevine.scripts.runtime.state.heap import referrers_of
-from grapevine.scripts.runtime.state.optimizers import parameters_of
+from grapevine.sites.channel.messages import ProgressReport
+from grapevine.sites.core.device_names import devices_text
+from grapevine.sites.core.optimizers import parameters_of
 
 REPORT_SECONDS: Final = 1.0
 

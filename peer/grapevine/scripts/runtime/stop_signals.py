@@ -12,9 +12,9 @@ from functools import wraps
 from types import FrameType
 from typing import Any, Final
 
-from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.system.passed_signals import Receipts
+from grapevine.sites.channel.messages import FOR_SCRIPT
 
 STOPPING: Final = {getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP") if hasattr(signal, name)}
 #: A second SIGINT within this many seconds counts as a duplicate of the first.

@@ -18,7 +18,6 @@ from torch import Tensor
 
 from grapevine.channel.shared_memory import make_file, remove_file, take_bytes
 from grapevine.daemon.watches.link_watch import longest_round_trip
-from grapevine.scripts.daemon.script_socket import ScriptSocket
 from grapevine.scripts.forward.daemon.checkpoints import CallCheckpoints
 from grapevine.scripts.forward.daemon.host_sum import HostReduce
 from grapevine.scripts.forward.daemon.plan_events import PlanEvents
@@ -34,6 +33,7 @@ from grapevine.scripts.forward.protocol.local_messages import (
 from grapevine.scripts.forward.protocol.member import Member
 from grapevine.scripts.forward.protocol.messages import NewEntry, Probe, ProbeRequest, ShardReport
 from grapevine.scripts.system.run_queue import waited_seconds
+from grapevine.sites.daemon.script_socket import ScriptSocket
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
 

@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 from grapevine.daemon.control_links import ControlLinks, Progress
 from grapevine.members.script_status import MAX_TEXT, TIME_PARTS, ScriptStatus
-from grapevine.scripts.channel.messages import ProgressReport
-from grapevine.scripts.daemon.time_left import TimeLeft
 from grapevine.scripts.forward.daemon.driver import CallDriver
 from grapevine.scripts.forward.protocol.messages import START
+from grapevine.sites.channel.messages import ProgressReport
+from grapevine.sites.daemon.time_left import TimeLeft
 
 
 class ScriptWatch:

@@ -25,14 +25,14 @@ from grapevine.scripts.forward.hooks.reduction.group import HostGroup
 from grapevine.scripts.forward.hooks.reduction.network_group import TrustedNetwork
 from grapevine.scripts.forward.protocol.messages import START
 from grapevine.scripts.runtime import stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine import Engine, ScriptContext
 from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
 from grapevine.scripts.runtime.file_access.stage import ScriptPosition
 from grapevine.scripts.runtime.seeds import common_entropy, seeded_numpy
 from grapevine.scripts.runtime.state.generators import random_state, restore_random
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.weights import exported
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.system.own_process import print_notice
 from grapevine.training.devices import accelerators_of
 

@@ -55,8 +55,8 @@ from grapevine.scripts.forward.protocol.messages import (
     join,
 )
 from grapevine.scripts.runtime import local_time
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.training.torch_internals import backward_pass_id

@@ -13,7 +13,7 @@ from grapevine.scripts.forward.hooks.drift import DriftDetector, is_slight
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.local_messages import ScriptRequest
 from grapevine.scripts.forward.protocol.messages import START, LogEntry, Position
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 
 #: A mismatched peer leaves if it needs more than `MAX_STATE_COPIES` copies of the state within `MISMATCH_WINDOW_CALLS`

@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 from torch import nn
 
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.scripts.system.site_internals import NormBase
+from grapevine.sites.torch_internals import NormBase
 
 
 class BatchNormFreezer:

@@ -1,4 +1,4 @@
-"""Synchronous training of a script, with gradients averaged by ring all-reduce (grapevine/scripts/gossip/daemon/gradient_link.py)."""
+"""Synchronous training of a script, with gradients averaged by ring all-reduce (sites/daemon/gradient_link.py)."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.checkpoints.state_files import StateWriter
-from grapevine.scripts.channel.gossip import GradientReady, MixedModel
 from grapevine.scripts.gossip.hooks.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import WITH_MEAN
 from grapevine.scripts.gossip.hooks.participant import Participant
 from grapevine.scripts.gossip.hooks.saved_state import state_apart
-from grapevine.scripts.runtime.state.step_settings import rate_of
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
+from grapevine.sites.channel.gossip import GradientReady, MixedModel
+from grapevine.sites.core.step_settings import rate_of
 
 DRIFTED: Final = (
     "this peer's weights differed from the global model, so they were overwritten with it; load or change weights, "

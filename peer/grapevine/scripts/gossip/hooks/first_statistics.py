@@ -13,9 +13,9 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.scripts.system.site_internals import NormBase
+from grapevine.sites.core.device_copies import overwrite
+from grapevine.sites.torch_internals import NormBase
 
 #: The first batch counts as usual unless it multiplies the largest variance of a layer by this factor.
 MAX_GROWTH: Final = 10.0

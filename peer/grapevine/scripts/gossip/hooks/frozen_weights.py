@@ -1,4 +1,4 @@
-"""Finds the weights of an unchanged script that gossip does not average. scripts/gossip/site/frozen_weights.py synchronizes them."""
+"""Finds the weights of an unchanged script that gossip does not average. sites/core/frozen_weights.py synchronizes them."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from contextlib import AbstractContextManager
 
 from torch import Tensor, nn
 
-from grapevine.scripts.gossip.site.frozen_weights import Untrained, untrained_in
 from grapevine.scripts.runtime.global_hooks import NEW_PARAMETER, hooked
-from grapevine.scripts.runtime.state.checksums import has_checksum
 from grapevine.scripts.runtime.state.model_buffers import models_of
 from grapevine.scripts.runtime.state.scope import join_scope, select
+from grapevine.sites.core.checksums import has_checksum
+from grapevine.sites.core.frozen_weights import Untrained, untrained_in
 from grapevine.system.torch_internals import ORIGINAL_MODULE
 
 

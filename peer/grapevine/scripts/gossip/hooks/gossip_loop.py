@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.balancing.shards import WHOLE
 from grapevine.channel.events import EndedInsideLoop, Event, emit
-from grapevine.scripts.channel.gossip import LATER_PHASE
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.first_statistics import FirstStatistics
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle
@@ -29,17 +28,18 @@ from grapevine.scripts.gossip.hooks.phases import Phases
 from grapevine.scripts.gossip.hooks.site_rules import SiteRules
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import Moment
-from grapevine.scripts.gossip.site.ending import warn_about_missing
-from grapevine.scripts.gossip.site.shared_model import shared_model
-from grapevine.scripts.gossip.site.step_times import StepTimes
 from grapevine.scripts.runtime import stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine import Engine, ScriptContext
 from grapevine.scripts.runtime.file_access.stage import ScriptPosition
 from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.scripts.runtime.step_gradients.site_hooks import SiteGradients
+from grapevine.sites.channel.gossip import LATER_PHASE
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.ending import warn_about_missing
+from grapevine.sites.core.shared_model import shared_model
+from grapevine.sites.core.step_times import StepTimes
 from grapevine.system.own_process import print_notice, print_warning
 
 #: After the other peers finish, a loop skips steps up to twice their count plus this margin. It may be waiting for a target loss.

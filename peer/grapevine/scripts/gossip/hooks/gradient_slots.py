@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.pending import ABSENT, PRESENT
-from grapevine.scripts.channel.gossip import NUM_MARKS
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
-from grapevine.scripts.gossip.site.shared_model import GradientMemory
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
+from grapevine.sites.channel.gossip import NUM_MARKS
+from grapevine.sites.core.shared_model import GradientMemory
 
 
 class GradientSlots:

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from grapevine.scripts.gossip.site.model_vector import ModelVector, mixed_buffers, mixed_parameters
-from grapevine.scripts.gossip.site.transfers import Transfers, as_real
-from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
 from grapevine.scripts.runtime.patching import unpatched
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers, models_of
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.weights import named_weights
+from grapevine.sites.core.device_copies import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
+from grapevine.sites.core.model_vector import ModelVector, mixed_buffers, mixed_parameters
+from grapevine.sites.core.optimizers import parameters_of
+from grapevine.sites.core.transfers import Transfers, as_real
 from grapevine.training.torch_internals import BatchNorm
 
 #: A sample of the model has about this many elements from each of this many parameters.

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from grapevine.scripts.channel.gossip import LATER_PHASE
 from grapevine.scripts.gossip.hooks.common_steps import CommonSteps
 from grapevine.scripts.gossip.hooks.life_cycle import WITH_MEAN
 from grapevine.scripts.gossip.hooks.participant import Participant
-from grapevine.scripts.gossip.site.ending import Completeness
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.channel.gossip import LATER_PHASE
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.ending import Completeness
 from grapevine.system.exit_codes import ExitCode
 
 PREMATURE: Final = (

@@ -1,4 +1,4 @@
-"""A script that takes local steps while its daemon mixes the models (grapevine/scripts/gossip/daemon/script_link.py)."""
+"""A script that takes local steps while its daemon mixes the models (sites/daemon/script_link.py)."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from torch.optim import Optimizer
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.checkpoints.state_files import StateWriter
 from grapevine.gossip.core.descent import descent_of
-from grapevine.scripts.channel.gossip import Evidence, MixGradient, StepsReport
 from grapevine.scripts.gossip.hooks.model_vector import are_equal
 from grapevine.scripts.gossip.hooks.participant import Participant
 from grapevine.scripts.gossip.hooks.saved_state import own_state
 from grapevine.scripts.runtime import stop_signals
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
+from grapevine.sites.channel.gossip import Evidence, MixGradient, StepsReport
 from grapevine.training.step.optimizer_reset import reset_state
 
 #: This many initial steps use full batches. Each is reported separately, so that the daemon can time an unsharded step.

@@ -20,11 +20,6 @@ from grapevine.checkpoints.state_files import StateWriter
 from grapevine.gossip.core.descent import descent_of
 from grapevine.members.site_lengths import SitePlan
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.gossip import (
-    Evidence,
-    MixedModel,
-    StepsReport,
-)
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
@@ -33,16 +28,21 @@ from grapevine.scripts.gossip.hooks.saved_state import Received
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import Moment, SkippedState
 from grapevine.scripts.gossip.hooks.step_count import StepCount
-from grapevine.scripts.gossip.site.shared_model import SharedModel
-from grapevine.scripts.gossip.site.site import Site, common_rate
-from grapevine.scripts.gossip.site.step_times import StepTimes
-from grapevine.scripts.runtime.daemon_connection import DaemonConnection
 from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.state.heap import one_scan
-from grapevine.scripts.runtime.state.optimizers import parameters_of
-from grapevine.scripts.runtime.state.step_settings import rate_of, with_rate
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.channel.gossip import (
+    Evidence,
+    MixedModel,
+    StepsReport,
+)
+from grapevine.sites.core.daemon_connection import DaemonConnection
+from grapevine.sites.core.optimizers import parameters_of
+from grapevine.sites.core.shared_model import SharedModel
+from grapevine.sites.core.site import Site, common_rate
+from grapevine.sites.core.step_settings import rate_of, with_rate
+from grapevine.sites.core.step_times import StepTimes
 from grapevine.system.own_process import print_notice
 
 

@@ -28,8 +28,8 @@ from grapevine.scripts.gossip.hooks.provenance import LocalFiles, tensors_in
 from grapevine.scripts.runtime.file_access.functions import SAVERS
 from grapevine.scripts.runtime.global_hooks import BEFORE_STEP, hooked
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.scripts.system.site_internals import NormBase
 from grapevine.scripts.system.torch_internals import transform_level
+from grapevine.sites.torch_internals import NormBase
 
 #: At most this many modules and call sites are cached.
 MAX_CACHED: Final = 10_000

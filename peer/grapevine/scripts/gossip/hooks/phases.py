@@ -1,6 +1,6 @@
 """Begins and ends the phases of a script. A new one begins when an optimizer is about to train parameters outside the `ScriptVector`.
 
-The daemon runs a new peer for each phase (grapevine/scripts/launch/sessions/gossip_session.py)."""
+The daemon runs a new peer for each phase (sites/daemon/gossip_session.py)."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from torch import Tensor, nn
 
 from grapevine.channel.events import Event
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.gossip import LoopEnded, MeanReport, PhaseModel
 from grapevine.scripts.gossip.hooks.batch_norm import BatchNormFreezer
 from grapevine.scripts.gossip.hooks.feature_shift import WARM_UP
 from grapevine.scripts.gossip.hooks.frozen_weights import FrozenSearch
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
-from grapevine.scripts.gossip.site.ending import leave
-from grapevine.scripts.gossip.site.frozen_weights import OWN_BUFFERS, FrozenWeights, checksum_of
-from grapevine.scripts.gossip.site.transfers import Transfers
 from grapevine.scripts.runtime.engine_connection import EngineConnection
+from grapevine.sites.channel.gossip import LoopEnded, MeanReport, PhaseModel
+from grapevine.sites.core.ending import leave
+from grapevine.sites.core.frozen_weights import OWN_BUFFERS, FrozenWeights, checksum_of
+from grapevine.sites.core.transfers import Transfers
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.training.torch_internals import BatchNorm
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from grapevine.scripts.runtime.file_access.paths import is_path
 from grapevine.scripts.runtime.patching import unpatched
-from grapevine.scripts.runtime.state.checksums import checksum, has_checksum
+from grapevine.sites.core.checksums import checksum, has_checksum
 from grapevine.system.own_process import print_warning
 
 #: This many means are remembered, in each of the dtypes in which scripts save them.

@@ -14,12 +14,16 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.checkpoints.snapshot import BadSnapshot, Tree, unpack_tree
 from grapevine.checkpoints.state_files import StateWriter, take_state
-from grapevine.scripts.channel.gossip import MixedModel
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
 from grapevine.scripts.gossip.hooks.provenance import Provenance
 from grapevine.scripts.gossip.hooks.skipped_reads import SkippedReads
 from grapevine.scripts.gossip.hooks.skipped_state import SkippedState
-from grapevine.scripts.gossip.site.saved_state import (
+from grapevine.scripts.runtime.state.optimizer_state import restore_optimizer, schedulers_of
+from grapevine.scripts.runtime.state.training_state import TrainingState
+from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.channel.gossip import MixedModel
+from grapevine.sites.core.optimizers import StateError, parameters_of
+from grapevine.sites.core.saved_state import (
     IN_VECTOR_ORDER,
     NOT_RESTORED,
     ParameterState,
@@ -27,10 +31,6 @@ from grapevine.scripts.gossip.site.saved_state import (
     states_by_parameter,
     without_nan,
 )
-from grapevine.scripts.runtime.state.optimizer_state import restore_optimizer, schedulers_of
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
-from grapevine.scripts.runtime.state.training_state import TrainingState
-from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.system.own_process import print_warning
 
 

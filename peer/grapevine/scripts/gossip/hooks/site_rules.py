@@ -1,4 +1,4 @@
-"""Keeps federated sites with different dataset sizes in lockstep. The protocol is in grapevine/scripts/gossip/protocol/lockstep.py."""
+"""Keeps federated sites with different dataset sizes in lockstep. The protocol is in sites/protocol/lockstep.py."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from torch.optim import Optimizer
 
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.gossip import OLD_RUN
 from grapevine.scripts.gossip.hooks.first_inputs import FirstInputs
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END
 from grapevine.scripts.gossip.hooks.participant import Participant, trained_ids
 from grapevine.scripts.gossip.hooks.training_length import planned_steps
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.scripts.runtime.step_gradients.site_hooks import SiteGradients
+from grapevine.sites.channel.gossip import OLD_RUN
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 

@@ -14,10 +14,10 @@ from torch import Tensor
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.hooks.step_count import StepCount
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.recovery.inventory import Inventory
-from grapevine.scripts.runtime.state.optimizers import StateError
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.optimizers import StateError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 

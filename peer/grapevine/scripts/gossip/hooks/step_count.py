@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Final
 
 from grapevine.members.site_lengths import SitePlan
-from grapevine.scripts.channel.gossip import SumKey
+from grapevine.sites.channel.gossip import SumKey
 
 #: A rounding error must not move the global step at the end of an epoch.
 ROUNDING: Final = 1e-6

@@ -11,8 +11,8 @@ from torch.optim.lr_scheduler import PolynomialLR
 
 from grapevine.scripts.runtime.progress import running_frameworks
 from grapevine.scripts.runtime.state.optimizer_state import schedulers_of
-from grapevine.scripts.system.site_internals import INNER_SCHEDULERS
 from grapevine.scripts.system.torch_internals import MILESTONES
+from grapevine.sites.torch_internals import INNER_SCHEDULERS
 
 OF_FRAMEWORKS: Final[dict[str, Callable[[Any], float]]] = {
     "Trainer": lambda trainer: trainer.state.max_steps - trainer.state.global_step + 1,

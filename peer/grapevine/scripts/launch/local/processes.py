@@ -31,12 +31,11 @@ from grapevine.channel.variables import (
     STARTED,
     WARNINGS,
 )
+from grapevine.launch.gpus import Gpus, find_gpus
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.scripts.channel.reached import ReachedStep
 from grapevine.scripts.channel.reloading import ALL_LOADERS, Reload
 from grapevine.scripts.launch.folders.workplaces import Workplaces, temporary_folder
-from grapevine.scripts.launch.local.gpus import Gpus, find_gpus
 from grapevine.scripts.launch.local.inputs import (
     CHUNKS,
     PipedInput,
@@ -49,8 +48,9 @@ from grapevine.scripts.launch.local.resuming import drop_site_seed, with_site_se
 from grapevine.scripts.launch.local.terminals import hidden_terminal
 from grapevine.scripts.launch.local.torchrun import torchrun_variables
 from grapevine.scripts.launch.local.worker_warnings import Warnings
-from grapevine.scripts.launch.sessions.listener import ScriptListener
 from grapevine.scripts.system.passed_signals import Receipts
+from grapevine.sites.channel.messages import FOR_SCRIPT
+from grapevine.sites.daemon.listener import ScriptListener
 from grapevine.system.event_loop import Signals, handling
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_variables, print_notice

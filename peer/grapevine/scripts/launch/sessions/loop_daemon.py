@@ -7,13 +7,12 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-import grapevine.scripts.system.site_internals
 import grapevine.scripts.system.torch_internals  # noqa: F401  # if a name is missing, this process prints the error for all scripts
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.gossip import PhaseModel
 from grapevine.scripts.checkpoints.gossip_commands import Command, record_command
-from grapevine.scripts.launch.sessions.session import Session
-from grapevine.scripts.launch.sessions.site_daemon import serve
+from grapevine.sites.channel.gossip import PhaseModel
+from grapevine.sites.daemon.session import Session
+from grapevine.sites.daemon.site_daemon import serve
 from grapevine.system.event_loop import run_loop
 
 
@@ -23,7 +22,7 @@ def make_session(request: ClusterRequest, stopped: asyncio.Event | None = None) 
         from grapevine.scripts.launch.sessions.sharing_session import SharingSession
 
         return SharingSession(request, stopped)
-    from grapevine.scripts.launch.sessions.gossip_session import GossipSession
+    from grapevine.sites.daemon.gossip_session import GossipSession
 
     return GossipSession(request, stopped, partial(_record_command, request))
 

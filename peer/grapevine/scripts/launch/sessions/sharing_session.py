@@ -20,7 +20,6 @@ from grapevine.options.request import OF_LOGS, SHARED_BATCH, ClusterRequest
 from grapevine.options.run_names import seed_of
 from grapevine.options.sources import default_preset
 from grapevine.scripts.channel.engines import DEFAULT_ENGINE_OFFSET
-from grapevine.scripts.channel.messages import LeftCluster, PeerCountChanged
 from grapevine.scripts.forward.daemon.checkpoints import CallCheckpoints
 from grapevine.scripts.forward.daemon.driver import CallDriver
 from grapevine.scripts.forward.daemon.log_store import LogStore
@@ -30,13 +29,14 @@ from grapevine.scripts.forward.protocol.local_messages import ScriptTotals
 from grapevine.scripts.forward.protocol.log import TAIL_BYTES, ReplicatedLog
 from grapevine.scripts.forward.protocol.member import Member
 from grapevine.scripts.forward.protocol.replica import LogReplica
-from grapevine.scripts.launch.sessions.listener import ScriptListener
-from grapevine.scripts.launch.sessions.session import COUNT_SECONDS, Session
-from grapevine.scripts.launch.sessions.stop_requests import Saver
 from grapevine.scripts.loader.daemon.checkpoints import LoopCheckpoints
 from grapevine.scripts.loader.daemon.loop_link import LoopLink
 from grapevine.scripts.sharing_peer import SharingPeer
 from grapevine.shared_batch.steps import Steps
+from grapevine.sites.channel.messages import LeftCluster, PeerCountChanged
+from grapevine.sites.daemon.listener import ScriptListener
+from grapevine.sites.daemon.session import COUNT_SECONDS, Session
+from grapevine.sites.daemon.stop_requests import Saver
 from grapevine.system.exit_codes import Fatal
 
 

@@ -23,11 +23,11 @@ from filelock import lock_descriptor
 
 from grapevine.channel.events import read_lines
 from grapevine.channel.variables import EVENTS, HOLD, STEPS
+from grapevine.launch.gpus import find_gpus
 from grapevine.launch.slots.known_peers import KnownPeers, remember
 from grapevine.options.request import CHECKPOINT_AT_STOP_SECONDS
 from grapevine.scripts.channel.journal_place import JOURNALS
 from grapevine.scripts.launch.folders.shared_folder import QUEUE
-from grapevine.scripts.launch.local.gpus import find_gpus
 from grapevine.scripts.launch.ssh import messages
 from grapevine.scripts.launch.ssh.messages import (
     DropCheckpoints,

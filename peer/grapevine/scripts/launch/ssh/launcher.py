@@ -10,7 +10,6 @@ from contextlib import closing, suppress
 from typing import Final
 
 from grapevine.channel.events import ENDED_WITHOUT
-from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.scripts.launch.ssh.attempt import Attempt
 from grapevine.scripts.launch.ssh.connection import Lost, Unusable
 from grapevine.scripts.launch.ssh.job import Job
@@ -18,6 +17,7 @@ from grapevine.scripts.launch.ssh.messages import DropCheckpoints, Keep, Stop
 from grapevine.scripts.launch.ssh.results import Results
 from grapevine.scripts.launch.ssh.supervisor import Supervisor
 from grapevine.scripts.launch.ssh.terminal import Terminal
+from grapevine.sites.channel.messages import FOR_SCRIPT
 from grapevine.system.event_loop import Interrupted, Signals, first_of, handling, unless_stopped
 from grapevine.system.exit_codes import ConfigError, ExitCode
 

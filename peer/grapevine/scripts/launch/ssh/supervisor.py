@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from grapevine.channel.events import decode_events
 from grapevine.channel.variables import CLUSTER, FIRST
-from grapevine.scripts.channel.messages import FOR_SCRIPT
 from grapevine.scripts.checkpoints.site_seed import NONCE
 from grapevine.scripts.launch.ssh.attempt import Attempt
 from grapevine.scripts.launch.ssh.connection import Connection, Lost, Unusable, connect
@@ -23,6 +22,7 @@ from grapevine.scripts.launch.ssh.messages import Ended, Events, Message, Output
 from grapevine.scripts.launch.ssh.network.survey import Network
 from grapevine.scripts.launch.ssh.pythons import agent_search
 from grapevine.scripts.launch.ssh.terminal import Terminal
+from grapevine.sites.channel.messages import FOR_SCRIPT
 from grapevine.system.event_loop import cancel_and_wait
 from grapevine.system.exit_codes import ConfigError, ExitCode
 

@@ -16,17 +16,7 @@ from torch import Tensor
 from grapevine.allreduce.vector_sum import time_limit
 from grapevine.channel.shared_memory import make_file, map_vector, remove_file, take_bytes, take_vector
 from grapevine.daemon.step_driver import StepDriver
-from grapevine.scripts.channel.connection import Message
 from grapevine.scripts.channel.engines import ENGINE_ENCODING, Export, Exported
-from grapevine.scripts.channel.messages import (
-    DaemonFailed,
-    Finish,
-    Interrupt,
-    LeftCluster,
-    ProgressReport,
-    SaveState,
-    StateWritten,
-)
 from grapevine.scripts.channel.shared_batches import (
     CheckpointState,
     GradientReduced,
@@ -41,10 +31,20 @@ from grapevine.scripts.channel.shared_batches import (
     StopSkipping,
     TrainingEnded,
 )
-from grapevine.scripts.daemon.script_socket import ScriptSocket
 from grapevine.scripts.loader.daemon.checkpoints import LoopCheckpoints
 from grapevine.shared_batch.events import Begin, Donate, Ended, Failed, Load, Rested, Result, StepEvent
 from grapevine.shared_batch.messages import Gradient, Origin
+from grapevine.sites.channel.connection import Message
+from grapevine.sites.channel.messages import (
+    DaemonFailed,
+    Finish,
+    Interrupt,
+    LeftCluster,
+    ProgressReport,
+    SaveState,
+    StateWritten,
+)
+from grapevine.sites.daemon.script_socket import ScriptSocket
 from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: Vectors with more elements are copied in a thread, so that they do not block the event loop.

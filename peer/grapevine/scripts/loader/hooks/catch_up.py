@@ -15,7 +15,6 @@ import torch
 from torch.optim import Optimizer
 
 from grapevine.channel.events import DifferentRun
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.file_access.layer import FileLayer
 from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.scripts.runtime.recovery.counters import SavedCounters
@@ -23,8 +22,9 @@ from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.recovery.step_reads import OTHER_RESULTS, StepReads
 from grapevine.scripts.runtime.state.generators import random_state, restore_random
 from grapevine.scripts.runtime.state.heap import one_scan
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.optimizers import StateError, parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 

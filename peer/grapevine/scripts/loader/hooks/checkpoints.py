@@ -11,9 +11,9 @@ from torch import Tensor
 from grapevine.checkpoints.snapshot import BadSnapshot, pack_tree
 from grapevine.scripts.channel.shared_batches import CheckpointState
 from grapevine.scripts.runtime.engine_connection import EngineConnection
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.weights import named_weights, names_in, plain_tensors
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.core.optimizers import StateError, parameters_of
 
 
 class CheckpointSender:

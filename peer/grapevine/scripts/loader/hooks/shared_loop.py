@@ -38,7 +38,6 @@ from grapevine.scripts.loader.hooks.pace_report import PaceReporter
 from grapevine.scripts.loader.hooks.shard_control import ShardControl
 from grapevine.scripts.loader.hooks.state_transfer import StateReceiver, StateSender
 from grapevine.scripts.runtime import stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine import Engine, ScriptContext
 from grapevine.scripts.runtime.file_access.stage import ScriptPosition
 from grapevine.scripts.runtime.loader.batches import Batches, TrainingComplete
@@ -47,6 +46,7 @@ from grapevine.scripts.runtime.state.read_hooks import seen_reads
 from grapevine.scripts.runtime.state.scope import join_scope
 from grapevine.scripts.runtime.step_gradients.agreement import Agreement
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.own_process import print_notice, print_warning
 
 #: After the end of the training, frameworks still use the batches that they have received in advance. A loop that takes more steps than

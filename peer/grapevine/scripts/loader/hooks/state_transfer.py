@@ -20,12 +20,12 @@ from grapevine.scripts.loader.hooks.catch_up import CatchUp
 from grapevine.scripts.loader.hooks.checkpoints import CheckpointSender
 from grapevine.scripts.loader.hooks.loop_status import LoopStatus
 from grapevine.scripts.loader.hooks.shard_control import ShardControl
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.batches import Batches, TrainingComplete
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.weights import exported
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.optimizers import StateError, parameters_of
 from grapevine.system.own_process import print_notice
 
 #: A loop that skips steps reports to its daemon at this interval, in seconds.

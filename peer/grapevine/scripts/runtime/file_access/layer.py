@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.file_access import overlay
 from grapevine.scripts.runtime.file_access.conflicts import Conflicts
 from grapevine.scripts.runtime.file_access.functions import translated
@@ -33,6 +32,7 @@ from grapevine.scripts.runtime.file_access.scratch import Scratch
 from grapevine.scripts.runtime.file_access.stage import ScriptPosition, Workplace
 from grapevine.scripts.runtime.file_access.withheld import Withheld
 from grapevine.scripts.system.mirror import OUTSIDE, original
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 

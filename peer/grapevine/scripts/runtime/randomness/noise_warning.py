@@ -27,7 +27,7 @@ from grapevine.scripts.runtime.global_hooks import (
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.randomness.global_generators import GlobalGenerators, comparable
 from grapevine.scripts.runtime.state.heap import referred_instances_of
-from grapevine.scripts.runtime.state.optimizers import parameters_of
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import outside_transforms
 from grapevine.training.devices import accelerators_of, generator_state

@@ -27,7 +27,6 @@ from torch.optim.optimizer import Optimizer
 
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.checkpoints.site_seed import lacks_seeds, seed_file
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.global_hooks import (
     BEFORE_STEP,
     hooked,
@@ -36,6 +35,7 @@ from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.randomness.global_generators import FRESH, REPEATABLE, GlobalGenerators
 from grapevine.scripts.runtime.randomness.noise_warning import NoiseWarning
 from grapevine.scripts.system.torch_internals import NEXT_INDEX, LoaderIterator
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.generators import fill, words_of
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from grapevine.checkpoints.tensor_values import Deferred, address_of, compact, dense, spaced
 from grapevine.scripts.runtime.recovery.references import CONTAINERS, Reference, elements_of
-from grapevine.scripts.runtime.state.checksums import checksum
+from grapevine.sites.core.checksums import checksum
 from grapevine.system.torch_internals import as_plain_tensors, version_of
 
 #: Writes through `.data` or numpy bypass the version counter. So the smallest tensors get a checksum, up to this size in total. Of each

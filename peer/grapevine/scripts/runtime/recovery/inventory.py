@@ -27,7 +27,6 @@ from torch.utils.data import DataLoader
 from grapevine.checkpoints.encoding import TensorTable, decode, encode, stored
 from grapevine.checkpoints.registered import REGISTERED
 from grapevine.checkpoints.tensor_values import dense, resolved
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.loader.position import ShardPosition
 from grapevine.scripts.runtime.recovery.arrays import ArrayBaseline, array_entry, arrays_in, load_arrays, size_of
 from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of, signature_of
@@ -54,8 +53,9 @@ from grapevine.scripts.runtime.recovery.variables import (
 )
 from grapevine.scripts.runtime.state.constants import is_large
 from grapevine.scripts.runtime.state.heap import all_modules, instances_of, one_scan
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.scope import join_scope
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.system.torch_internals import outside_transforms, own_buffers, own_parameters, tree_leaves

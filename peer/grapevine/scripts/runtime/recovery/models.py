@@ -14,12 +14,12 @@ from typing import Any, Final, NamedTuple
 from torch import Tensor, nn
 
 from grapevine.checkpoints.tensor_values import rebind
-from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.recovery.changes import memory_of
 from grapevine.scripts.runtime.recovery.references import Reference
 from grapevine.scripts.runtime.state.constants import check_constant, is_large, save
 from grapevine.scripts.runtime.state.scope import join_scope, select
 from grapevine.scripts.runtime.state.weights import can_travel
+from grapevine.sites.core.device_copies import overwrite
 from grapevine.system.torch_internals import non_persistent_buffers
 
 #: Weights that the training has not changed are left out if they are larger than the trained ones by this factor.

@@ -34,9 +34,9 @@ from grapevine.checkpoints.tensor_values import (
     resolved,
     spaced,
 )
-from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of
 from grapevine.scripts.runtime.recovery.references import UNNAMED, Reference, elements_of
+from grapevine.sites.core.device_copies import overwrite
 
 #: The size limits for one "constant" entry, and for all of them together.
 SMALL_BYTES, TOTAL_BYTES = 1 << 17, 1 << 20

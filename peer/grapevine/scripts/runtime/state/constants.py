@@ -13,9 +13,9 @@ from typing import Final, TypeAlias
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from grapevine.scripts.runtime.state.checksums import checksum, has_checksum, plain_vector
 from grapevine.scripts.runtime.state.heap import all_modules
-from grapevine.scripts.runtime.state.optimizers import StateError
+from grapevine.sites.core.checksums import checksum, has_checksum, plain_vector
+from grapevine.sites.core.optimizers import StateError
 from grapevine.system.torch_internals import (
     own_buffers,
     own_parameters,

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from grapevine.scripts.runtime.state.buffer import Buffer, saved_buffers
 from grapevine.scripts.runtime.state.scope import select
+from grapevine.sites.core.buffer import Buffer, saved_buffers
 
 #: A network that is larger than the trained model by this factor is not considered a version of it.
 MAX_UNTRAINED: Final = 2.0

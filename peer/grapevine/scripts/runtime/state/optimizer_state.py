@@ -12,9 +12,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from grapevine.scripts.runtime.state.heap import instances_of
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of, restore_numbers
-from grapevine.scripts.runtime.state.step_settings import numbers
-from grapevine.scripts.system.site_internals import INNER_SCHEDULERS
+from grapevine.sites.core.optimizers import StateError, parameters_of, restore_numbers
+from grapevine.sites.core.step_settings import numbers
+from grapevine.sites.torch_internals import INNER_SCHEDULERS
 from grapevine.system.torch_internals import is_traceable_wrapper_subclass
 
 #: Marks the attributes of an object in an optimizer's state, such as GaLore's projector or an 8-bit quantized tensor.

@@ -16,16 +16,16 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.global_hooks import (
     BEFORE_STEP,
     NEW_PARAMETER,
     hooked,
 )
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.scripts.runtime.state.checksums import checksum, has_checksum
 from grapevine.scripts.runtime.state.heap import all_modules, instances_of, outermost_modules
-from grapevine.scripts.runtime.state.optimizers import parameters_of
+from grapevine.sites.core.checksums import checksum, has_checksum
+from grapevine.sites.core.device_copies import overwrite
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.system.torch_internals import tree_leaves, version_of
 
 

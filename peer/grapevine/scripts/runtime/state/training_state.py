@@ -11,7 +11,6 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.state.constants import Saved, check_constant, save
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers, untrained_weights
 from grapevine.scripts.runtime.state.optimizer_state import (
@@ -21,7 +20,8 @@ from grapevine.scripts.runtime.state.optimizer_state import (
     restore_schedules,
     schedulers_of,
 )
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
+from grapevine.sites.core.device_copies import overwrite
+from grapevine.sites.core.optimizers import StateError, parameters_of
 
 #: Nested lists, and dictionaries with strings as keys, of tensors, numbers, strings and None.
 TrainingState = dict[str, Any]

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import Reducer
-from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host
 from grapevine.scripts.runtime.step_gradients.agreement import NUM_MARKS
 from grapevine.scripts.runtime.step_gradients.factors import Factors
 from grapevine.scripts.runtime.step_gradients.mean_buffers import ROUNDING, MeanBuffers
 from grapevine.scripts.system.torch_internals import storage_use_count
+from grapevine.sites.core.device_copies import Pair, copy_from_host, copy_to_host
 from grapevine.training.torch_internals import storage_id
 
 #: The attribute of a gradient which shows that it is the mean of all peers.
@@ -31,7 +31,7 @@ class GradientVector:
     """The flat all-reduce buffer of one optimizer.
 
     It holds the gradients, the float buffers of their modules, the fingerprints of `Agreement`, the density (losses.py), and the loss.
-    After an all-reduce, contiguous float32 CPU gradients are views of it. Others are copied (scripts/runtime/devices/transfers.py).
+    After an all-reduce, contiguous float32 CPU gradients are views of it. Others are copied (sites/core/device_copies.py).
 
     Attributes:
         kind: Identifies the shapes of the parameters and buffers.

@@ -34,14 +34,14 @@ from grapevine.scripts.runtime.patching import Method, before_clipping, patched
 from grapevine.scripts.runtime.recovery.inventory import Trained
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers
 from grapevine.scripts.runtime.state.optimizer_state import read_optimizer, restore_optimizer
-from grapevine.scripts.runtime.state.optimizers import parameters_of
-from grapevine.scripts.runtime.state.step_settings import StepSettings
 from grapevine.scripts.runtime.state.training_state import TrainingState, read_state, restore_state
 from grapevine.scripts.runtime.step_gradients.agreement import Agreement
 from grapevine.scripts.runtime.step_gradients.factors import Factors
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector, one_thread
 from grapevine.scripts.runtime.step_gradients.losses import Losses
 from grapevine.scripts.runtime.step_gradients.mean_buffers import MeanBuffers
+from grapevine.sites.core.optimizers import parameters_of
+from grapevine.sites.core.step_settings import StepSettings
 from grapevine.system.torch_internals import is_traceable_wrapper_subclass
 from grapevine.training.devices import accelerators_of
 

@@ -16,10 +16,10 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from grapevine.scripts.runtime.devices.transfers import Pair, copy_from_host, copy_to_host, pairs_of
-from grapevine.scripts.runtime.state.buffer import Buffer
-from grapevine.scripts.runtime.state.checksums import checksum
 from grapevine.scripts.runtime.state.constants import is_large
+from grapevine.sites.core.buffer import Buffer
+from grapevine.sites.core.checksums import checksum
+from grapevine.sites.core.device_copies import Pair, copy_from_host, copy_to_host, pairs_of
 
 #: A mean that differs less from the peer's own value is only a rounding error. Otherwise constant buffers would change slowly.
 ROUNDING: Final = 1e-6

@@ -20,12 +20,12 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.scripts.runtime.patching import Method, outside_compiler, patched
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.scripts.runtime.step_gradients.hooks import Closure, Gradients
 from grapevine.scripts.runtime.step_gradients.step_frames import call_on_return, is_nested_step, wrapper_frame
 from grapevine.scripts.runtime.step_gradients.step_probe import StepProbe
 from grapevine.scripts.runtime.step_gradients.update_rules import UpdateRules
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.training.torch_internals import step_post_hooks
 
 

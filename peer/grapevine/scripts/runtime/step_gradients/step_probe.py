@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from grapevine.scripts.runtime.state.optimizers import parameters_of
-from grapevine.scripts.runtime.state.step_settings import StepSettings
+from grapevine.sites.core.optimizers import parameters_of
+from grapevine.sites.core.step_settings import StepSettings
 
 
 class _Update(NamedTuple):

@@ -17,7 +17,7 @@ from grapevine.scripts.forward.hooks.communicator import Communicator
 from grapevine.scripts.forward.hooks.tensors.packing import PackedResult, describe, pack, select_eager_outputs, unpack
 from grapevine.scripts.forward.hooks.tensors.subclasses import has_plain_values, plain_alias
 from grapevine.scripts.forward.protocol.messages import LogEntry, Position, join, split
-from grapevine.scripts.runtime.devices.transfers import overwrite, start_fetch
+from grapevine.sites.core.device_copies import overwrite, start_fetch
 from grapevine.system.torch_internals import tree_leaves
 
 

@@ -66,8 +66,8 @@ from grapevine.scripts.forward.hooks.tensors.trees import (
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import LogEntry, split
 from grapevine.scripts.runtime.devices.timing import Stopwatch
-from grapevine.scripts.runtime.devices.transfers import upload
 from grapevine.scripts.system.torch_internals import call_module
+from grapevine.sites.core.device_copies import upload
 from grapevine.training.devices import synchronize
 from grapevine.training.torch_internals import next_node_number, own_children
 

@@ -37,8 +37,8 @@ from grapevine.scripts.forward.hooks.tensors.trees import (
     returns_input_dict,
     tensors_of,
 )
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.system.torch_internals import call_module, with_torch_function
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.training.devices import synchronize
 from grapevine.training.torch_internals import next_node_number

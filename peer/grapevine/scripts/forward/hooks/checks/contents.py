@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.scripts.forward.hooks.tensors.flat_buffers import FlatBuffers, flat_copy
-from grapevine.scripts.runtime.devices.transfers import bytes_of, overwrite
+from grapevine.sites.core.device_copies import bytes_of, overwrite
 from grapevine.system.torch_internals import version_of
 from grapevine.training.torch_internals import has_storage, storage_id
 

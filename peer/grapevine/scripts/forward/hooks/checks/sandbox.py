@@ -34,7 +34,7 @@ from grapevine.scripts.forward.hooks.tensors.trees import (
     returns_input_dict,
     tensors_of,
 )
-from grapevine.scripts.runtime.devices.transfers import fetch
+from grapevine.sites.core.device_copies import fetch
 from grapevine.system.torch_internals import is_compiler_loaded, own_buffers
 from grapevine.training.torch_internals import next_node_number
 

@@ -23,7 +23,7 @@ from grapevine.scripts.forward.hooks.checks.reachable import (
     read,
     script_classes,
 )
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import own_buffers, own_parameters
 from grapevine.training.torch_internals import own_children

@@ -26,7 +26,7 @@ from grapevine.scripts.forward.hooks.loading.placeholder import (
 )
 from grapevine.scripts.forward.protocol.messages import LogEntry, Position, join, split
 from grapevine.scripts.runtime import stop_signals
-from grapevine.scripts.runtime.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 

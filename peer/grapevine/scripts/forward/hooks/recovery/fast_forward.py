@@ -32,10 +32,10 @@ from grapevine.scripts.forward.hooks.recovery.state import TrainingObjects, read
 from grapevine.scripts.forward.hooks.recovery.weight_broadcast import repair_drift
 from grapevine.scripts.forward.hooks.tensors.digests import settings_of
 from grapevine.scripts.forward.protocol.messages import Position, StateOffer
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.recovery.inventory import Inventory
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.scope import join_scope
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.optimizers import StateError, parameters_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.system.torch_internals import version_of

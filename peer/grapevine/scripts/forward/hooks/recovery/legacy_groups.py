@@ -18,9 +18,9 @@ from torch import Tensor, nn
 from grapevine.scripts.forward.hooks.tensors.digests import number_of
 from grapevine.scripts.runtime.recovery.inventory import Trained
 from grapevine.scripts.runtime.state.heap import instances_of, referrers_of
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.scope import join_scope, select
 from grapevine.scripts.runtime.state.weights import can_travel
+from grapevine.sites.core.optimizers import parameters_of
 
 
 def legacy_groups(training: Trained, loaded: Iterable[Tensor]) -> dict[str, dict[str, Tensor]]:

@@ -23,10 +23,10 @@ from grapevine.scripts.forward.hooks.tensors.packing import CALL_BYTES, EVALUATI
 from grapevine.scripts.forward.protocol.messages import LogEntry, join, split
 from grapevine.scripts.forward.protocol.records import READS
 from grapevine.scripts.forward.protocol.shared_values import MAX_SECONDS
-from grapevine.scripts.runtime.daemon_connection import ClusterError
 from grapevine.scripts.runtime.recovery.exports import Place, is_exported, running_places
 from grapevine.scripts.runtime.recovery.reads import Read, ReadRecorder, encode
 from grapevine.scripts.runtime.state.read_keys import read_key
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
 

@@ -10,7 +10,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from grapevine.scripts.forward.hooks.reduction.placeholders import GradientPlaceholders
-from grapevine.scripts.runtime.state.optimizers import parameters_of
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.training.torch_internals import step_post_hooks, step_pre_hooks
 
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]

@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 
 from grapevine.scripts.forward.hooks.recovery.legacy_groups import legacy_groups
 from grapevine.scripts.forward.hooks.tensors.digests import number_of
-from grapevine.scripts.runtime.devices.transfers import overwrite
 from grapevine.scripts.runtime.recovery.inventory import Inventory, Trained, read_gradients, restore_gradients
 from grapevine.scripts.runtime.state.constants import check_constant, save
 from grapevine.scripts.runtime.state.generators import random_state, restore_random
@@ -28,8 +27,9 @@ from grapevine.scripts.runtime.state.optimizer_state import (
     restore_schedules,
     schedulers_of,
 )
-from grapevine.scripts.runtime.state.optimizers import StateError, parameters_of
 from grapevine.scripts.runtime.state.weights import can_travel, named_weights, names_in
+from grapevine.sites.core.device_copies import overwrite
+from grapevine.sites.core.optimizers import StateError, parameters_of
 from grapevine.system.torch_internals import tree_leaves
 from grapevine.training.devices import accelerators_of
 

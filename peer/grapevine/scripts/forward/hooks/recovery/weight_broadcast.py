@@ -20,9 +20,9 @@ from grapevine.scripts.forward.hooks.recovery.state import TrainingObjects
 from grapevine.scripts.forward.hooks.tensors.digests import number_of
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import GRADIENTS
-from grapevine.scripts.runtime.devices.transfers import overwrite
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.runtime.state.weights import can_travel
+from grapevine.sites.core.device_copies import overwrite
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.system.torch_internals import tree_leaves
 
 #: A trained weight has at most this many copies, such as moving averages. More weights of its shape indicate a frozen backbone.

@@ -27,7 +27,7 @@ from grapevine.scripts.forward.hooks.reduction.gradient_layout import GRAD, Grad
 from grapevine.scripts.forward.hooks.tensors.call_context import Precision
 from grapevine.scripts.forward.protocol.fingerprints import TOLERANCE, Fingerprint
 from grapevine.scripts.forward.protocol.messages import SMALL_BYTES, Position
-from grapevine.scripts.runtime.devices.transfers import upload
+from grapevine.sites.core.device_copies import upload
 
 #: Error-feedback residuals are dropped if they go unused for this many all-reduces, for instance those of an earlier model.
 MAX_AGE: Final = 32

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.forward.protocol.messages import SMALL_BYTES, STREAMED_BYTES
-from grapevine.scripts.system.site_internals import copy_each
 from grapevine.scripts.system.torch_internals import add_each
+from grapevine.sites.torch_internals import copy_each
 from grapevine.training.torch_internals import views_like
 
 #: The original `Tensor.grad` descriptor, which bypasses the property that placeholders.py installs on `Parameter.grad`.

@@ -41,8 +41,8 @@ from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import GRADIENTS, STREAMED_BYTES, ShardSizes
 from grapevine.scripts.runtime import local_time
 from grapevine.scripts.runtime.devices.timing import Stopwatch
-from grapevine.scripts.runtime.devices.transfers import start_fetch, upload
 from grapevine.scripts.system.torch_internals import storage_use_count
+from grapevine.sites.core.device_copies import start_fetch, upload
 from grapevine.training.torch_internals import storage_id
 
 #: Backward passes are retained until the all-reduce, so that a lost peer's shards can be recomputed. These limits bound their memory and

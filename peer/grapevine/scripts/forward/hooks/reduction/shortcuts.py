@@ -14,8 +14,8 @@ from torch.optim import Optimizer
 
 from grapevine.scripts.forward.hooks.reduction.placeholders import GradientPlaceholders
 from grapevine.scripts.runtime.patching import Method, patched, replaced_code
-from grapevine.scripts.runtime.state.optimizers import parameters_of
 from grapevine.scripts.system.torch_internals import RUN_BACKWARD, UNSCALE_GRADIENTS
+from grapevine.sites.core.optimizers import parameters_of
 
 
 @contextmanager

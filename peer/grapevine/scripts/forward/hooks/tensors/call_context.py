@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.scripts.forward.hooks.tensors.inventory import values_in
-from grapevine.scripts.system.site_internals import NormBase
 from grapevine.scripts.system.torch_internals import (
     GLOBAL_HOOKS,
     gradient_hooks_of,
@@ -21,6 +20,7 @@ from grapevine.scripts.system.torch_internals import (
     saved_tensors_hooks,
     transform_level,
 )
+from grapevine.sites.torch_internals import NormBase
 from grapevine.system.torch_internals import own_buffers
 from grapevine.training.devices import generator_state, is_accelerator, restore_generator, seed_accelerator
 from grapevine.training.torch_internals import backward_pass_id

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.forward.protocol.fingerprints import TOLERANCE, Fingerprint
-from grapevine.scripts.runtime.devices.transfers import start_fetch
 from grapevine.scripts.runtime.patching import unpatched
+from grapevine.sites.core.device_copies import start_fetch
 from grapevine.system.torch_internals import as_plain_tensors
 
 #: An input is summarized by this many sums. It is a prime, so that reordering the samples changes the sums.

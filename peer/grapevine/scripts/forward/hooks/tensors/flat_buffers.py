@@ -10,9 +10,9 @@ from operator import attrgetter
 import torch
 from torch import Tensor
 
-from grapevine.scripts.runtime.devices.transfers import upload
-from grapevine.scripts.system.site_internals import copy_each
 from grapevine.scripts.system.torch_internals import concatenated, without_autocast
+from grapevine.sites.core.device_copies import upload
+from grapevine.sites.torch_internals import copy_each
 from grapevine.training.torch_internals import views_like
 
 

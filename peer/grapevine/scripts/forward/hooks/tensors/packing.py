@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.forward.protocol.messages import join, split
-from grapevine.scripts.runtime.devices.transfers import bytes_of, fetch
+from grapevine.sites.core.device_copies import bytes_of, fetch
 
 #: An output up to this size is sent and logged with its forward pass, in training and in evaluation. Larger ones are gathered on demand.
 TRAINING_BYTES: Final = 1 << 18

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 import torch
 from torch import Tensor
 
-from grapevine.scripts.runtime.devices.transfers import upload
+from grapevine.sites.core.device_copies import upload
 
 #: A range of samples, or a CPU tensor of sample indices.
 Rows: TypeAlias = range | Tensor

@@ -15,7 +15,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
-from grapevine.scripts.runtime.devices.transfers import bytes_of
+from grapevine.sites.core.device_copies import bytes_of
 from grapevine.system.torch_internals import as_plain_tensors
 
 PLAIN: Final = (int, float, str, bytes, type(None), enum.Enum, torch.dtype, torch.device, torch.Size, slice)

@@ -1,0 +1,1 @@
+"""`grapevine.Gossip` and its core."""

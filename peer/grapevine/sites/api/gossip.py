@@ -1,0 +1,354 @@
+"""`grapevine.Gossip`. All ranks run this code, and get the same answers from rank 0."""
+
+from __future__ import annotations
+
+import math
+import os
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from grapevine.members.site_lengths import SitePlan
+from grapevine.options.interfaces import GOSSIP
+from grapevine.options.request import ClusterRequest
+from grapevine.sites.api.group_transfers import GroupTransfers
+from grapevine.sites.api.leader import Leader, SiteParts
+from grapevine.sites.api.observations import FirstBatches, Losses
+from grapevine.sites.api.optimizer_states import OptimizerStates
+from grapevine.sites.api.options import (
+    DEFAULTS,
+    as_list,
+    check_numbers,
+    check_options,
+    check_request,
+    checked_optimizers,
+)
+from grapevine.sites.api.ranks import Ranks
+from grapevine.sites.api.replica import Replica, refusal
+from grapevine.sites.api.schedule import Schedule
+from grapevine.sites.api.step_hooks import StepHooks
+from grapevine.sites.channel.gossip import MixedModel, SiteFacts
+from grapevine.sites.channel.messages import Interrupt
+from grapevine.sites.core import daemon_connection
+from grapevine.sites.core.daemon_connection import DaemonConnection, connect
+from grapevine.sites.core.daemon_process import start_daemon, wait_for
+from grapevine.sites.core.optimizers import parameters_of
+from grapevine.sites.core.site import common_rate
+from grapevine.sites.core.step_settings import StepSettings, rate_of, with_rate
+from grapevine.system.own_process import print_notice, print_warning
+from grapevine.training.step.optimizer_reset import reset_state
+
+#: `steps` raises an error after this many iterations without an optimizer step.
+MAX_IDLE: Final = 1000
+UNKNOWN_BATCH: Final = (
+    "this site can't measure its batch size, for instance inside a compiled function, so all sites count by their ranks; "
+    "pass batch_size to grapevine.Gossip"
+)
+#: Numbers the `with` blocks of this process, so that a later one gets another seed.
+_BLOCKS: Final = count()
+
+
+class Gossip:
+    """Trains a model together with other sites. A site is one process, or all ranks of a torch.distributed group.
+
+    Use it in a `with` statement around the training loop, on all ranks. After `optimizer.step()`, it mixes the model with those of the
+    neighbouring sites. At the end of the block, all ranks of all sites hold the same mean. The sites may differ in their number of ranks,
+    and in whether they use a plain module, DDP or FSDP2. Nothing is patched. See docs/scripts/sites.md.
+
+    Args:
+        model: The module, after `fully_shard` or DDP. All sites start with the weights of one of them.
+        optimizer: The optimizer, or a list of them. A step ends when each has run.
+        address: `HOST:PORT` of one or several sites. The site that owns the first address starts the run.
+        scheduler: The learning-rate scheduler, or a list of them. Step it after each optimizer step, as usual. It follows if `step` jumps.
+        batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
+            measured in the first steps, from the first dimension of the model's input.
+        weight: A factor for this site's updates, which replaces the one from the batch sizes.
+        step: The step of your own checkpoint, if you have loaded one. A run starts from the site with the highest one. A run that is
+            already training takes precedence, also with its weights.
+        config: TOML file with options. Keyword arguments take precedence over it.
+        **options: Those of `grapevine.join` for gossip, such as `peers`, `secret_file`, `local_steps` or `checkpoint`. The default
+            `algorithm` is `"dpsgd"`.
+
+    Raises:
+        ClusterError: On all ranks, if an argument is invalid, the model is not supported, or the site can't join or stay in the run.
+
+    Example:
+        ```python
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=20)
+        with grapevine.Gossip(model, optimizer, "127.0.0.1:7000", scheduler=scheduler, peers=2, min_peers=1) as gossip:
+            order = torch.Generator().manual_seed(gossip.seed)
+            for step in gossip.steps(20):
+                rows = torch.randint(len(x), (16,), generator=order)
+                optimizer.zero_grad()
+                loss = torch.nn.functional.mse_loss(model(x[rows]), y[rows])
+                loss.backward()
+                gossip.log_loss(loss)
+                optimizer.step()
+                scheduler.step()
+        ```
+    """
+
+    _leader: Leader  # only on rank 0
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer],
+        address: str | Sequence[str],
+        *,
+        scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        batch_size: int | None = None,
+        weight: float | None = None,
+        step: int = 0,
+        config: str | Path | None = None,
+        **options: Any,
+    ) -> None:
+        if daemon_connection.is_launched:
+            raise refusal(
+                "a script with grapevine.Gossip joins its run itself; start it with python or torchrun, not `grapevine run`"
+            )
+        check_numbers(step, batch_size, weight)
+        self._model, self._optimizers = model, checked_optimizers(model, optimizer)
+        self._schedule, self._settings = Schedule(as_list(scheduler)), StepSettings()
+        self._arguments = [as_list(address), config, options, GOSSIP]
+        self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
+        self._step, self._total, self._reply = step, math.inf, MixedModel()
+        self._has_total = False
+        self._site = self._seed = self._num_resets = self._num_own = 0
+        self._state = "new"  # then "training", "showing the mean" and "closed"
+        self._cleanup, self._pid = ExitStack(), os.getpid()
+        self._daemon: DaemonConnection | None = None
+
+    def __enter__(self) -> Gossip:
+        if self._state != "new":
+            raise refusal("a Gossip object has only one `with` block; create another one")
+        self._state, self._pid = "closed", os.getpid()
+        try:
+            self._begin()
+        except BaseException:
+            self._cleanup.close()
+            raise
+        self._state = "training"
+        return self
+
+    def _begin(self) -> None:
+        ranks = self._ranks = Ranks()
+        self._cleanup.callback(ranks.close)
+        replica = self._replica = Replica(self._model, self._optimizers)
+        replica.check_layout(ranks)
+        self._request = ranks.lead(self._start_daemon)
+        transfers = GroupTransfers(ranks, replica.tensors, replica.before_write)
+        self._losses = Losses(ranks, self._request.local_steps + 1)
+        parts = SiteParts(replica, transfers, OptimizerStates(replica, ranks, transfers), self._losses)
+        if self._daemon is not None:
+            self._leader = Leader(self._daemon, self._request, parts, self._facts._replace(ranks=ranks.size))
+        joined, self._reply, self._mixes_gradients = ranks.lead(lambda: self._leader.begin(self._step))
+        self._site, self._step, self._num_resets = (
+            joined.peer,
+            ranks.lead(lambda: self._leader.steps),
+            self._reply.num_resets,
+        )
+        self._seed = (
+            zlib.crc32(f"{self._request.options.get('seed', 0)} {self._site} {self._step} {next(_BLOCKS)}".encode())
+            >> 1
+        )
+        if (lead := self._schedule.begin(self._step)) and not ranks.rank:
+            print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
+        self._batches = FirstBatches(self._model)
+        self._cleanup.callback(self._batches.close)
+        is_ignored = partial(replica.is_initializing, ranks)
+        self._hooks = StepHooks(
+            self._optimizers, self._before_update, self._settings.restore, self._after_step, is_ignored
+        )
+        self._cleanup.callback(self._hooks.close)
+
+    def _start_daemon(self) -> ClusterRequest:
+        process, listener, request = start_daemon("grapevine.sites.daemon.site_daemon", self._arguments)
+        self._cleanup.callback(wait_for, process)
+        self._daemon = DaemonConnection(connect(listener, 0))
+        self._cleanup.callback(self._daemon.close)
+        self._daemon.on_wait = self._ranks.keep_alive
+        return request
+
+    @property
+    def step(self) -> int:
+        """The number of steps that the run has completed.
+
+        It follows the fastest site, so it jumps at a slow or restarted one. Test for intervals with `>=`, not with `%`.
+        """
+        return self._step
+
+    @property
+    def seed(self) -> int:
+        """A seed for the order of the data. It is equal on all ranks of a site, and differs between sites and after a restart."""
+        return self._seed
+
+    @property
+    def site(self) -> int:
+        """The peer id of this site. It depends on the order in which the sites start."""
+        return self._site
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the other sites have ended the run. Further steps of this site are discarded."""
+        last = self._reply.last
+        return self._reply.is_over or (last is not None and self._step >= last and not self._request.keep_training)
+
+    def steps(self, total: int) -> Iterator[int]:
+        """Iterate over the steps of the run. Each iteration should make one optimizer step.
+
+        Args:
+            total: The length of the run, which must be the same at all sites.
+
+        Yields:
+            `step`, until it reaches `total` or the other sites have ended the run.
+        """
+        self._require_training("steps()")
+        self.set_total(total)
+        num_idle = 0
+        while (step := self._step) < total and not self.is_over:
+            yield step
+            self._losses.end_iteration()
+            self._hooks.end_iteration()
+            # After an overflow, a GradScaler skips the optimizer, but the script steps its scheduler.
+            self._step = max(self._step, min(self._schedule.step, step + 1))
+            if (num_idle := (num_idle + 1) * (self._step == step)) >= MAX_IDLE:
+                raise refusal(
+                    f"{MAX_IDLE} iterations of gossip.steps() made no optimizer step; accumulate gradients inside one "
+                    "iteration, and pass the optimizer that updates the weights"
+                )
+
+    def set_total(self, total: float) -> None:
+        """Set the length of the run in a loop without `steps`. It gives the page its progress, and `step` never jumps beyond it.
+
+        A loop with a `scheduler` needs one of the two methods. Continue it while `step < total and not is_over`.
+
+        Args:
+            total: The number of steps, or `math.inf`.
+        """
+        self._total, self._has_total = total, True
+
+    def log_loss(self, loss: Tensor | float) -> None:
+        """Report the training loss, for the web page and the metrics. Calling this method is optional, and does not wait for the device.
+
+        If each step reports it before `optimizer.step()`, Grapevine also uses it to tell a rare batch from a faulty one.
+
+        Args:
+            loss: The mean loss of this rank's batch. With gradient accumulation, report that of each micro-batch, without scaling it.
+        """
+        if isinstance(loss, Tensor) and loss.numel() != 1:
+            raise ValueError(f"the loss must be one number, but has the shape {[*loss.shape]}")
+        if self._state == "training":
+            self._losses.add(loss if isinstance(loss, Tensor) else float(loss))
+
+    @contextmanager
+    def mean(self, timeout: float = 600.0) -> Iterator[bool]:
+        """Load the mean of all sites into the model inside a `with` block, to evaluate or save it.
+
+        All ranks of this site must call it. The other sites train on. After the block, the training continues from this site's weights.
+
+        Args:
+            timeout: How long to wait for the mean, in seconds. It needs a transfer of the whole model in each direction.
+
+        Yields:
+            Whether the model holds the mean. After a timeout, it has this site's weights, and Grapevine prints a warning.
+        """
+        self._require_training("mean()")
+        # Before the first step of a run, all sites have the same weights.
+        is_shown = self._step > 0 and self._ranks.lead(lambda: self._leader.show_mean(self._step, timeout))
+        self._state = "showing the mean"
+        try:
+            yield is_shown or not self._step
+        except BaseException:
+            if self._ranks.size > 1:  # the other ranks may not have failed, and would never come to restore the weights
+                self.close(is_complete=False)
+            raise
+        finally:
+            if self._state == "showing the mean":
+                self._state = "training"
+                if is_shown:
+                    self._ranks.lead(lambda: self._leader.show_replica())
+
+    def close(self, *, is_complete: bool = True) -> None:
+        """Leave the run, and remove the hooks. The end of the `with` block calls this. A second call has no effect.
+
+        Args:
+            is_complete: Whether the loop finished normally. If so, all ranks must call this; it waits for the other sites, and loads the
+                final mean. Otherwise the other sites continue without this one.
+        """
+        if self._state in ("new", "closed") or os.getpid() != self._pid:
+            return
+        self._state = "closed"
+        with self._cleanup:
+            if is_complete:
+                self._replica.before_write()
+                self._ranks.lead(lambda: self._leader.end(self._step))
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        if isinstance(error, KeyboardInterrupt | SystemExit) and self._daemon is not None:
+            self._daemon.send(Interrupt())
+        self.close(is_complete=kind is None)
+
+    def _require_training(self, what: str) -> None:
+        if self._state != "training":
+            where = (
+                "inside gossip.mean()"
+                if self._state == "showing the mean"
+                else "before Gossip has begun, or after its end"
+            )
+            raise refusal(f"{what} is not allowed {where}")
+
+    # the hooks
+
+    def _before_update(self, optimizer: Optimizer, number: int) -> None:
+        self._require_training("optimizer.step()")
+        if self._schedule and not (self._has_total and self._step < self._total):
+            raise refusal(
+                "the scheduler follows the step of the run, which can jump, so this loop could pass the end of its "
+                "schedule; iterate over gossip.steps(total), or call gossip.set_total and stop when gossip.step reaches it"
+            )
+        if not self._ranks.rank:
+            self._leader.before_step(optimizer, number)
+        groups = optimizer.param_groups
+        if rate := common_rate(self._reply, number, rate_of(groups), SitePlan()):
+            self._settings.apply(groups, with_rate(groups, rate))
+        if not self._num_own:
+            self._replica.check_gradients(self._ranks, optimizer)
+        if self._mixes_gradients and not self._reply.is_over:
+            scale, is_first = float(getattr(optimizer, "grad_scale", None) or 1), self._hooks.is_between_steps
+            if not self._ranks.lead(lambda: self._leader.mix_gradient(optimizer, scale, is_first=is_first)):
+                for parameter in parameters_of(optimizer):
+                    parameter.grad = None
+
+    def _after_step(self) -> None:
+        self._schedule.check(self._step)
+        self._losses.end_step()
+        if self._batches.is_open:
+            self._describe_batches()
+        self._step, self._num_own, was_over = self._step + 1, self._num_own + 1, self.is_over
+        self._reply = self._ranks.lead(lambda: self._leader.after_step(self._step, self._total))
+        self._step = max(self._step, int(min(max(self._reply.standing.step, self._reply.position), self._total)))
+        self._schedule.advance(self._step - 1)  # the script makes the last step
+        if self._reply.num_resets > self._num_resets:  # it has returned from the quarantine
+            self._num_resets = self._reply.num_resets
+            for each in self._optimizers:
+                reset_state(each)
+        if self.is_over and not was_over and self._step < self._total and not self._ranks.rank:
+            print_notice(f"the other sites have ended the run, so the steps after step {self._step} do not count")
+
+    def _describe_batches(self) -> None:
+        sizes = self._ranks.all_gather(self._batches.end_step())
+        if not self._ranks.rank:
+            facts = self._leader.facts
+            checksum = 0 if self._request.has_own_data else self._batches.checksum
+            self._leader.facts = facts._replace(batch_size=self._facts.batch_size or sum(sizes), first_sample=checksum)
+            if not (self._batches.is_open or self._leader.facts.batch_size or self._facts.weight):
+                print_warning(UNKNOWN_BATCH)

@@ -1,0 +1,290 @@
+"""Drives the core (sites/core) on rank 0. Its public methods run inside `Ranks.lead`, and raise ClusterError."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Sequence
+from functools import cache, partial
+from typing import Final, NamedTuple, NoReturn
+
+from torch.optim import LBFGS, Optimizer
+
+from grapevine.allreduce.pending import ABSENT, PRESENT
+from grapevine.gossip.core.descent import descent_of
+from grapevine.members.site_lengths import Lengths, SitePlan
+from grapevine.options.request import ClusterRequest
+from grapevine.sites.api.observations import Losses
+from grapevine.sites.api.optimizer_states import OptimizerStates
+from grapevine.sites.api.replica import Replica, refusal
+from grapevine.sites.api.shards import local_of
+from grapevine.sites.channel.gossip import (
+    LATER_PHASE,
+    Evidence,
+    LoopEnded,
+    MixedModel,
+    MixGradient,
+    PhaseModel,
+    SiteFacts,
+    StepsReport,
+)
+from grapevine.sites.channel.messages import Joined, ProgressReport
+from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection
+from grapevine.sites.core.device_copies import Pair
+from grapevine.sites.core.device_names import devices_text
+from grapevine.sites.core.ending import Completeness, leave, warn_about_missing
+from grapevine.sites.core.frozen_weights import OWN_BUFFERS, FrozenWeights, Untrained, checksum_of
+from grapevine.sites.core.optimizers import KNOWN_MODULES, parameters_of
+from grapevine.sites.core.shared_model import shared_model
+from grapevine.sites.core.site import Site
+from grapevine.sites.core.step_times import StepTimes
+from grapevine.sites.core.transfers import Transfers
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.own_process import print_notice, print_warning
+
+#: The interval between two reports of the progress, in seconds.
+PROGRESS_SECONDS: Final = 1.0
+#: A site prints its weight once that has been the same for this many seconds. At the start, it lacks the batch sizes of the others.
+WEIGHT_SECONDS: Final = 3.0
+SAME_BATCHES: Final = (
+    "this site began with the same sample as other sites, so they probably all draw the same batches, and more sites add "
+    "nothing; seed the sampler with gossip.seed, or give each site its own seed (data_seed in TrainingArguments)"
+)
+OTHER_RATES: Final = (
+    "the sites have different learning rates at the same step, which pulls the model towards one of them; give all sites "
+    "the same schedule and number of steps, and pass the scheduler to grapevine.Gossip"
+)
+OLDER_RUN: Final = (
+    "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
+    "resume from them, stop all sites before this one saves, and start this one first"
+)
+FASTER_SITE: Final = (
+    "a faster site has set the pace, so this one trained on less than half of its batches; give faster sites larger batches, or "
+    'set closing="barrier"'
+)
+NO_STEP: Final = (
+    "the weights have changed, but the optimizer that grapevine.Gossip got has made no step; if another object wraps that "
+    "optimizer, pass the one that updates the weights"
+)
+
+
+class _WholeBatches(NamedTuple):
+    """The `BatchFacts` of a loop whose batches Grapevine does not shard."""
+
+    num_whole: float = 0.0
+    batch_size: int = 0
+    min_samples: int = 1
+    num_ahead: int = 0
+    problem: None = None
+
+
+class SiteParts(NamedTuple):
+    """The objects that all ranks have."""
+
+    replica: Replica
+    transfers: Transfers
+    states: OptimizerStates
+    losses: Losses
+
+
+class Leader:
+    """The `Loop` of a site.
+
+    Attributes:
+        facts: What the other sites learn about this one.
+    """
+
+    plan = SitePlan()
+
+    def __init__(self, daemon: DaemonConnection, request: ClusterRequest, parts: SiteParts, facts: SiteFacts) -> None:
+        self.steps, self.facts = 0, facts
+        self._first_step = self._num_own = self._last_own = 0
+        self._daemon, self._request = daemon, request
+        self._replica, self._transfers, self._states, self._losses = parts
+        self._times, self._frozen = StepTimes(request, _WholeBatches()), FrozenWeights(daemon, parts.transfers)
+        self._loss, self._progress_at, self._weight = math.nan, 0.0, (1.0, math.inf)
+        self._warn_once = cache(print_warning)
+        daemon.on_lost = _raise_lost
+
+    def begin(self, step: int) -> tuple[Joined, MixedModel, bool]:
+        """Join the run, and load its state. Also return whether the site mixes its gradients."""
+        request, replica = self._request, self._replica
+        make_vector = partial(replica.make_vector, self._transfers, has_own_data=request.has_own_data)
+        with shared_model(make_vector, request, replica.optimizers, self._opaque()) as shared:
+            self._model, self._gradients = shared.model, shared.gradients
+            self._site = Site(self._daemon, request, self._times, shared, self)
+            message = self._frozen.describe(self._for_one_rank(shared.message), self._untrained())
+            self._daemon.send(message._replace(site=self.facts, steps=step))
+            joined = self._daemon.join()
+        if joined.has_other_buffers:
+            print_warning(OWN_BUFFERS)
+        if self._gradients is not None and not request.has_own_data:
+            self._times.mixes_gradients()
+        self._site.report()
+        if self._site.reply.position == LATER_PHASE:
+            raise refusal("the run is in a later phase of an unchanged script, which grapevine.Gossip can't follow")
+        self.steps = max(self._site.reply.position, self._site.reply.standing.step)  # a copy can take many steps
+        self._first_step = self.steps
+        if self.steps < step:
+            print_warning(OLDER_RUN.format(self.steps, step))
+        elif self.steps > step:
+            print_notice(f"the run is at step {self.steps}; this site continues from there, with the run's weights")
+        return joined, self._site.reply, self._gradients is not None
+
+    def _opaque(self) -> str | None:
+        """Return the name of an optimizer whose gradients must stay here. With private data, an unknown one may add noise to them."""
+        is_trusted = self._request.trust_optimizer or not self._request.has_own_data
+        for each in self._replica.optimizers:
+            if isinstance(each, LBFGS) or not (is_trusted or type(each).__module__.startswith(KNOWN_MODULES)):
+                return type(each).__name__
+        return None
+
+    def _for_one_rank(self, message: PhaseModel) -> PhaseModel:
+        """Let the estimate of the memory count only the shards of this rank."""
+        share = sum(local_of(each).numel() for each in self._model.parameters) / max(message.num_params, 1)
+        whole = message.footprint
+        own = whole._replace(weight_bytes=int(share * whole.weight_bytes), state_bytes=int(share * whole.state_bytes))
+        return message._replace(footprint=own._replace(device_bytes=whole.device_bytes * (share >= 1)))
+
+    def _untrained(self) -> Untrained:
+        return self._replica.untrained(self._model.tensors(), has_own_data=self._request.has_own_data)
+
+    # steps
+
+    def before_step(self, optimizer: Optimizer, number: int) -> None:
+        """Record the learning rate. This needs no other rank."""
+        self._site.before_step(optimizer, number, counts=True)
+
+    def mix_gradient(self, optimizer: Optimizer, scale: float, *, is_first: bool) -> bool:
+        """Average an optimizer's gradients with those of the neighbours. Return False if they are not finite.
+
+        Args:
+            scale: The factor that a GradScaler has left in them.
+        """
+        assert self._gradients is not None
+        memory, own = self._gradients, {*map(id, parameters_of(optimizer))}
+        gradients = [each.grad if id(each) in own else None for each in self._model.parameters]
+        dense = {slot: each for slot, each in enumerate(gradients) if each is not None and not each.is_sparse}
+        pairs = [Pair(memory.slots[slot], each) for slot, each in dense.items()]
+        self._transfers.to_host(pairs)
+        is_finite = all(bool(each.on_host.div_(scale).isfinite().all()) for each in pairs)
+        memory.flags.numpy()[:] = [PRESENT if slot in dense else ABSENT for slot in range(len(memory.flags))]
+        evidence = self._evidence(self._losses.of_current_step(), optimizer)
+        self._site.ask(MixGradient(self._site.reply.round_id, float(is_finite), is_first and is_finite, evidence))
+        if is_finite:
+            self._transfers.from_host([Pair(each.on_host.mul_(scale), each.of_script) for each in pairs])
+        return is_finite
+
+    def after_step(self, steps: int, total: float) -> MixedModel:
+        """Count a step, and exchange the model if that is due. `total` is the length of the loop."""
+        self.steps, site, is_first = steps, self._site, not self._times.pace.num_steps
+        self._num_own, self._last_own = self._num_own + 1, steps
+        self._replica.check_trained(self._model)
+        site.has_update = not self.skips
+        site.add_step(site.has_update * (self.facts.batch_size or self.facts.ranks), counts=site.has_update)
+        site.report_if_due(is_asked=site.poll() or is_first)
+        if (
+            is_first and self._request.has_own_data and not self.skips
+        ):  # unchanged scripts wait for the lengths of all sites
+            site.ask(Lengths())
+        if (now := time.monotonic()) >= self._progress_at:
+            self._progress_at = now + PROGRESS_SECONDS
+            progress = ("steps", min(steps / total, 1.0)) if 0 < total < math.inf else ()
+            self._daemon.send(ProgressReport(devices_text(self._model.parameters), *progress))
+            self._print_standing(now)
+        return site.reply
+
+    def _print_standing(self, now: float) -> None:
+        standing = self._site.reply.standing
+        if standing.has_same_batches:
+            self._warn_once(SAME_BATCHES)
+        if standing.has_other_rates:
+            self._warn_once(OTHER_RATES)
+        if standing.weight != self._weight[0]:
+            self._weight = standing.weight, now + WEIGHT_SECONDS
+        elif now >= self._weight[1] and not self.facts.weight:
+            self._weight = standing.weight, math.inf
+            print_notice(f"this site's updates have the weight {standing.weight:.3g}, in proportion to its batch size")
+
+    def show_mean(self, steps: int, seconds: float) -> bool:
+        """Load the mean of all sites, until `show_replica`. Return False if it takes longer than `seconds`."""
+        self.steps = steps
+        if (mean := self._site.get_mean(seconds)) is None:
+            print_warning(
+                f"the mean of all sites did not arrive within {seconds:g} s, so the model keeps this site's weights"
+            )
+            return False
+        self._model.show(mean)
+        return True
+
+    def show_replica(self) -> None:
+        self._model.write()
+
+    def end(self, steps: int) -> None:
+        """Wait for the other sites, load the final mean, and leave the run."""
+        self.steps, site, model = steps, self._site, self._model
+        if not self._times.pace.num_steps and not self.skips and self._has_changed():
+            raise refusal(NO_STEP)
+        site.report(leaves=True)
+        if not site.reply.has_model:
+            raise ClusterError("this site did not get the final model of the run", ExitCode.LOST)
+        warn_about_missing(site.reply.averaged, names_sites=True)
+        trained, untrained = (
+            checksum_of(map(self._transfers.whole, model.tensors())),
+            self._frozen.checksum(self._untrained()),
+        )
+        _, difference = leave(self._daemon, LoopEnded(False, trained, untrained), self.save)
+        if difference:
+            print_warning(difference)
+        Completeness(self._request).end_block(site.reply.averaged)
+        if self._times.pace.num_steps:
+            self._summarize()
+
+    def _summarize(self) -> None:
+        num_own, total = self._num_own, self.steps - self._first_step
+        print_notice(f"this site made {num_own} of the {total} steps of the run since its start")
+        if 2 * num_own < total and self._site.reply.standing.weight >= 1:
+            print_warning(FASTER_SITE)
+        for message in [*self._times.pace.summary()][1:]:  # the first one has no steps that were skipped
+            print_notice(message)
+
+    def _has_changed(self) -> bool:
+        self._model.read_change()
+        return bool(self._model.vector[: self._model.message.num_params].any())
+
+    # for the core
+
+    @property
+    def skips(self) -> bool:
+        return self._site.reply.is_over
+
+    def shareable_optimizers(self) -> Sequence[Optimizer]:
+        return self._replica.optimizers
+
+    def complete(self, report: StepsReport) -> StepsReport:
+        # After a jump, the last rates belong to an earlier step, and would look like another schedule.
+        report = report._replace(site=self.facts, rates=report.rates if self.steps == self._last_own else ())
+        if self._request.has_own_data:  # the loss is private
+            return report
+        if losses := self._losses.of_last_steps(report.num_steps):
+            self._loss = sum(losses) / len(losses)
+        # A mixed gradient was checked before the step. With several optimizers, no one loss belongs to the whole change.
+        if report.has_update and self._gradients is None and len(self._replica.optimizers) == 1:
+            report = report._replace(evidence=self._evidence(losses, self._replica.optimizers[0]))
+        return report._replace(loss=self._loss)
+
+    def _evidence(self, losses: Sequence[float], optimizer: Optimizer) -> Evidence:
+        is_usable = losses and self._losses.are_exact and not self._request.has_own_data
+        return Evidence(tuple(losses), descent_of(optimizer)) if is_usable else Evidence()
+
+    def load(self, reply: MixedModel, load_model: Callable[[], object]) -> None:
+        if reply.state:
+            self._states.load(reply.state)
+        load_model()
+
+    def save(self) -> None:
+        self._site.save(self._states.read)
+
+
+def _raise_lost(reason: str) -> NoReturn:
+    raise ClusterError(reason, ExitCode.LOST)

@@ -1,0 +1,115 @@
+"""What a site learns about its batches and its losses."""
+
+from __future__ import annotations
+
+import zlib
+from collections import deque
+from collections.abc import Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor, nn
+
+from grapevine.balancing.medians import median_low
+from grapevine.sites.api.ranks import Ranks
+from grapevine.sites.api.replica import unwrapped
+from grapevine.system.torch_internals import tree_leaves
+
+#: A sample with fewer distinct values is no fingerprint. It may be a row of start tokens, or a mask.
+MIN_VALUES: Final = 4
+#: The batch size is the median of this many steps. The first ones also contain the batches that a GradScaler has skipped.
+NUM_MEASURED: Final = 5
+
+
+class FirstBatches:
+    """Watches the forward passes of the first steps. A script may call the children of its model directly, so they are watched too.
+
+    Attributes:
+        checksum: Identifies the first sample; 0 if it is unknown. Samplers with equal seeds give it to rank 0 at any world size.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.checksum = self._size = 0
+        self._sizes: list[int] = []
+        self._first: nn.Module | None = None
+        inner = unwrapped(model)
+        modules = (each for each in {model, inner, *inner.children()} if not isinstance(each, torch.jit.ScriptModule))
+        self._hooks = [each.register_forward_pre_hook(self._see, with_kwargs=True) for each in modules]
+
+    def _see(self, module: nn.Module, args: Any, options: Any) -> None:
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled():
+            return
+        inputs = next(filter(_is_batch, tree_leaves((args, options))), None)
+        if inputs is None or self._first not in (None, module):
+            return
+        if self._first is None:
+            # Without repeated values, the length of the padding does not matter.
+            values = inputs[0].detach().real.flatten().to("cpu", torch.float32).unique_consecutive()
+            self.checksum = zlib.crc32(values.numpy().data) * (len(values.unique()) >= MIN_VALUES)
+        self._first, self._size = module, self._size + len(inputs)
+
+    @property
+    def is_open(self) -> bool:
+        return len(self._sizes) < NUM_MEASURED
+
+    def end_step(self) -> int:
+        """Return the usual batch size so far: the sum of the first dimension of the inputs, for the module that was called first."""
+        self._sizes.append(self._size)
+        self._size = 0
+        if not self.is_open:
+            self.close()
+        return median_low(self._sizes)
+
+    def close(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+
+def _is_batch(value: object) -> bool:
+    if not isinstance(value, Tensor) or type(value) is not Tensor or value.is_nested:
+        return False
+    return value.layout is torch.strided and value.dim() > 0 and value.numel() > 0
+
+
+class Losses:
+    """The losses that the script logs on one rank. They stay on the device until rank 0 asks for them.
+
+    Attributes:
+        are_exact: Whether each step so far has had its loss before the optimizer ran. Otherwise a loss may belong to an earlier step.
+    """
+
+    def __init__(self, ranks: Ranks, num_kept: int) -> None:
+        self.are_exact, self._has_stepped = True, False
+        self._ranks = ranks
+        self._current: list[Tensor | float] = []
+        self._steps = deque[Sequence[Tensor | float]](maxlen=num_kept)
+        ranks.serve(self._gather_losses)
+
+    def add(self, loss: Tensor | float) -> None:
+        self._current.append(loss.detach().clone() if isinstance(loss, Tensor) else loss)
+
+    def end_iteration(self) -> None:
+        """Note a loss that the script has logged after its optimizer step."""
+        self.are_exact &= not (self._current and self._has_stepped)
+        self._has_stepped = False
+
+    def end_step(self) -> None:
+        self.are_exact &= bool(self._current)
+        self._steps.append(self._current)
+        self._current, self._has_stepped = [], True
+
+    def of_last_steps(self, count: int) -> list[float]:
+        """Return the mean over the micro-batches and ranks for each of the last steps that has a loss. Call this inside `Ranks.lead`."""
+        return self._ranks.everywhere(self._gather_losses, count) if count and any([*self._steps][-count:]) else []
+
+    def of_current_step(self) -> list[float]:
+        """Likewise for the step whose optimizer is about to run."""
+        return self._ranks.everywhere(self._gather_losses, 0) if self._current else []
+
+    def _gather_losses(self, count: int) -> list[float]:
+        steps = [*self._steps][-count:] if count else [self._current]
+        own = [sum(map(float, each)) / len(each) if each else None for each in steps]
+        by_step = (
+            [each for each in step if each is not None] for step in zip(*self._ranks.all_gather(own), strict=True)
+        )
+        return [sum(each) / len(each) for each in by_step if each]

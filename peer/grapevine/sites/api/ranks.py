@@ -1,0 +1,115 @@
+"""Lets rank 0 run code that needs the help of the other ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from grapevine.sites.core.daemon_connection import ClusterError
+
+T = TypeVar("T")
+
+#: A rank waits this long for another one. While rank 0 waits for other sites, it shows regularly that it is alive.
+TIMEOUT: Final = timedelta(minutes=30)
+
+
+class _Request(NamedTuple):
+    name: str
+    arguments: tuple[Any, ...]
+
+
+class _Done(NamedTuple):
+    result: Any
+    error: ClusterError | None = None
+
+
+class Ranks:
+    """The processes of a site. All of them create this object, and call `lead` and `all_gather` in the same order."""
+
+    def __init__(self) -> None:
+        is_group = dist.is_available() and dist.is_initialized()
+        self.size, self.rank = (dist.get_world_size(), dist.get_rank()) if is_group else (1, 0)
+        self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
+        self._handlers: dict[str, Callable[..., object]] = {}
+        self._is_asking = False
+
+    def serve(self, *handlers: Callable[..., object]) -> None:
+        """Allow `asking` and `everywhere` to call these methods. Their names must differ."""
+        self._handlers |= {each.__name__: each for each in handlers}
+
+    def lead(self, work: Callable[[], T]) -> T:
+        """Run a function on rank 0, while the others serve its requests. All ranks return its result, or raise its error."""
+        if self.rank:
+            return cast(T, self._follow())
+        try:
+            result = work()
+        except Exception as error:
+            if (
+                not self._is_asking
+            ):  # otherwise the others are in the middle of a transfer, and fail when this rank closes
+                failure = error if isinstance(error, ClusterError) else ClusterError(f"rank 0 failed: {error!r}")
+                with suppress(RuntimeError):  # another rank has died
+                    self._announce(_Done(None, failure))
+            raise
+        self._announce(_Done(result))
+        return result
+
+    def _follow(self) -> object:
+        while not isinstance(message := self._announce(None), _Done):
+            if message is not None:
+                self._handlers[message.name](*message.arguments)
+        if message.error is not None:
+            raise message.error
+        return message.result
+
+    def _announce(self, message: _Request | _Done | None) -> _Request | _Done | None:
+        box = [message]
+        if self.size > 1:
+            dist.broadcast_object_list(box, 0, self._group, torch.device("cpu"))
+        return box[0]
+
+    def all_gather(self, value: T) -> list[T]:
+        values = [value] * self.size
+        if self.size > 1:
+            dist.all_gather_object(values, value, self._group)
+        return values
+
+    def close(self) -> None:
+        """Free the group. This needs no other rank."""
+        group, self._group, self._handlers = self._group, None, {}
+        if group is not None and dist.is_initialized():
+            with suppress(ValueError):  # the script has destroyed it
+                dist.destroy_process_group(group)
+
+    # inside `lead`
+
+    @contextmanager
+    def asking(self, handler: Callable[..., object], *arguments: object) -> Iterator[None]:
+        """Let the other ranks run a handler. The block is the part of rank 0."""
+        self._is_asking = True
+        self._announce(_Request(handler.__name__, arguments))
+        yield
+        self._is_asking = False
+
+    def everywhere(self, handler: Callable[..., T], *arguments: object) -> T:
+        """Run a handler on all ranks, and return the result of rank 0."""
+        with self.asking(handler, *arguments):
+            return handler(*arguments)
+
+    def keep_alive(self) -> None:
+        self._announce(None)
+
+    def send(self, values: Tensor, rank: int) -> None:
+        dist.send(values.view(torch.uint8), rank, self._group)
+
+    def receive(self, values: Tensor, rank: int) -> None:
+        dist.recv(values.view(torch.uint8), rank, self._group)
+
+    def broadcast(self, values: Tensor) -> None:
+        dist.broadcast(values.view(torch.uint8), 0, self._group)

@@ -1,0 +1,184 @@
+"""The model and the optimizers of one rank. It also refuses those that a site can't train."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from grapevine.sites.api.ranks import Ranks
+from grapevine.sites.api.shards import boxes_of, is_sharded, local_of, reshard, shape_of
+from grapevine.sites.core.buffer import saved_buffers
+from grapevine.sites.core.checksums import has_checksum
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.frozen_weights import Untrained, checksum_of, untrained_in
+from grapevine.sites.core.model_vector import ModelVector, mixed_buffers, mixed_parameters
+from grapevine.sites.core.optimizers import parameters_of
+from grapevine.sites.core.transfers import Transfers, as_real
+from grapevine.system.exit_codes import ExitCode
+from grapevine.system.torch_internals import ORIGINAL_MODULE, non_persistent_buffers, own_buffers, own_parameters
+from grapevine.training.devices import is_supported
+
+#: The classes that split a model or an optimizer among the ranks without DTensors, by their names for the user.
+REFUSED: Final = {
+    "FSDP1 (FullyShardedDataParallel)": r"torch\.distributed\.fsdp\.fully_sharded_data_parallel\.",
+    "a pipeline": r"torch\.distributed\.pipelining\.",
+    "ZeroRedundancyOptimizer": r"torch\.distributed\.optim\.zero_redundancy_optimizer\.",
+    "DeepSpeed": r"deepspeed\.runtime\.",
+    "FairScale": r"fairscale\..*(DataParallel|OSS)",
+    "Megatron": r"megatron\.",
+}
+FIX: Final = "use DistributedDataParallel or fully_shard (FSDP2)"
+#: The parts that torch's wrappers add to the name of a weight, and that `state_dict` of the plain model lacks.
+WRAPPERS: Final = re.compile(rf"\.({ORIGINAL_MODULE}|_checkpoint_wrapped_module)\b")
+#: The gradients of DDP's replicas are bitwise equal, but their norms can be rounded differently on other devices.
+TOLERANCE: Final = 1e-3
+
+
+def refusal(message: str) -> ClusterError:
+    return ClusterError(message, ExitCode.CONFIG)
+
+
+def refuse_known_classes(*objects: object) -> None:
+    """Raise ClusterError for a model, a layer or an optimizer of an unsupported kind."""
+    for base in {base for each in objects for base in type(each).__mro__}:
+        for name, pattern in REFUSED.items():
+            if re.match(pattern, f"{base.__module__}.{base.__name__}"):
+                raise refusal(f"grapevine.Gossip does not support {name}; {FIX}")
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """Return the module inside `torch.compile` and DDP."""
+    inner = getattr(model, ORIGINAL_MODULE, model)
+    inner = inner.module if isinstance(inner, DistributedDataParallel | nn.DataParallel) else inner
+    return model if inner is model else unwrapped(inner)
+
+
+class Replica:
+    """The tensors of one rank. The constructor raises ClusterError.
+
+    Attributes:
+        parameters: Those in the model vector. They have the order of the model, because sites may group them differently.
+    """
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+        refuse_known_classes(*model.modules())
+        reshard(model)
+        self.model, self.optimizers = unwrapped(model), optimizers
+        self._outer = model  # the root of FSDP2 can be the wrapper of `torch.compile`
+        self._named = dict(self.model.named_parameters())
+        self._buffers = [each for module in self.model.modules() for each in saved_buffers(module)]
+        mixed = {id(each) for optimizer in optimizers for each in mixed_parameters(optimizer)}
+        self.parameters: list[Tensor] = [each for each in self._named.values() if id(each) in mixed]
+        if len(self.parameters) < len(mixed):
+            raise refusal(
+                "the optimizer has parameters that the model lacks; create it after fully_shard, and put all trained "
+                "modules into the model, for instance with nn.ModuleList"
+            )
+        if not any(each.requires_grad for each in self.parameters):
+            raise refusal("the optimizer has no parameter that requires a gradient, so there is nothing to train")
+
+    def tensors(self) -> dict[Hashable, Tensor]:
+        """Return all weights, gradients and optimizer states, by keys that are the same on all ranks."""
+        found: dict[Hashable, object] = {number: each.tensor for number, each in enumerate(self._buffers)}
+        for name, parameter in self._named.items():
+            found[name], found[name, "grad"] = parameter, parameter.grad
+            for number, optimizer in enumerate(self.optimizers):
+                found |= {(name, number, key): value for key, value in optimizer.state.get(parameter, {}).items()}
+        return {key: value for key, value in found.items() if isinstance(value, Tensor)}
+
+    def before_write(self) -> None:
+        reshard(self._outer)
+        torch.clear_autocast_cache()
+
+    def make_vector(self, transfers: Transfers, *, has_own_data: bool) -> ModelVector:
+        """Return the model in shared memory. Raises OSError."""
+        plain = [each for each in self._buffers if not is_sharded(each.tensor)]
+        buffers = mixed_buffers(plain, self.parameters, has_own_data=has_own_data)
+        weights = {
+            f"{path}.{name}".partition(".")[2]: tensor
+            for path, module in self._modules()
+            for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items())
+            if tensor is not None and name not in non_persistent_buffers(module)
+        }
+        return ModelVector(self.parameters, buffers, weights, transfers)
+
+    def untrained(self, mixed: Sequence[Tensor], *, has_own_data: bool) -> Untrained:
+        return untrained_in(
+            self._modules(), mixed, lambda each: has_checksum(local_of(each)), has_own_data=has_own_data
+        )
+
+    def _modules(self) -> Iterator[tuple[str, nn.Module]]:
+        name = type(self.model).__name__.removeprefix("FSDP")
+        for path, module in self.model.named_modules(prefix=name, remove_duplicate=False):
+            yield WRAPPERS.sub("", path), module
+
+    # checks that all ranks make together
+
+    def check_layout(self, ranks: Ranks) -> None:
+        """Raise ClusterError unless the ranks hold one model, in shards or in equal replicas."""
+        problem = next(filter(None, (self._problem(name, ranks) for name in self._named)), "")
+        shapes = [(name, each.shape, each.dtype) for name, each in self._named.items()]
+        replicated = [each for each in self.parameters if ranks.size > 1 and not is_sharded(each)]
+        found = ranks.all_gather((problem, shapes, checksum_of(replicated)))
+        if problem := next((each[0] for each in found if each[0]), ""):
+            raise refusal(problem)
+        if any(each[1:] != found[0][1:] for each in found):
+            what = "values" if all(each[1] == shapes for each in found) else "parameters"
+            raise refusal(f"the ranks of this site have different {what} in their models, as in a pipeline; {FIX}")
+
+    def _problem(self, name: str, ranks: Ranks) -> str:
+        parameter = self._named[name]
+        local = local_of(parameter)
+        if local.is_meta or isinstance(local, nn.UninitializedParameter):
+            return f"the parameter {name} has no values yet; initialize the model first"
+        if not is_supported(local.device.type):
+            return f"Grapevine does not support the device {local.device.type}"
+        if not has_checksum(local) and any(each is parameter for each in self.parameters):
+            return f"grapevine.Gossip can't average {name}, because it is a {type(local).__name__}; train it as a plain tensor"
+        if parameter.requires_grad and has_checksum(local) and not local.isfinite().all():
+            return f"the parameter {name} has NaN or infinite values; initialize the model first"
+        try:
+            if is_sharded(parameter) and shape_of(boxes_of(parameter, ranks.size)[ranks.rank]) != local.shape:
+                raise ValueError("its shards have unexpected sizes")
+            if is_sharded(parameter) and parameter.is_complex():
+                raise ValueError("it is complex")
+        except ValueError as error:
+            return f"grapevine.Gossip can't gather {name}, because {error}; {FIX}"
+        return ""
+
+    def check_gradients(self, ranks: Ranks, optimizer: Optimizer) -> None:
+        """Raise ClusterError if the replicas are not synchronized. Only the steps of rank 0 would count then."""
+        if ranks.size == 1:
+            return
+        gradients = [each.grad for each in parameters_of(optimizer) if each.grad is not None and not is_sharded(each)]
+        dense = (each.coalesce().values() if each.is_sparse else each for each in gradients)
+        # After clipping, all ranks have the same total norm, so the sums are compared too.
+        values = (as_real(each).float() for each in dense)
+        found = ranks.all_gather([float(number) for each in values for number in (each.norm(), each.sum())])
+        distances = [math.dist(found[0], each) if len(each) == len(found[0]) else math.inf for each in found]
+        is_finite = all(math.isfinite(number) for each in found for number in each)
+        if is_finite and max(distances) > TOLERANCE * math.hypot(*found[0]):
+            raise refusal(f"the ranks of this site have different gradients, so they do not train one model; {FIX}")
+
+    def is_initializing(self, ranks: Ranks, optimizer: Optimizer) -> bool:
+        """Return whether this is the step with zeros by which `torch.distributed.checkpoint` creates an optimizer's state."""
+        if optimizer.state or any(group.get("lr", 1) for group in optimizer.param_groups):
+            return False
+        gradients = [each.grad for each in parameters_of(optimizer) if each.grad is not None]
+        is_zero = bool(gradients) and not any(each.is_sparse or local_of(each).any() for each in gradients)
+        return all(ranks.all_gather(is_zero)) if any(map(is_sharded, gradients)) else is_zero
+
+    def check_trained(self, vector: ModelVector) -> None:
+        """Raise ClusterError if the script trains something outside the vector."""
+        if not (vector.fits and all(map(vector.has, self.optimizers))):
+            raise refusal(
+                "the script now trains other parameters than at the start of grapevine.Gossip, or their shapes have "
+                "changed; end the `with` block before that change, and begin another one"
+            )

@@ -1,0 +1,156 @@
+"""Flattens the trained parameters and the float buffers of a site into one vector [d] that is shared with the daemon."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from typing import Final
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from grapevine.channel.shared_memory import make_vector_file, map_vector
+from grapevine.sites.channel.gossip import PhaseModel
+from grapevine.sites.core.buffer import Buffer
+from grapevine.sites.core.device_copies import Pair, pairs_of
+from grapevine.sites.core.optimizers import parameters_of
+from grapevine.sites.core.transfers import Transfers
+from grapevine.sites.torch_internals import NormBase
+
+#: A buffer with a value of this magnitude is not averaged.
+LARGEST: Final = 1e30
+
+
+def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters to average.
+
+    Frozen ones are included, because the script may train them later, unless they make up most of the model. A GAN freezes all parameters
+    of one optimizer during the other's step.
+    """
+    everything = [each for each in parameters_of(optimizer) if each.is_floating_point() or each.is_complex()]
+    trained = [each for each in everything if each.requires_grad]
+    return trained if 0 < 2 * sum(map(Tensor.numel, trained)) < sum(map(Tensor.numel, everything)) else everything
+
+
+def mixed_buffers(buffers: Sequence[Buffer], parameters: Sequence[Tensor], *, has_own_data: bool) -> list[Buffer]:
+    """Return which of the buffers to average. BatchNorm statistics are always included.
+
+    Other buffers may be constants, such as masks and scales, so they are excluded if they are larger than the parameters. They are also
+    excluded with private data, because they can hold samples, outputs or class counts.
+    """
+    found = [(each, each.tensor) for each in buffers]
+    sizes = {each: tensor.numel() for each, tensor in found if tensor is not None and _can_be_mixed(tensor)}
+    statistics = [each for each in sizes if isinstance(each.module(), NormBase)]
+    others = sum(sizes.values()) - sum(sizes[each] for each in statistics)
+    return statistics if has_own_data or others > sum(map(Tensor.numel, parameters)) else [*sizes]
+
+
+class ModelVector:
+    """A flat copy of the model in shared memory.
+
+    Args:
+        weights: All weights of the model by name, for `grapevine export`.
+
+    Attributes:
+        message: Describes the vector to the daemon.
+        starts: The offset of each parameter in the vector, by its id.
+        holds_change: Whether the vector holds the result of `read_change`, or anything else that is not the script's starting point.
+
+    Raises:
+        OSError: There is no room for the vector's file.
+    """
+
+    def __init__(
+        self,
+        parameters: Sequence[Tensor],
+        buffers: Sequence[Buffer],
+        weights: Mapping[str, Tensor],
+        transfers: Transfers,
+    ) -> None:
+        found = {id(each): each for each in parameters}
+        self._ids, self.parameters, self._buffers, self.transfers = found.keys(), [*found.values()], buffers, transfers
+        self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
+        tensors = self.tensors()
+        self._shapes = [each.shape for each in tensors]
+        sizes = tuple(each.numel() * (1 + each.is_complex()) for each in tensors)
+        starts = [*accumulate(sizes, initial=0)]
+        self.starts = dict(zip(found, starts, strict=False))
+        places = {
+            id(each): [start, [*each.shape], str(each.dtype)] for each, start in zip(tensors, starts, strict=False)
+        }
+        names = {name: places.get(id(each)) for name, each in weights.items()}
+        fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
+        path = make_vector_file(starts[-1])
+        self.vector = map_vector(path, starts[-1])
+        self.message = PhaseModel(
+            str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names), sizes=sizes
+        )
+        self.read()
+
+    def has(self, optimizer: Optimizer) -> bool:
+        """Return whether the vector has all parameters that this optimizer changes."""
+        return all(
+            id(each) in self._ids for each in parameters_of(optimizer) if each.grad is not None and each.requires_grad
+        )
+
+    @property
+    def fits(self) -> bool:
+        """Whether all tensors still have their shapes."""
+        return [each.shape for each in self.tensors()] == self._shapes
+
+    def read(self) -> None:
+        """Copy the model into the vector."""
+        self.transfers.to_host(self._pairs(self.vector))
+        self.holds_change = False
+
+    def read_change(self) -> None:
+        """Replace the vector by the change of the model since the last `read` or `write`. The rounding of `write` is no change."""
+        if self.holds_change:  # a ctrl-C has interrupted the last report, and its starting point is lost
+            self.read()
+        self.holds_change = True
+        self.transfers.to_host(self._pairs(self.vector), _subtract_from)
+
+    def write(self) -> None:
+        """Copy the vector into the model."""
+        self.show(self.vector)
+        self.holds_change = False
+
+    def show(self, vector: Tensor) -> None:
+        """Copy any vector [d] into the model."""
+        self.transfers.from_host([*self._pairs(vector)[: len(self.parameters)], *self._repaired_buffers(vector)])
+
+    def write_buffers(self) -> None:
+        """Copy only the buffers into the model. The vector keeps invalid variances, so that their repair is a part of the next change."""
+        self.transfers.from_host(self._repaired_buffers(self.vector))
+
+    def _repaired_buffers(self, vector: Tensor) -> list[Pair]:
+        buffers = vector[self.message.num_params :].clone()
+        self.repair_variances(buffers)
+        return pairs_of(buffers, self.tensors()[len(self.parameters) :])
+
+    def repair_variances(self, buffers: Tensor) -> None:
+        """Give the running variances in a vector of the buffers their absolute value, because an update can make them negative."""
+        for buffer, pair in zip(self._buffers, pairs_of(buffers, self.tensors()[len(self.parameters) :]), strict=True):
+            if buffer.name == "running_var":
+                pair.on_host.abs_()
+
+    def tensors(self) -> list[Tensor]:
+        return [*self.parameters, *(each.tensor for each in self._buffers if each.tensor is not None)]
+
+    def _pairs(self, vector: Tensor) -> list[Pair]:
+        return [*map(Pair, vector.split_with_sizes(self.message.sizes), self.tensors())]
+
+
+def _subtract_from(start: Tensor, values: Tensor) -> None:
+    """Replace `start` by its distance to `values`, after rounding it to their dtype."""
+    if values.itemsize < start.itemsize:
+        start.copy_(start.to(values.dtype))
+    torch.sub(values.to(start.dtype), start, out=start)
+
+
+def _can_be_mixed(buffer: Tensor) -> bool:
+    """Return whether a buffer can be averaged. A mask may contain infinite values, or the minimum of its dtype."""
+    return buffer.is_floating_point() and bool((buffer.float().abs() < LARGEST).all())

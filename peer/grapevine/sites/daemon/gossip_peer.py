@@ -1,0 +1,333 @@
+"""A peer whose trainer is a script. It runs the same rounds as a peer with a task, until the script has ended."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final, NamedTuple
+
+from torch import Tensor
+
+from grapevine.assembly.elasticity import schedule_of_peer
+from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule, make_state
+from grapevine.assembly.planning import plan_of
+from grapevine.daemon.base_peer import AddressBook
+from grapevine.daemon.joining import StartRules
+from grapevine.daemon.mean_model import checksum
+from grapevine.daemon.parts import Parts, identity
+from grapevine.daemon.peer import Peer
+from grapevine.daemon.snapshots import Snapshots
+from grapevine.gossip.allreduce.ring import RingAlgorithm
+from grapevine.gossip.mixing.gossip_round import connect_gradients
+from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
+from grapevine.members.script_status import MAX_TEXT, ScriptStatus
+from grapevine.monitoring.report.figures import Measured, PeerSummary
+from grapevine.options.config import Config
+from grapevine.options.plan import Workload
+from grapevine.sites.channel.gossip import PhaseModel
+from grapevine.sites.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
+from grapevine.sites.daemon.frozen_copy import FrozenCopy
+from grapevine.sites.daemon.gradient_link import GradientLink
+from grapevine.sites.daemon.gradient_ring import GradientRing
+from grapevine.sites.daemon.gradient_trainer import GradientTrainer
+from grapevine.sites.daemon.neighbor_link import NeighborLink
+from grapevine.sites.daemon.neighbor_trainer import NeighborTrainer, ScriptGradientMixing
+from grapevine.sites.daemon.phase_end import PhaseEnd
+from grapevine.sites.daemon.script_connection import ScriptConnection
+from grapevine.sites.daemon.script_link import ScriptLink
+from grapevine.sites.daemon.script_peer import OnCaller, ScriptPeer
+from grapevine.sites.daemon.script_trainer import ScriptTrainer
+from grapevine.sites.daemon.shared_moments import SharedMoments
+from grapevine.sites.daemon.site_watch import SiteWatch
+from grapevine.sites.daemon.snapshots import ScriptSnapshots
+from grapevine.sites.daemon.time_left import TimeLeft
+from grapevine.transport.base import Transport
+from grapevine.transport.model_difference import TensorFacts
+
+#: How often the peer checks whether the number of peers has changed, in seconds.
+COUNT_SECONDS: Final = 0.25
+#: How often a stop checks whether its checkpoints are written, in seconds.
+SAVED_SECONDS: Final = 0.02
+
+
+class PhaseSession(NamedTuple):
+    """What the peer of a phase gets from the session of its host.
+
+    Attributes:
+        answer: Answers the question of another peer.
+        before_leaving: Awaited when the script has ended.
+        expected, is_patient, check: See `StartRules`.
+    """
+
+    on_caller: OnCaller = lambda peer, address, run: None
+    answer: Callable[[GossipPeer, bytes], Awaitable[Tensor | None]] = lambda peer, question: asyncio.sleep(0)
+    before_leaving: Callable[[], Awaitable[object]] = partial(asyncio.sleep, 0)
+    expected: int = 0
+    is_patient: bool = False
+    check: Callable[[GossipPeer], object] = lambda peer: None
+
+
+class GossipPeer(ScriptPeer, Peer):
+    """Runs gossip rounds with a script as the trainer.
+
+    Args:
+        model: Describes `vector` [d], which holds the script's initial weights.
+        is_stopped: Returns whether the user has stopped the script.
+
+    Attributes:
+        is_complete: Whether the script ended normally.
+        left: The reply that the script gets when it finishes.
+    """
+
+    resumes_by_folder = True  # the name of the run depends on the peer that begins it
+
+    def __init__(
+        self,
+        config: Config,
+        peer: int,
+        make_transport: Callable[[Peer], Transport],
+        *,
+        begins: bool,
+        script: ScriptConnection,
+        model: PhaseModel,
+        vector: Tensor,
+        is_stopped: Callable[[], bool],
+        session: PhaseSession,
+    ) -> None:
+        self.is_elastic = (config.min_peers or config.peers) < config.peers
+        self.is_complete, self.left = False, LeftCluster()
+        self._script, self._model, self._is_stopped = script, model, is_stopped
+        self._session, self._on_caller = session, session.on_caller
+        self._advanced, self._script_time_left = ProgressReport(), TimeLeft()
+        self._has_started = asyncio.Event()
+        self._num_to_save: int | None = None  # how many rounds still get a checkpoint, after `save_soon`
+        rules = StartRules(
+            begins,
+            session.is_patient,
+            searches=True,
+            expected=session.expected,
+            first_model=checksum(vector) + model.steps,
+            check=partial(session.check, self),
+            copy_frozen=lambda source: self.frozen.copy(source),
+        )
+        super().__init__(config, self._make_parts(model, vector, config, peer), make_transport, rules)
+
+    def _make_snapshots(self) -> Snapshots:
+        own = self.config, self.parts, self.control, self.runner, self._checkpoints, self.seconds
+        return ScriptSnapshots(*own, lambda is_own: self._link_to_script.optimizer_state(is_own))
+
+    def _build(self) -> None:
+        script, trainer, is_stopped = self._script, self._trainer, self._is_stopped
+        self._link_to_script: ScriptLink = (
+            GradientLink(script, self, trainer, is_stopped)
+            if isinstance(trainer, GradientTrainer)
+            else (NeighborLink if isinstance(trainer, NeighborTrainer) else ScriptLink)(
+                script, self, trainer, is_stopped
+            )
+        )
+        if trainer.moments is not None:
+            trainer.moments.admits = self.runner.interpreter.screening.is_usual_gradient
+        self._watch_script()
+        self._sites = SiteWatch(self.config, self.control, self._link_to_script, trainer)
+        self._link_to_script.end.final_absences = self._sites.end_loop
+        self.on_start += [self._sites.start, self._has_started.set]
+        self.frozen: FrozenCopy = FrozenCopy(script, self.control, self._model, self.config.round_timeout)
+        site = self._model.site
+        self.control.publish_loop(ranks=site.ranks, batch_size=site.batch_size, resumed_at=self._model.steps)
+        self.phase_end = PhaseEnd(self.control)
+        script.on_advanced, script.on_ended = self._advance, self.phase_end.see
+
+    @property
+    def final_steps(self) -> int:
+        """The cluster's step count at the end of the last training loop."""
+        return self._link_to_script.end.averaged.began
+
+    async def answer(self, question: bytes) -> Tensor | None:
+        return await self._session.answer(self, question)
+
+    def on_membership(self) -> None:
+        super().on_membership()
+        self._link_to_script.see_records()
+        self._link_to_script.interim.changed.set()
+
+    def _make_parts(self, model: PhaseModel, vector: Tensor, config: Config, peer: int) -> Parts:
+        notify = self._on_trainer_event
+        plan = plan_of(config, Workload(is_adam=model.is_adam), model.decided)
+        self._trainer: ScriptTrainer
+        if not model.gradient_path:
+            self._trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)
+        elif plan.mix_gradients:
+            self._trainer = NeighborTrainer(vector, model, config, notify)
+        else:
+            self._trainer = GradientTrainer(vector, model, notify)
+        trainer, closing = self._trainer, make_policy(config, peer)
+        trainer.seek(model.steps)
+        trainer.reuses_at_open = config.algorithm in ("dpsgd", "matcha")
+        schedule = schedule_of_peer(config, make_schedule(config), peer)
+        moments = trainer.moments = SharedMoments(model) if model.moments_path else None
+        state = make_state(
+            config,
+            peer,
+            vector.clone(),
+            trainer.local_optimizer,
+            plan,
+            num_params=model.num_params,
+            tensor_sizes=model.sizes,
+            second_moments=None if moments is None else moments.second_moments,
+            moment_part=None if moments is None else moments.part,
+        )
+        state.has_free_core = model.footprint.device != "cpu"
+        algorithm = make_algorithm(config, state)
+        if isinstance(trainer, GradientTrainer):
+            algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
+        if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
+            closing = Patient(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        if isinstance(trainer, NeighborTrainer):
+            connect_gradients(algorithm, ScriptGradientMixing(algorithm, config, trainer))
+            if config.partition == "own":
+                closing = PatientNeighbor(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
+        mixing = {"--mix-gradients (its default depends on the optimizer)": str(isinstance(trainer, NeighborTrainer))}
+        mixing["mixed moments (they depend on the optimizer and on --no-mix-gradients)"] = str(moments is not None)
+        if model.freeze_batch_norm is not None:
+            mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
+        places = sorted((place, name) for name, place in json.loads(model.names).items() if place)
+        tensors = [TensorFacts(name, tuple(shape), dtype) for (_, shape, dtype), name in places]
+        return Parts(
+            schedule=schedule,
+            scenario=make_real_scenario(config),
+            algorithm=algorithm,
+            closing=closing,
+            trainer=trainer,
+            trainer_kind="process",
+            identity=replace(identity(config, peer, schedule, model.fingerprint, **mixing), tensors=tensors),
+        )
+
+    async def run(self, address_book: AddressBook) -> PeerSummary:
+        following = asyncio.create_task(self._follow_script())
+        try:
+            async with self._running():
+                await self._join(address_book, self._checkpoints.found)
+                if not self.stop_reason:
+                    await self._train()
+            return self.summary()
+        finally:
+            following.cancel()
+            self._link_to_script.end.means.close()
+            if following.done() and not following.cancelled():
+                following.result()
+
+    async def save_soon(self) -> None:
+        """Write a checkpoint after the next round, and wait until it is on the disk, or the training loop has ended."""
+        self._num_to_save = 1 + self._needs_common_round
+        while self._num_to_save and not (self._link_to_script.has_ended or self.stop_reason):  # noqa: ASYNC110
+            await asyncio.sleep(SAVED_SECONDS)
+        await self._checkpoints.finish()
+
+    async def _between_rounds(self, *, is_last: bool) -> None:
+        # After a stop, a later checkpoint would lack the state of the script, which has ended.
+        is_forced = is_last if self._num_to_save is None else self._num_to_save > 0
+        self._link_to_script.is_state_needed = is_requested = bool(self._num_to_save)
+        if self._num_to_save is None or not self._script.is_closed:
+            await self.snapshots.between_rounds(is_last=is_forced)
+        if is_requested and self._num_to_save:
+            self._num_to_save -= 1
+        await self._link_to_script.catch_up()
+
+    async def _follow_script(self) -> None:
+        """Serve the script, and stop this peer when it has ended."""
+        script, link = self._script, self._link_to_script
+        works = [self._serve(), script.closed.wait(), link.end.run(), link.keep_publishing(), self._report_others()]
+        tasks = [*map(asyncio.ensure_future, [*works, link.interim.run()])]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+            await self._session.before_leaving()
+        finally:
+            for task in tasks:
+                task.cancel()
+            if self.is_complete:
+                self.request_stop("the training loop has ended", is_complete=True)
+            elif script.was_interrupted or self._is_stopped():
+                self.request_stop("the training loop was interrupted")
+            else:
+                self.request_stop("the training loop failed or was killed", has_failed=True)
+            if link.has_ended:  # its round would never end
+                self._interrupt()
+
+    async def _serve(self) -> None:
+        link = self._link_to_script
+        await self._has_started.wait()
+        if not await link.serve():
+            return
+        if link.has_ended:
+            if self._trainer.is_open:  # no update is half applied then
+                await self.snapshots.between_rounds(is_last=True)
+            await link.end.wait_until_needless()
+            self.left = await self.phase_end.finish()
+            await self._checkpoints.finish()  # after its reply, `grapevine.join` gives the daemon only seconds
+        self.is_complete = not self._is_stopped()
+        if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
+            self._script.send(self.left)
+
+    async def _report_others(self) -> None:
+        """Notify the script whenever the number of peers changes, and track missing sites. Never returns."""
+        await self._has_started.wait()
+        coordination = self.control.coordination
+        before = coordination.ready()
+        while True:
+            await asyncio.sleep(COUNT_SECONDS)
+            self._sites.update()
+            if len(now := coordination.ready()) != len(before) and not self._link_to_script.has_ended:
+                self._script.send(PeerCountChanged(len(now) - 1, coordination.departure(before)))
+            before = now
+
+    # the statistics
+
+    def _advance(self, advanced: ProgressReport) -> None:
+        self._advanced = advanced
+        if not advanced.counter or self._link_to_script.is_skipping:
+            self._script_time_left.forget()
+        else:
+            self._script_time_left.add(advanced.fraction, time.monotonic())
+
+    def _script_work(self) -> int | None:
+        return self._script.current_work()
+
+    def script_status(self) -> ScriptStatus:
+        link, advanced = self._link_to_script, self._advanced
+        state, gain = "training", link.last.gain
+        if link.has_ended or self.stop_reason:
+            state = "ended"
+        elif self.state != "training":
+            state = "starting"
+        elif self.control.is_cut_off():
+            state = "cut_off"
+        elif link.is_skipping:
+            state = "fast_forwarding"
+        is_complete = link.has_ended and bool(advanced.counter)
+        return ScriptStatus(
+            host=socket.gethostname().partition(".")[0],
+            device=advanced.device[:MAX_TEXT],
+            state=state,
+            part=link.last.fraction if state in ("training", "cut_off") else 0.0,
+            gain=gain.gain,
+            limit=gain.limit,
+            reason=self._reason()[:MAX_TEXT],
+            counter=advanced.counter,
+            progress=1.0 if is_complete else advanced.fraction,
+            seconds_left=0.0 if is_complete else self._script_time_left.seconds(time.monotonic()),
+            missing=self._sites.absences(),
+            ranks=self._model.site.ranks,
+        )
+
+    def _reason(self) -> str:
+        return self._link_to_script.last.gain.reason or self.edge_advice()
+
+    def _measure(self) -> Measured:
+        return replace(super()._measure(), gain=self._link_to_script.last.gain.gain)

@@ -1,0 +1,87 @@
+"""A Hugging Face Trainer and a Lightning Trainer are two sites of one run."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from grapevine.callbacks import for_lightning, for_trainer
+from grapevine.launch.addresses import free_address
+from tests.sites.api.groups import StartGroup, X, Y, flat, network, rank
+
+STEPS: Final = 60
+DATA: Final = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
+
+
+class Classifier(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.net = network()
+
+    def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
+        time.sleep(0.1 * self.training)
+        return {"loss": nn.functional.cross_entropy(self.net(x), labels)}
+
+
+def _with_trainer(address: str) -> tuple[Tensor, int]:
+    import transformers
+
+    os.environ.update(RANK=str(rank()), LOCAL_RANK=str(rank()), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # the group exists already
+    options = {"use_cpu": True, "ddp_backend": "gloo", "disable_tqdm": True, "eval_strategy": "steps", "eval_steps": 5}
+    arguments = transformers.TrainingArguments("out", max_steps=STEPS, learning_rate=0.02, logging_steps=2, **options)
+    model, callback = Classifier(), for_trainer(address, peers=2, metrics_port=-1)
+    trainer = transformers.Trainer(model, arguments, train_dataset=DATA, eval_dataset=DATA[:16], callbacks=[callback])
+    model.register_forward_hook(lambda *_: time.sleep(0.15))  # Lightning is faster, also on a busy host
+    trainer.train()
+    assert [each["step"] for each in trainer.state.log_history if "eval_loss" in each][-1] == trainer.state.global_step
+    return flat(model), trainer.state.global_step
+
+
+def _with_lightning(address: str) -> tuple[Tensor, int]:
+    import lightning
+
+    class Module(lightning.LightningModule):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.layers = network()
+
+        def training_step(self, batch: dict[str, Tensor]) -> Tensor:
+            time.sleep(0.02)
+            return nn.functional.cross_entropy(self.layers(batch["x"]), batch["labels"])
+
+        def validation_step(self, batch: dict[str, Tensor]) -> None:
+            self.layers(batch["x"])
+
+        def configure_optimizers(self) -> Any:
+            optimizer = torch.optim.AdamW(self.parameters(), 0.02)
+            scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, STEPS)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    module, callback = Module(), for_lightning(address, peers=2, metrics_port=-1)
+    options = {"logger": False, "enable_progress_bar": False, "val_check_interval": 50}
+    trainer = lightning.Trainer(max_steps=STEPS, callbacks=[callback], accumulate_grad_batches=2, **options)
+    data: Any = DATA
+    trainer.fit(module, torch.utils.data.DataLoader(data, 8, shuffle=True), torch.utils.data.DataLoader(data[:8], 8))
+    return flat(module), trainer.global_step
+
+
+@pytest.mark.scripts
+def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(group: StartGroup, tmp_path: Path) -> None:
+    sites = [group(2, _with_trainer, address := free_address()), group(0, _with_lightning, address)]
+    (weights, trainer_steps), *others = (each for site in sites for each in site.results())
+
+    assert trainer_steps < STEPS
+    assert all(torch.equal(weights, each) for each, _ in others)
+    (model := Classifier()).load_state_dict(load_file(tmp_path / f"out/checkpoint-{trainer_steps}/model.safetensors"))
+    assert torch.equal(flat(model), weights)
+    assert (model.net(X).argmax(1) == Y).float().mean() > 0.9
+    assert [re.findall("grapevine: warning: (.{13})", site.output) for site in sites] == [["a faster site"], []]
