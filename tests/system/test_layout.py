@@ -95,9 +95,8 @@ def python(tmp_path: Path) -> Callable[[str], str]:
         "raise ImportError('deleted')"
     )  # or an editable installation could find the original
     path = os.pathsep.join(map(str, (copy.parent, Path(grapevine_topology.__file__).parents[1])))
-    variables = os.environ | {"PYTHONPATH": path}
     return lambda words: subprocess.check_output(
-        [sys.executable, *words.split()], cwd=tmp_path, env=variables, text=True, timeout=300
+        [sys.executable, *words.split()], cwd=tmp_path, env=os.environ | {"PYTHONPATH": path}, text=True, timeout=300
     )
 
 
@@ -121,3 +120,24 @@ def test_a_site_trains_resumes_and_exports_without_the_code_for_scripts(
     assert "begins at 5" in python(f"loop.py {free_address()} 9")
     python("-m grapevine export site --save exported.safetensors")
     torch.testing.assert_close(load_file(tmp_path / "exported.safetensors"), load_file(tmp_path / "site.safetensors"))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    "words",
+    [
+        "-m grapevine peer --max-rounds 2 --metrics-port -1",
+        pytest.param("-m grapevine simulate --peers 2 --max-rounds 2", marks=pytest.mark.nightly),
+        pytest.param("fit.py", marks=pytest.mark.nightly),
+    ],
+)
+def test_the_other_commands_of_tasks_need_no_code_for_scripts_under_srun(
+    words: str, python: Callable[[str], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "fit.py").write_text(
+        "import grapevine\nif __name__ == '__main__': grapevine.fit('digits', peers=2, max_rounds=2)"
+    )
+    step = {"STEP_NODELIST": "localhost", "STEP_TASKS_PER_NODE": "1", "JOB_ID": "1"}
+    for name, value in (step | dict.fromkeys(("STEP_ID", "PROCID", "NODEID", "LOCALID"), "0")).items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    python(words)

@@ -2621,7 +2621,7 @@ class SnapshotRequest(_message.Message):
     Without: the weights of the script after its next step.
     """
     question: _builtins.bytes
-    """With `of_script`: the answer is the reply to this request (peer/grapevine/scripts/gossip/daemon/script_requests.py)."""
+    """With `of_script`: the answer is the reply to this request (peer/grapevine/sites/daemon/script_requests.py)."""
     def __init__(
         self,
         *,

@@ -1,1 +1,1 @@
-"""The messages and files through which a script, its daemon and its launcher communicate."""
+"""The messages and files through which a script, its daemon and its launcher communicate, beyond those of sites/channel/."""

@@ -1,1 +1,1 @@
-"""What all engines need in the daemon of a script."""
+"""What the default engine and loader sharding both need in the daemon of a script."""

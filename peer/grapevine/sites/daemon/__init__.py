@@ -1,4 +1,5 @@
-"""The daemon's side of gossip for scripts. It runs the same rounds as for tasks (daemon/round_runner.py).
+"""The daemon of a training loop. It runs the same rounds as for tasks (daemon/round_runner.py).
 
-A site is a peer with private data, in federated training. Start reading at gossip_peer.py.
+site_daemon.py is its process, gossip_session.py finds its run, and gossip_peer.py is its peer. In names, a "script" is any loop in another
+process. A run can mix sites with unchanged scripts, so this daemon also knows their phases and their gradient ring.
 """

@@ -1,1 +1,1 @@
-"""Host-device transfers and device timing, for all engines."""
+"""Stages tensors on the host, times a device, and detects unsupported ones."""
