@@ -170,7 +170,7 @@ def test_a_missing_name_gives_one_sentence(words: str, name: str, tmp_path: Path
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_task_and_a_site_train_without_the_names_that_only_scripts_use(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text("import torch._dynamo\ndel torch.autograd._is_checkpoint_valid\n")
+    (tmp_path / "sitecustomize.py").write_text("import torch\ndel torch._C._current_autograd_node\n")
     (tmp_path / "loop.py").write_text(LOOP)
     variables = os.environ | {"PYTHONPATH": str(tmp_path)}
     task = "-m grapevine peer --peers 1 --max-rounds 2 --metrics-port -1 --save task.safetensors"
