@@ -43,8 +43,8 @@ def test_a_loop_and_its_daemon_can_exchange_models_with_any_number_of_parameters
 
 def test_a_script_and_the_daemon_of_a_site_understand_each_other() -> None:
     loop, daemon = Pipe()
-    send(loop, StepsReport(), ENGINE_ENCODING)
-    assert receive(daemon) == StepsReport()
+    send(loop, StepsReport(loss=1.0), ENGINE_ENCODING)
+    assert receive(daemon) == StepsReport(loss=1.0)
     send(daemon, MixedModel())
     assert receive(loop, ENGINE_ENCODING) == MixedModel()
 
