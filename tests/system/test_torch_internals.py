@@ -146,12 +146,17 @@ def test_the_check_neither_loads_the_compiler_nor_draws_random_numbers() -> None
             "-m grapevine up --peers 2 --max-rounds 1", "torch._C._current_graph_task_id", marks=pytest.mark.nightly
         ),
         ("loop.py", "torch._C._current_graph_task_id"),
+        ("own.py", "torch._C._current_graph_task_id"),
+        pytest.param(
+            "-m grapevine run --local 2 train.py", "torch._C._current_autograd_node", marks=pytest.mark.nightly
+        ),
     ],
 )
 def test_a_missing_name_gives_one_sentence(words: str, name: str, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(f"import {name.rpartition('.')[0]}\ndel {name}\n")
     (tmp_path / "train.py").write_text("import torch\ntorch.nn.Linear(2, 2)(torch.ones(4, 2))\n")
     (tmp_path / "loop.py").write_text("from grapevine import join\n")
+    (tmp_path / "own.py").write_text("from grapevine import Gossip\n")
     variables = os.environ | {"PYTHONPATH": str(tmp_path)}
     done = subprocess.run(
         [sys.executable, *words.split()],

@@ -9,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
+import grapevine.training.torch_internals  # noqa: F401  # the daemon needs these names, and could not report a missing one
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ConfigError, ExitCode
