@@ -119,6 +119,7 @@ def test_the_mean_of_an_epoch_without_data_is_no_error(
     monkeypatch.setattr(signal, "signal", lambda *args: None)
     monkeypatch.setattr(script, "connect", Mock())
     monkeypatch.setattr(script, "_watch", Mock())
+    monkeypatch.setattr("grapevine.sites.core.daemon_connection.is_launched", False)  # `main` sets it
     monkeypatch.setenv(DAEMON, "")
     monkeypatch.setenv(FILES, str(tmp_path))
     monkeypatch.setattr(sys, "path", [*sys.path])
