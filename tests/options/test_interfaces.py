@@ -15,7 +15,7 @@ from grapevine.options.interfaces import COMPARE, FIT, GOSSIP, JOIN, LOOP, PEER,
 from grapevine.options.launching import Launch
 from grapevine.options.scripts import read_options
 from grapevine.options.sources import load
-from grapevine.scripts.launch.sessions.loop_daemon import request_of_join
+from grapevine.sites.daemon.site_daemon import request_of_join
 from grapevine.system.exit_codes import ConfigError
 from grapevine.tasks.launch.fit_files import Request
 

@@ -15,8 +15,8 @@ from grapevine.options.scenario import load_scenario
 from grapevine.options.scripts import read_options
 from grapevine.options.sources import load
 from grapevine.scripts.launch.ssh.hosts import parse_hosts
-from grapevine.scripts.runtime.daemon_connection import ClusterError
-from grapevine.scripts.runtime.daemon_process import start_daemon
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.daemon_process import start_daemon
 from grapevine.system.text_file import parse_toml
 from grapevine_topology import build, build_varying
 from tests.conftest import Grapevine
