@@ -24,11 +24,8 @@ from grapevine.sites.api.leader import Leader, SiteParts
 from grapevine.sites.api.observations import FirstBatches, Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.options import (
-    DEFAULTS,
     as_list,
     check_numbers,
-    check_options,
-    check_request,
     checked_optimizers,
 )
 from grapevine.sites.api.ranks import Ranks
