@@ -40,7 +40,7 @@ def test_any_oversized_option_is_refused(seed: int, tmp_path: Path) -> None:
     check_refused(load, {}, {}, file)
     check_refused(read_options, {draw.choice(options_in(RUN)): text})
     check_refused(read_options, {}, file)
-    check_refused(start_daemon, [["127.0.0.1:1"], None, {name: text}])
+    check_refused(start_daemon, "grapevine.sites.daemon.site_daemon", [["127.0.0.1:1"], None, {name: text}])
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -70,7 +70,12 @@ def test_a_python_value_that_has_no_text_is_refused() -> None:
     for _ in range(100_000):
         nested = [nested]
     for value in (nested, 10**5000):
-        check_refused(start_daemon, [["127.0.0.1:1"], None, {"seed": value}], match="too large")
+        check_refused(
+            start_daemon,
+            "grapevine.sites.daemon.site_daemon",
+            [["127.0.0.1:1"], None, {"seed": value}],
+            match="too large",
+        )
 
 
 def test_graphs_and_lists_of_hosts_are_refused_before_they_are_built() -> None:
