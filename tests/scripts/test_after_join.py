@@ -16,7 +16,7 @@ PROGRAM = """
 import contextlib, gc, os, pickle, sys, weakref
 import torch, grapevine, grapevine.scripts.own_loop
 from grapevine.scripts.runtime.patch_targets import GROUPS
-from grapevine.system.torch_internals import CLIPPING, gradient_hooks_of, load_compiler
+from grapevine.scripts.system.torch_internals import CLIPPING, gradient_hooks_of, load_compiler
 
 def process_state():
     targets = [(each.find_owner(), name) for group in GROUPS for each in group.targets for name in each.names.split()]
