@@ -85,7 +85,7 @@ def _run_cluster(config: Config, *, open_page: bool, alone: bool, make_results: 
     is_live = console.is_interactive and config.log_format == "text"
     with lines_above(console) if is_live and sys.stderr.isatty() else nullcontext(), started_early(config):
         with console.status("loading torch ...") if is_live else nullcontext():
-            from grapevine.cli.rescue import export_last, rescue
+            from grapevine.cli.rescue import rescue
             from grapevine.launch.slots.process import check_open_files
             from grapevine.monitoring.terminal.live import LiveView, ProgressView
             from grapevine.tasks.launch.up import LocalRun
@@ -95,11 +95,8 @@ def _run_cluster(config: Config, *, open_page: bool, alone: bool, make_results: 
         keyring = find_keyring(config.certificates, config.secret_file, os.environ)
         view = (LiveView if is_live else ProgressView)(console, config)
         with (make_results or Results)(config, view) as results:
-            run = LocalRun(results, view, keyring=keyring, open_page=open_page, alone=alone)
-            report = run_loop(run.run())
+            report = run_loop(LocalRun(results, view, keyring=keyring, open_page=open_page, alone=alone).run())
     view.show_summary(report)
-    if run.result is None:
-        export_last(results, view)
     rescue(results, view)
     results.announce()
 

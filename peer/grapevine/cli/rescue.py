@@ -13,24 +13,6 @@ from grapevine.monitoring.report.best_model import best_path
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.tasks.results import Results
-from grapevine.training.loading import shared_options
-
-
-def export_last(results: Results, reporter: Reporter) -> None:
-    """Save the model of the last checkpoints, after a local run in which no peer has survived."""
-    config, path = results.config, results.peer_config.save
-    if path is None:
-        return
-    if config.checkpoint is None:
-        results.why_no_model = "the model is not saved, because no peer is left; to keep it, add --checkpoint FOLDER"
-        return
-    from grapevine.cli.export import export_checkpoints  # it loads the code for scripts too
-
-    try:
-        own = sorted({*config.task_options} - {*shared_options(config.task, config.task_options)})
-        export_checkpoints([config.checkpoint], path, reporter.console, config.task, own)
-    except (ConfigError, Fatal) as error:
-        results.why_no_model = f"the model is not saved, because no peer is left; {error}"
 
 
 def rescue(results: Results, reporter: Reporter) -> None:

@@ -72,8 +72,8 @@ class Conclusion:
         self.result = Result()
         self._peer, self._results = peer, results
 
-    async def save(self, samples: int | None = None) -> None:
-        """Write the file. `samples` replaces the peer's own estimate of the samples of the run."""
+    async def save(self, **known: object) -> None:
+        """Write the file. The `known` values that are not None replace the peer's own `Result.facts`."""
         peer, results, result = self._peer, self._results, self.result
 
         def write(_: IsCancelled) -> None:
@@ -86,9 +86,7 @@ class Conclusion:
         if peer.outcome is not None and peer.outcome.target_loss:
             results.seconds_to_target = peer.outcome.seconds
         if peer.seconds() or peer.outcome is not None:
-            result.facts = self._facts()
-            if samples is not None:
-                result.facts["samples"] = samples
+            result.facts = self._facts() | {name: value for name, value in known.items() if value is not None}
             try:
                 async with asyncio.timeout(seconds := save_seconds(peer.parts.model_bytes)):
                     await Background().run(write)

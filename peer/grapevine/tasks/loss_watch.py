@@ -11,6 +11,7 @@ from torch import Tensor
 
 from grapevine.members.outcome import Outcome
 from grapevine.members.records import Member
+from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.user_errors import describe_error
 from grapevine.tasks.peer import TaskPeer
@@ -18,11 +19,13 @@ from grapevine.tasks.results import loss_of
 from grapevine.tasks.validation.evaluation import REQUESTED_SHARE, SHARE, EvaluationThread, pause_after
 
 
-async def watch_loss(peer: TaskPeer, on_loss: Callable[[Outcome, float], None] | None = None) -> None:
+async def watch_loss(
+    peer: TaskPeer, on_loss: Callable[[Tensor, Outcome, float, IsCancelled], None] | None = None
+) -> None:
     """Evaluate the run's model whenever this peer is its evaluator, and end the run at the target. Cancel it to stop. Raises Fatal.
 
     Args:
-        on_loss: Gets the description and the loss of each model. If given, the first peers of the run must all give it.
+        on_loss: Gets each model, its description and its loss, on the evaluation's thread. All first peers of a run give it, or none.
     """
     config, thread, has_started = peer.config, EvaluationThread(), asyncio.Event()
     if config.target_loss is None and on_loss is None:
@@ -38,7 +41,7 @@ async def watch_loss(peer: TaskPeer, on_loss: Callable[[Outcome, float], None] |
     async def evaluate(model: Tensor, outcome: Outcome) -> float:
         loss = await thread.run(partial(loss_of, evaluator, model))
         if on_loss is not None:
-            on_loss(outcome, loss)
+            await thread.run(partial(on_loss, model, outcome, loss))
         return loss
 
     peer.health.watch("evaluation", thread.current_work)

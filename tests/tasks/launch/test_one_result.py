@@ -18,6 +18,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
+from grapevine.system.exit_codes import ExitCode
 from grapevine.training.tasks.digits import DigitsMLP
 from tests.conftest import Grapevine
 from tests.launch.forked_command import ForkedCommand
@@ -112,16 +113,46 @@ def test_the_rounds_after_a_resume_include_the_earlier_ones(grapevine: Grapevine
     assert f"{int(metadata_of(tmp_path / 'out/net')['samples']):,}  in {last} rounds" in out
 
 
-def test_the_checkpoints_give_the_model_if_all_peers_are_killed(tmp_path: Path) -> None:
-    words = ("--checkpoint", str(tmp_path / "saved"), "--checkpoint-every", "5", "--save", str(tmp_path / "net"))
-    with start_command("up", *GOSSIP, *words) as process:
-        wait_until(process, lambda: len({path.parent for path in tmp_path.glob("saved/peer-*/*.safetensors")}) == 3)
-        for pid in pids_of_peers(process.pid):
-            os.kill(pid, signal.SIGKILL)
+@pytest.mark.parametrize("fault", ["all peers are killed", "two interrupts", "up is killed"])
+def test_the_last_model_outlives_the_peers_and_leaves_no_other_file(fault: str, tmp_path: Path) -> None:
+    with start_command("up", "--peers", "2", "--save", str(tmp_path / "net")) as process:
+        wait_until(process, (tmp_path / ".net.last").exists)
+        if fault == "up is killed":
+            os.kill(process.pid, signal.SIGKILL)
+        else:
+            for pid in pids_of_peers(process.pid):  # a stopped peer can't save the model before the second interrupt
+                os.kill(pid, signal.SIGSTOP if fault == "two interrupts" else signal.SIGKILL)
+        if fault == "two interrupts":
+            process.send_signal(signal.SIGINT)
+            wait_for(process, "stopping after SIGINT")
+            process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=DONE_WITHIN)
-    assert process.returncode == 5, out + err
-    assert f"model: {tmp_path / 'net'}" in out
+    if fault == "up is killed":
+        assert not [*tmp_path.glob(".*")]
+        return
+    assert process.returncode == (130 if fault == "two interrupts" else 5), out + err
+    assert str(tmp_path / "net") in out
+    assert [path.name for path in tmp_path.iterdir()] == ["net"]
     assert int(metadata_of(tmp_path / "net")["rounds"]) > 0
+    DigitsMLP().model().load_state_dict(load_file(tmp_path / "net"))
+
+
+class FailsLater(DigitsMLP):
+    calls = 0
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        type(self).calls += torch.is_grad_enabled()
+        if self.calls >= 200:
+            raise ArithmeticError("no flux")
+        return super().loss(outputs, targets)
+
+
+def test_the_mean_is_saved_if_the_task_fails_in_all_peers(grapevine: Grapevine, tmp_path: Path) -> None:
+    words = ("--task", f"{__name__}:FailsLater", "--peers", "2", "--algorithm", "dpsgd", "--closing", "barrier")
+    assert grapevine("up", *words, "--save", str(tmp_path / "net")).code == ExitCode.TASK
+    assert [path.name for path in tmp_path.iterdir()] == ["net"]
+    assert metadata_of(tmp_path / "net")["model"] == "stopped"
+    assert accuracy_of(tmp_path / "net") > 0.25  # an untrained model has 0.1
 
 
 def test_the_means_for_the_curve_do_not_count_as_traffic(grapevine: Grapevine, tmp_path: Path) -> None:

@@ -49,6 +49,7 @@ from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
 from grapevine.tasks.conclusion import Conclusion, Result
 from grapevine.tasks.launch.channel import Channel
+from grapevine.tasks.launch.last_model import LastModel
 from grapevine.tasks.loss_watch import watch_loss
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.results import Results, code_of_task
@@ -81,8 +82,11 @@ class LocalPeer:
         self._peer, self._channel = peer, channel
         self._addresses: asyncio.Future[Sequence[str]] = asyncio.get_running_loop().create_future()
         self._may_leave = asyncio.Event()
+        self._last_model = LastModel(peer.config.save)
+        self._averaged: dict[str, object] = {}  # the metadata that `average` changes
         self._watching = asyncio.create_task(self._watch_loss(), name="loss")
         self._conclusion: Conclusion | None = None
+        self._is_orphan = False
         size, generator = peer.replica.model.layout.dim, torch.Generator().manual_seed(0)
         is_small = size <= SAMPLED_ELEMENTS
         self._sampled = torch.arange(size) if is_small else torch.randint(size, [SAMPLED_ELEMENTS], generator=generator)
@@ -106,6 +110,8 @@ class LocalPeer:
         await self._announce_end(has_failed=code is not ExitCode.OK)
         send("ended", True)
         await obeying
+        if self._is_orphan:
+            self._last_model.remove()
         return code
 
     async def _address_book(self, bound: BoundPorts) -> Mapping[int, str]:
@@ -123,8 +129,12 @@ class LocalPeer:
             self._channel.send("validation", seen.as_dict())
 
     async def _watch_loss(self) -> None:
-        def send(outcome: Outcome, loss: float) -> None:
-            self._channel.send("point", (outcome.seconds, outcome.rounds, loss, outcome.samples))
+        loop = asyncio.get_running_loop()
+
+        def send(model: torch.Tensor, outcome: Outcome, loss: float, cancelled: IsCancelled) -> None:
+            point = outcome.seconds, outcome.rounds, loss, outcome.samples
+            loop.call_soon_threadsafe(self._channel.send, "point", point)
+            self._last_model.write(self._peer, model, outcome, cancelled)
 
         try:
             await watch_loss(self._peer, send)
@@ -189,6 +199,7 @@ class LocalPeer:
                 elif kind == "addresses" and not self._addresses.done():
                     self._addresses.set_result(content)
             else:
+                self._is_orphan = True
                 self._stop("the launcher has ended")
             self._may_leave.set()
             await cancel_and_wait([*answers])
@@ -209,20 +220,25 @@ class LocalPeer:
 
     async def dump(self, path: str) -> float | None:
         """Write this peer's own model [d] to a file for `average`. Return its weight in the mean."""
+        params = self._peer.runner.master.params
         with suppress(OSError, RuntimeError, SafetensorError):
-            await asyncio.to_thread(save_file, {"model": self._peer.runner.master.params}, path)
-            return self._peer.parts.algorithm.state.weight_in_mean
+            if await asyncio.to_thread(is_finite, params):
+                await asyncio.to_thread(save_file, {"model": params}, path)
+                return self._peer.parts.algorithm.state.weight_in_mean
         return None
 
     async def average(self, weights: dict[str, float]) -> None:
-        """Replace the final model by the mean of these files, because the parts of a partitioned run can't reach each other."""
+        """Replace the final model by the mean of these files, because the peers have failed or can't reach each other."""
 
         def average() -> None:
-            model = self._peer.final_model()[0].zero_()
+            final = self._peer.end.model()
+            model = (self._peer.runner.master.params if final is None else final[0]).zero_()
             for path, weight in weights.items():
-                model.add_(load_file(path)["model"], alpha=weight / sum(weights.values()))
+                model.add_(load_file(path)["model"].to(model.device), alpha=weight / sum(weights.values()))
 
         await asyncio.to_thread(average)
+        if self._peer.split is None:
+            self._averaged = {"model": "stopped", "contributors": len(weights)}
 
     async def save(self, path: str | None, spare: str | None, samples: int | None) -> dict[str, Any]:
         """Write the model to `path`, and `spare` as `Results.spare_path`."""
@@ -235,7 +251,7 @@ class LocalPeer:
         with self._results as results:
             results.spare_path = None if spare is None else Path(spare)
             self._conclusion = Conclusion(self._peer, results)
-            await self._conclusion.save(samples)
+            await self._conclusion.save(samples=samples, **self._averaged)
         return self._concluded(self._conclusion)
 
     async def evaluate(self, has_failed: bool) -> dict[str, Any]:

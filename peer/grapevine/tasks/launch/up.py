@@ -46,6 +46,7 @@ from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Si
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
 from grapevine.tasks.conclusion import Result
+from grapevine.tasks.launch.last_model import LastModel
 from grapevine.tasks.launch.launcher import Child, Launcher
 from grapevine.tasks.launch.single_machine import SingleMachine
 from grapevine.tasks.results import Results
@@ -119,6 +120,8 @@ class LocalRun:
         self._compares = alone
         self._alone: SingleMachine | None = None
         self._background = Background()
+        self._last_model = LastModel(results.peer_config.save)
+        self._last_model.remove()  # that of a killed run
         self.result: Result | None = None
         self._curve: list[Observation] = []
         self._statuses: list[StatusReply | None] = []
@@ -130,14 +133,22 @@ class LocalRun:
         self.stop.set()
 
     def end_at_once(self) -> None:
-        """Kill all peers, and end this process."""
+        """Kill all peers, keep the last model, and end this process."""
         self.launcher.kill()
         with suppress(Exception):
             self.view.__exit__(None, None, None)  # shows the cursor of the terminal again
+            for child in self.launcher.children:
+                child.process.join(1.0)
+            self._keep_last_model()
+            self._last_model.remove()
             if self.results.model_path is not None:
                 self.view.note(f"exited immediately; the model is in {self.results.model_path}")
             self.results.close(seconds=1.0)
         exit_at_once(ExitCode.INTERRUPTED)
+
+    def _keep_last_model(self) -> None:
+        if self.result is None and self._last_model.move_into_place():
+            self.results.model_path = self.results.peer_config.save
 
     # load and start
 
@@ -165,6 +176,7 @@ class LocalRun:
                 return report
             finally:
                 await launcher.stop("the cluster is stopping")
+                self._last_model.remove()
 
     def _plan(self) -> TrainingPlan:
         """Return the plan of peer 0, with the sources of the options, which only the launcher has."""
@@ -194,6 +206,9 @@ class LocalRun:
         if work["samples"] is not None:
             work["samples"] += launcher.children[0].first_samples
         replicas = await self._conclude(work["samples"])
+        self._keep_last_model()
+        if self.result is None and results.peer_config.save and not results.model_path:
+            results.why_no_model = "the model is not saved, because no peer is left"
         result = self.result or Result()
         if result.train_loss is not None and result.facts and not (self._curve and self._has_reached_target()):
             seconds = max([results.seconds_to_target or wall_seconds, *(seen.seconds for seen in self._curve)])
@@ -422,13 +437,19 @@ class LocalRun:
             await asyncio.sleep(FINAL_EVALUATION_SECONDS)
 
         is_saved = asyncio.Event()
-        if launcher.splits:
+        if launcher.splits or self._have_all_failed():
             await self._join_parts()
         await self._show_wait(first_of(evaluate(), give_up()), lambda: "saving and evaluating the final model")
         if (result := self.result) is not None and launcher.children[0].model["has_one_model"]:
             common = {name: result.test_results()[name] for name in ("test_loss", "test_accuracy")}
             return {each.peer: common | {"train_loss": result.train_loss} for each in launcher.children}
         return replicas
+
+    def _have_all_failed(self) -> bool:
+        """Return whether the task has failed in all remaining peers, so that none could gather their mean."""
+        if self.launcher.children[0].model["has_one_model"] or parameter_server_of(self.config) is not None:
+            return False
+        return all(each.fatal is not None and each.fatal.code is ExitCode.TASK for each in self.launcher.ranked())
 
     def _adopt(self, reply: dict[str, Any]) -> None:
         """Take over what the concluding peer has found."""

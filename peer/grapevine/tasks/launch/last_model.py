@@ -1,0 +1,77 @@
+"""Keeps a recent model of a local run in a hidden file, which becomes the file of `--save` if no peer can conclude the run.
+
+It has the model's `state_dict()`, because a task's `saved_state` may need the end of the training.
+"""
+
+from __future__ import annotations
+
+import glob
+import logging
+import time
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from torch import Tensor
+
+from grapevine.members.outcome import Outcome
+from grapevine.monitoring.report.best_model import best_path
+from grapevine.monitoring.report.model_file import STATE_DICT, has_finite_values, pack_model
+from grapevine.system.event_loop import IsCancelled
+from grapevine.system.output import replacing
+from grapevine.tasks.peer import TaskPeer
+from grapevine.tasks.validation.evaluation import COPY_BYTES
+from grapevine.training.evaluate import Cancelled
+
+log = logging.getLogger("grapevine.cluster")
+
+#: The writes take at most this fraction of the time. To spare the disk, the training time also grows by it between two writes.
+SHARE: Final = 0.02
+
+
+class LastModel:
+    """The hidden file beside the file `save`. With `--save none` or a pipe, there is none."""
+
+    def __init__(self, save: Path | None) -> None:
+        self._target = save.resolve() if save and best_path(save) else None
+        self._path = self._target and self._target.with_name(f".{self._target.name}.last")
+        self._due = 0.0
+
+    def write(self, peer: TaskPeer, model: Tensor, outcome: Outcome, cancelled: IsCancelled) -> None:
+        """Write an evaluated model [d], if that is due. This blocks. If it fails, the file keeps the previous model."""
+        if self._path is None or not outcome.rounds or outcome.seconds < self._due:
+            return
+        num_bytes = sum(each.nbytes for each in peer.replica.module.parameters())
+        if SHARE * outcome.seconds < num_bytes / COPY_BYTES or not has_finite_values(model):
+            return
+        began, temporary = time.monotonic(), Path(f"{self._path}.{peer.peer}")
+        facts = {"model": "last", "rounds": outcome.rounds, "samples": outcome.samples, STATE_DICT: True}
+        pieces = pack_model(peer.config, peer.replica, model, facts, is_final=False).pieces
+        try:
+            with replacing(self._path, temporary) as file, closing(pieces):
+                for piece in pieces:
+                    if cancelled():
+                        raise Cancelled
+                    while piece:
+                        piece = piece[file.write(piece) :]
+        except (OSError, RuntimeError, MemoryError) as error:
+            log.info("peer %d can't write %s: %s", peer.peer, self._path, error)
+        finally:
+            with suppress(OSError):
+                temporary.unlink()
+        self._due = outcome.seconds + max(SHARE * outcome.seconds, (time.monotonic() - began) / SHARE)
+
+    def move_into_place(self) -> bool:
+        """Make it the file of `--save`. Return whether that succeeded."""
+        if self._path is not None and self._target is not None:
+            with suppress(OSError):
+                self._path.replace(self._target)
+                return True
+        return False
+
+    def remove(self) -> None:
+        """Remove it, and the temporary files of killed peers."""
+        if self._path is not None:
+            with suppress(OSError):
+                for path in [*self._path.parent.glob(f"{glob.escape(self._path.name)}.[0-9]*"), self._path]:
+                    path.unlink(missing_ok=True)
