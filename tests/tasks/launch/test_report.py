@@ -188,7 +188,8 @@ def report_of_equal_peers(**values: Any) -> dict[str, Any]:
 
 def test_the_summary_leads_with_the_best_model_and_has_no_counters_of_a_healthy_run() -> None:
     best = {"monitor": "loss", "value": 0.55, "round": 3, "samples": 30}
-    text = summary_text(report_of_equal_peers(best=best, validations=[Validation(1, 0, "mean", 3, 30, 1.0, 0.55, 0.8)]))
+    report = report_of_equal_peers(validations=[Validation(1, 0, "mean", 3, 30, 1.0, 0.55, 0.8)])
+    text = summary_text(report | {"best": best})
     rows = [" ".join(line.strip("│ ").split()) for line in text.splitlines()[1:]]
     assert rows[:2] == [
         "best model 0.5500 test loss in round 3; accuracy 80.0%",

@@ -49,9 +49,7 @@ class Run:
         models: The final model [d] of each peer that responded, by id.
         lost: The reason for each peer that failed or was killed, by id.
         alone: Loss curve of the single-machine baseline, or empty if it was not measured.
-        final: The model [d] on which the peers have agreed. If None, the result is computed from `models`.
         plan: That of peer 0, or None for the single-machine baseline.
-        best: Describes the best model, with `--monitor`.
         weights: Those of `models` in their mean. The default is 1.
     """
 
@@ -66,10 +64,8 @@ class Run:
     models: Mapping[int, Tensor]
     lost: Mapping[int, str] = field(default_factory=dict)
     alone: Sequence[Observation] = ()
-    final: Tensor | None = None
     plan: TrainingPlan | None = None
     validations: Sequence[Validation] = ()
-    best: Mapping[str, Any] | None = None
     weights: Mapping[int, float] = field(default_factory=dict)
 
 
@@ -79,12 +75,11 @@ def make_report(run: Run, evaluator: Evaluates | None) -> dict[str, Any]:
     The mean model is evaluated first, then the model of each peer. If the run has failed, errors of the task are ignored, so that the
     report can still be written."""
     server = parameter_server_of(run.config)
-    result, distances = run.final, dict[int, float]()
+    result, distances = None, dict[int, float]()
     if run.models:
         weights = {peer: run.weights.get(peer, 1.0) for peer in run.models}
-        mean = model_of(torch.stack(list(run.models.values())), weights, server)
-        result = mean if result is None else result
-        distances = {peer: consensus_distance(model[None], mean) for peer, model in run.models.items()}
+        result = model_of(torch.stack(list(run.models.values())), weights, server)
+        distances = {peer: consensus_distance(model[None], result) for peer, model in run.models.items()}
 
     def evaluated(name: str, model: Tensor | None) -> Any:
         """Return the result of a method of the evaluator for this model, None if it is unknown."""
@@ -130,7 +125,7 @@ def make_report(run: Run, evaluator: Evaluates | None) -> dict[str, Any]:
         "test_loss": test_loss,
         "test_accuracy": test_accuracy,
         "metrics": evaluated("metrics", result) or {},
-        "best": run.best,
+        "best": None,
         "worst_peer_test_accuracy": min(accuracies, default=None),
         "consensus_distance": root_mean_square(distances.values()) if distances else None,
         **dict.fromkeys(SIZES),

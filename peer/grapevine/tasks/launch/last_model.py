@@ -8,6 +8,7 @@ from __future__ import annotations
 import glob
 import logging
 import time
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
@@ -18,7 +19,7 @@ from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.best_model import best_path
 from grapevine.monitoring.report.model_file import STATE_DICT, has_finite_values, pack_model
 from grapevine.system.event_loop import IsCancelled
-from grapevine.system.output import replacing
+from grapevine.system.output import write_whole
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.validation.evaluation import COPY_BYTES
 from grapevine.training.evaluate import Cancelled
@@ -48,12 +49,8 @@ class LastModel:
         facts = {"model": "last", "rounds": outcome.rounds, "samples": outcome.samples, STATE_DICT: True}
         pieces = pack_model(peer.config, peer.replica, model, facts, is_final=False).pieces
         try:
-            with replacing(self._path, temporary) as file, closing(pieces):
-                for piece in pieces:
-                    if cancelled():
-                        raise Cancelled
-                    while piece:
-                        piece = piece[file.write(piece) :]
+            with closing(pieces):
+                write_whole(self._path, temporary, _until(cancelled, pieces))
         except (OSError, RuntimeError, MemoryError) as error:
             log.info("peer %d can't write %s: %s", peer.peer, self._path, error)
         finally:
@@ -75,3 +72,10 @@ class LastModel:
             with suppress(OSError):
                 for path in [*self._path.parent.glob(f"{glob.escape(self._path.name)}.[0-9]*"), self._path]:
                     path.unlink(missing_ok=True)
+
+
+def _until(cancelled: IsCancelled, pieces: Iterator[memoryview]) -> Iterator[memoryview]:
+    for piece in pieces:
+        if cancelled():
+            raise Cancelled
+        yield piece
