@@ -16,7 +16,7 @@ from grapevine.members.records import Member
 from grapevine.security.certificates import ANY_MEMBER, Credentials
 from grapevine.security.keyring import Keyring
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.transport.codec import Assembly, ByteStream, DType, Malformed, decode
+from grapevine.transport.codec import DType, Malformed, decode
 from grapevine.transport.forwarding.tunnel import is_route, local_end, route_to
 from grapevine.transport.grpc_channel import PACKAGE_SERVICE, TUNNEL_FACTOR, open_channel, refusal_of
 from grapevine.transport.handshake import Identity, Refusal
@@ -147,14 +147,7 @@ class PeerClient:
 
     async def stream_snapshot(self, consume: Callable[[memoryview, int], object], most: int, timeout: float) -> None:
         """Pass the bytes of `complete_snapshot` to `consume` in order, piece by piece, with their total number."""
-        request = wire.SnapshotRequest(complete=True, tag=secrets.randbits(64))
-        await self._read_snapshot(request, lambda total: ByteStream(self._checked(total, most), consume), timeout)
-
-    def _checked(self, total: int, most: int) -> int:
-        if total > most:
-            sizes = f"{total:,} bytes, but at most {most:,} are expected"
-            raise PeerUnreachable(f"the peer at {self._address} has a state of {sizes}")
-        return total
+        await self._read_snapshot(wire.SnapshotRequest(complete=True), consume, most, timeout)
 
     async def script_weights(self, most: int, timeout: float) -> bytearray:
         """Return the packed weights of the peer's script after its next step.
@@ -175,14 +168,8 @@ class PeerClient:
         return await self._read_bytes(wire.SnapshotRequest(of_script=True, question=question), most, timeout)
 
     async def _read_bytes(self, request: wire.SnapshotRequest, most: int, timeout: float) -> bytearray:
-        content, request.tag = bytearray(), secrets.randbits(64)
-
-        def allocate(total: int) -> Assembly:
-            nonlocal content
-            content = bytearray(self._checked(total, most))
-            return Assembly(memoryview(content), DType.BYTES)
-
-        await self._read_snapshot(request, allocate, timeout)
+        content = bytearray()
+        await self._read_snapshot(request, lambda piece, total: content.extend(piece), most, timeout)
         return content
 
     async def close(self) -> None:
@@ -213,28 +200,21 @@ class PeerClient:
         return answer
 
     async def _read_snapshot(
-        self,
-        request: wire.SnapshotRequest,
-        allocate: Callable[[int], Assembly | ByteStream],
-        frame_timeout: float,
+        self, request: wire.SnapshotRequest, consume: Callable[[memoryview, int], object], most: int, timeout: float
     ) -> None:
-        """Receive a snapshot.
-
-        Args:
-            allocate: Returns a buffer for a number of bytes.
-            frame_timeout: The time limit for each frame in seconds.
-        """
+        """Receive a snapshot of at most `most` bytes, as `stream_snapshot` describes. The time limit is for each frame."""
+        request.tag = secrets.randbits(64)
         channel = await self._open_channel()
         method: grpc.aio.UnaryStreamMultiCallable[wire.SnapshotRequest, bytes] = channel.unary_stream(
             f"/{PACKAGE_SERVICE}/Snapshot", wire.SnapshotRequest.SerializeToString
         )
         call = method(request)
-        content: Assembly | ByteStream | None = None
+        total = num_received = 0
         cleanup = ExitStack()
         try:
             cleanup.enter_context(heartbeats(channel))
             while True:
-                async with asyncio.timeout(frame_timeout):
+                async with asyncio.timeout(timeout):
                     message = await call.read()
                 if not isinstance(message, bytes):  # the end of the stream
                     raise PeerUnreachable(f"the peer at {self._address} sent an incomplete snapshot")
@@ -242,16 +222,22 @@ class PeerClient:
                 frame = decode(message, request.tag)
                 if isinstance(frame, Malformed):
                     raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: {frame.reason}")
-                content = content or allocate(frame.total)
-                if (refusal := content.add(frame)) is not None:
-                    raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: {refusal}")
+                total = total or frame.total
+                if total > most:
+                    sizes = f"{total:,} bytes, but at most {most:,} are expected"
+                    raise PeerUnreachable(f"the peer at {self._address} has a state of {sizes}")
+                for name, expected in (("dtype", DType.BYTES), ("total", total), ("offset", num_received)):
+                    if getattr(frame, name) != expected:
+                        raise PeerUnreachable(f"the peer at {self._address} sent an invalid snapshot: wrong {name}")
+                consume(frame.payload, total)
+                num_received += len(frame.payload)
                 self.on_frame()
-                if content.is_complete:
+                if num_received == total:
                     return
         except TimeoutError:
-            raise PeerUnreachable(f"the peer at {self._address} sent nothing for {frame_timeout:g} s") from None
+            raise PeerUnreachable(f"the peer at {self._address} sent nothing for {timeout:g} s") from None
         except grpc.aio.AioRpcError as error:
-            raise self._explain(error, frame_timeout) from error
+            raise self._explain(error, timeout) from error
         finally:
             call.cancel()
             cleanup.close()

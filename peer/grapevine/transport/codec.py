@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 FRAME_BYTES: Final = 2 * 1024 * 1024
@@ -150,25 +150,4 @@ class Assembly:
             self._buffer[self._num_received : end] = frame.payload
         self._num_received = end
         self.is_complete = end == self._total
-        return None
-
-
-class ByteStream:
-    """Checks frames of bytes like `Assembly`, but passes each piece to `consume`, with the total size."""
-
-    def __init__(self, total: int, consume: Callable[[memoryview, int], object]) -> None:
-        self._total, self._consume = total, consume
-        self._num_received = 0
-        self.is_complete = False
-
-    def add(self, frame: Frame) -> str | None:
-        if frame.dtype != DType.BYTES:
-            return "dtype"
-        if frame.total != self._total:
-            return "size"
-        if frame.offset != self._num_received:
-            return "order"
-        self._consume(frame.payload, self._total)
-        self._num_received += len(frame.payload)
-        self.is_complete = self._num_received == self._total
         return None

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from grapevine.members.absence import Absence
 from grapevine.members.anomaly import ALL_NORMAL, Anomaly, Screened
-from grapevine.members.digest import MAX_AGE_SECONDS, NUMBERS, Digest
+from grapevine.members.digest import MAX_AGE_SECONDS, Digest
 from grapevine.members.limits import NO_LIMITS, Limits
 from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
@@ -17,25 +17,8 @@ from grapevine.members.script_status import ScriptStatus
 from grapevine.members.validation import Best, Validation
 from grapevine.wire import gossip_pb2 as wire
 
-#: The fields that have the same name and type in `Member` and in its protobuf message.
-_COMMON = (
-    "slot",
-    "incarnation",
-    "version",
-    "site_samples",
-    "process",
-    "address",
-    "round",
-    "start_clock",
-    "age_seconds",
-    "hostname",
-    "revision",
-    "watch",
-    "gives_from",
-    "is_validating",
-    "is_unfit",
-    "progress",
-)
+T = TypeVar("T")
+
 _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
 _STATES = {int(state): state for state in State}
 
@@ -94,105 +77,67 @@ def _validated(message: wire.Member, num_peers: int) -> Member | None:
     return member
 
 
+def _to_dict(record: Any, **converted: object) -> dict[str, Any]:
+    """Return a named tuple as the arguments of its message, which has the same field names. `converted` replaces some of them."""
+    return {**record._asdict(), **converted}
+
+
+def _to_tuple(kind: type[T], message: object, **converted: object) -> T:
+    """Return a message as a named tuple. `converted` has the fields that are neither scalars nor repeated scalars."""
+    for name in kind._fields:  # type: ignore[attr-defined]
+        if name not in converted:
+            value = getattr(message, name)
+            converted[name] = value if isinstance(value, (int, float, str)) else tuple(value)
+    return kind(**converted)
+
+
 def _encode(member: Member) -> wire.Member:
-    return wire.Member(
-        **{name: getattr(member, name) for name in _COMMON},
-        state=wire.State.ValueType(member.state),
-        broken_links=member.broken_links,
-        extra_links=member.extra_links,
-        checkpoints=[wire.Checkpoint(round=round, samples_clock=clock) for round, clock in member.checkpoints],
-        is_copying=member.is_copying,
-        is_complete=member.is_complete,
-        stalled_edges=member.stalled_edges,
-        anomaly=None if member.anomaly is None else _encode_anomaly(member.anomaly),
-        screened=None if member.screened == ALL_NORMAL else wire.Screened(**member.screened._asdict()),
-        update_sizes=member.update_sizes,
-        log_head=member.log_head,
-        reading=member.reading,
-        sources=member.sources,
-        proposal=wire.Proposal(**member.proposal._asdict()),
-        loop=None if member.loop == NO_LOOP else wire.LoopProgress(**member.loop._asdict()),
+    fields = _to_dict(
+        member,
+        checkpoints=[*map(_to_dict, member.checkpoints)],
+        anomaly=member.anomaly and _encode_anomaly(member.anomaly),
+        screened=None if member.screened == ALL_NORMAL else _to_dict(member.screened),
+        proposal=_to_dict(member.proposal),
+        loop=None if member.loop == NO_LOOP else _to_dict(member.loop),
         limits=() if member.limits == NO_LIMITS else member.limits,
         outcome=None if member.outcome == NO_OUTCOME else _encode_outcome(member.outcome),
-        validation=None if member.validation is None else _encode_validation(member.validation),
-        best=None if member.best is None else wire.Best(**member.best._asdict()),
-        kept=None if member.kept is None else wire.Best(**member.kept._asdict()),
-        checksums=member.checksums,
+        validation=member.validation and _encode_validation(member.validation),
+        best=member.best and _to_dict(member.best),
+        kept=member.kept and _to_dict(member.kept),
         digest=_encode_digest(member.digest),
     )
-
-
-def _encode_digest(digest: Digest) -> wire.Digest:
-    known = {reason: count for reason, count in digest.closed_rounds.items() if reason in _REASONS}
-    return wire.Digest(
-        **{name: getattr(digest, name) for name in NUMBERS},
-        closed_rounds=wire.ClosedRounds(**known),
-        waited_for=_shares(digest.waited_for),
-        closed_by=_shares(digest.closed_by),
-        waits_for=digest.waits_for,
-        further=digest.further,
-        problems=digest.problems,
-        history=digest.history,
-        script=encode_script(digest.script),
-        links=[wire.Digest.Link(**link._asdict()) for link in digest.links],
-    )
+    return wire.Member(**fields)
 
 
 def _decode(member: wire.Member) -> Member:
-    return Member(
-        **{name: getattr(member, name) for name in _COMMON},
+    return _to_tuple(
+        Member,
+        member,
         state=_STATES[member.state],
-        broken_links=tuple(member.broken_links),
-        extra_links=tuple(member.extra_links),
-        checkpoints=tuple(Checkpoint(own.round, own.samples_clock) for own in member.checkpoints),
-        is_copying=member.is_copying,
-        is_complete=member.is_complete,
-        stalled_edges=tuple(member.stalled_edges),
-        anomaly=_decode_anomaly(member.slot, member.anomaly) if member.HasField("anomaly") else None,
-        screened=_decode_screened(member.screened) if member.HasField("screened") else ALL_NORMAL,
-        update_sizes=tuple(member.update_sizes),
-        log_head=tuple(member.log_head),
-        reading=tuple(member.reading),
-        sources=tuple(member.sources),
-        proposal=Proposal(**{name: getattr(member.proposal, name) for name in Proposal._fields}),
-        loop=_decode_loop(member.loop) if member.HasField("loop") else NO_LOOP,
+        checkpoints=tuple(_to_tuple(Checkpoint, each) for each in member.checkpoints),
+        anomaly=_to_tuple(Anomaly, member.anomaly, peer=member.slot) if member.HasField("anomaly") else None,
+        screened=_to_tuple(Screened, member.screened) if member.HasField("screened") else ALL_NORMAL,
+        proposal=_to_tuple(Proposal, member.proposal),
+        loop=_to_tuple(LoopProgress, member.loop) if member.HasField("loop") else NO_LOOP,
         limits=Limits(*member.limits[: len(NO_LIMITS)]),
         outcome=_decode_outcome(member.outcome) if member.HasField("outcome") else NO_OUTCOME,
         validation=_decode_validation(member.validation) if member.HasField("validation") else None,
-        best=_decode_best(member.best) if member.HasField("best") else None,
-        kept=_decode_best(member.kept) if member.HasField("kept") else None,
-        checksums=tuple(member.checksums),
+        best=_to_tuple(Best, member.best) if member.HasField("best") else None,
+        kept=_to_tuple(Best, member.kept) if member.HasField("kept") else None,
         digest=_decode_digest(member.digest),
     )
 
 
-def _encode_anomaly(anomaly: Anomaly) -> wire.Anomaly:
-    return wire.Anomaly(
-        reason=anomaly.reason,
-        ratio=anomaly.ratio,
-        since=anomaly.since,
-        opponents=anomaly.opponents,
-        is_outvoted=anomaly.is_outvoted,
-    )
+def _encode_anomaly(anomaly: Anomaly) -> dict[str, Any]:
+    return {name: value for name, value in anomaly._asdict().items() if name != "peer"}  # that is the record's slot
 
 
-def _decode_anomaly(peer: int, message: wire.Anomaly) -> Anomaly:
-    return Anomaly(peer, message.reason, message.ratio, message.since, tuple(message.opponents), message.is_outvoted)
-
-
-def _decode_screened(message: wire.Screened) -> Screened:
-    return Screened(*(getattr(message, name) for name in Screened._fields))
-
-
-def _encode_outcome(outcome: Outcome) -> wire.Outcome:
-    fields = outcome._asdict()
-    fields["missing"] = [wire.Absence(**each._asdict()) for each in outcome.missing]
-    return wire.Outcome(**fields)
+def _encode_outcome(outcome: Outcome) -> dict[str, Any]:
+    return _to_dict(outcome, missing=[*map(_to_dict, outcome.missing)])
 
 
 def _decode_outcome(message: wire.Outcome) -> Outcome:
-    missing = tuple(Absence(*(getattr(each, name) for name in Absence._fields)) for each in message.missing)
-    return Outcome(*(getattr(message, name) for name in Outcome._fields))._replace(missing=missing)
+    return _to_tuple(Outcome, message, missing=tuple(_to_tuple(Absence, each) for each in message.missing))
 
 
 def _encode_validation(validation: Validation) -> wire.Validation:
@@ -202,55 +147,52 @@ def _encode_validation(validation: Validation) -> wire.Validation:
 
 
 def _decode_validation(message: wire.Validation) -> Validation:
-    fields = {name: getattr(message, name) for name in Validation._fields if name != "metrics"}
-    fields["accuracy"] = message.accuracy if message.HasField("accuracy") else None
-    return Validation(**fields, metrics=tuple(zip(message.names, message.values, strict=False)))
+    accuracy = message.accuracy if message.HasField("accuracy") else None
+    metrics = tuple(zip(message.names, message.values, strict=False))
+    return _to_tuple(Validation, message, accuracy=accuracy, metrics=metrics)
 
 
-def _decode_best(message: wire.Best) -> Best:
-    return Best(*(getattr(message, name) for name in Best._fields))
-
-
-def _decode_loop(message: wire.LoopProgress) -> LoopProgress:
-    loop = LoopProgress(*(getattr(message, name) for name in LoopProgress._fields))
-    return loop._replace(rates=tuple(loop.rates), base_rates=tuple(loop.base_rates))
+def _encode_digest(digest: Digest) -> dict[str, Any]:
+    return _to_dict(
+        digest,
+        closed_rounds={reason: count for reason, count in digest.closed_rounds.items() if reason in _REASONS},
+        waited_for=_shares(digest.waited_for),
+        closed_by=_shares(digest.closed_by),
+        script=encode_script(digest.script),
+        links=[*map(_to_dict, digest.links)],
+    )
 
 
 def _decode_digest(digest: wire.Digest) -> Digest:
-    reasons = {name: getattr(digest.closed_rounds, name) for name in _REASONS}
-    return Digest(
-        **{name: getattr(digest, name) for name in NUMBERS},
-        closed_rounds={reason: count for reason, count in reasons.items() if count},
+    return _to_tuple(
+        Digest,
+        digest,
+        closed_rounds={field.name: count for field, count in digest.closed_rounds.ListFields()},
         waited_for={share.peer: share.share for share in digest.waited_for},
         closed_by={share.peer: share.share for share in digest.closed_by},
-        waits_for=tuple(digest.waits_for),
         further=dict(digest.further),
         problems=dict(digest.problems),
-        history=tuple(digest.history),
         script=decode_script(digest),
         links=tuple(map(decode_link, digest.links)),
     )
 
 
 def decode_link(link: wire.Digest.Link | wire.Neighbor) -> LinkStatus:
-    return LinkStatus(*(getattr(link, name) for name in LinkStatus._fields))
+    return _to_tuple(LinkStatus, link)
 
 
 def encode_script(script: ScriptStatus | None) -> wire.ScriptStatus | None:
-    if script is None:
-        return None
-    fields = script._asdict()
-    fields["missing"] = [wire.Absence(**each._asdict()) for each in script.missing]
-    return wire.ScriptStatus(**fields)
+    return None if script is None else wire.ScriptStatus(**_to_dict(script, missing=[*map(_to_dict, script.missing)]))
 
 
 def decode_script(message: wire.Digest | wire.StatusReply) -> ScriptStatus | None:
     """Return the status of the script in a message, or None if its peer runs a task."""
     if not message.HasField("script"):
         return None
-    script = ScriptStatus(*(getattr(message.script, name) for name in ScriptStatus._fields))
-    missing = tuple(Absence(*(getattr(each, name) for name in Absence._fields)) for each in script.missing)
-    return script._replace(recomputed=dict(script.recomputed), time_parts=dict(script.time_parts), missing=missing)
+    script = message.script
+    recomputed, time_parts = dict(script.recomputed), dict(script.time_parts)
+    missing = tuple(_to_tuple(Absence, each) for each in script.missing)
+    return _to_tuple(ScriptStatus, script, recomputed=recomputed, time_parts=time_parts, missing=missing)
 
 
 def _shares(shares: Mapping[int, float]) -> list[wire.Share]:
