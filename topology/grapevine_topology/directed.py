@@ -14,12 +14,12 @@ from functools import cached_property
 
 import numpy as np
 
-from grapevine_topology.graph import TOLERANCE, Edge, Matrix, Topology, TopologyError, WeightedEdge, reachable
-from grapevine_topology.schedule import RoundPlan, digest_of
+from grapevine_topology.graph import TOLERANCE, Edge, Matrix, Topology, TopologyError, WeightedEdge, component
+from grapevine_topology.schedule import OnOneGraph, RoundPlan, digest_of
 
 
 @dataclass(frozen=True)
-class DirectedSchedule:
+class DirectedSchedule(OnOneGraph):
     """A schedule that repeats a sequence of directed graphs. A static graph has one round.
 
     Raises:
@@ -50,7 +50,7 @@ class DirectedSchedule:
                 )
 
     @cached_property
-    def _union(self) -> Topology:
+    def topology(self) -> Topology:
         edges = {(min(i, j), max(i, j)) for edges in self.rounds for i, j, _ in edges}
         return Topology(self.name, self.num_peers, tuple(sorted(edges)))
 
@@ -60,16 +60,10 @@ class DirectedSchedule:
 
     def plan(self, round: int, peer: int) -> RoundPlan:
         shares = self._shares[round % len(self.rounds)]
-        neighbors = tuple(j for j in self._union.neighbors(peer) if (j, peer) in shares or (peer, j) in shares)
+        neighbors = tuple(j for j in self.topology.neighbors(peer) if (j, peer) in shares or (peer, j) in shares)
         row = tuple(shares.get((j, peer), 0.0) for j in neighbors)
         column = tuple(shares.get((peer, j), 0.0) for j in neighbors)
         return RoundPlan(round, peer, neighbors, row, 1 - math.fsum(column), out_weights=column)
-
-    def control_graph(self, round: int) -> Topology:
-        return self._union
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self._union.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("directed", self.num_peers, self.rounds)
@@ -99,6 +93,6 @@ def missing_path(num_peers: int, edges: Collection[Edge]) -> Edge | None:
         successors: list[list[int]] = [[] for _ in range(num_peers)]
         for edge in edges:
             successors[edge[source]].append(edge[1 - source])
-        if missing := set(range(num_peers)) - reachable(successors):
+        if missing := set(range(num_peers)) - component(0, range(num_peers), successors.__getitem__):
             return (min(missing), 0) if source else (0, min(missing))
     return None

@@ -10,7 +10,7 @@ import itertools
 import json
 import math
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -169,7 +169,7 @@ class Topology:
                 f"{self.name}: the graph is disconnected, {len(self.edges)} edges can't connect {self.num_peers} peers; number the"
                 " peers from 0 without gaps and add edges between the parts"
             )
-        reached = reachable(self._neighbors)
+        reached = component(0, range(self.num_peers), self.neighbors)
         if num_unreachable := self.num_peers - len(reached):
             unreachable = next(peer for peer in range(self.num_peers) if peer not in reached)
             raise TopologyError(
@@ -239,13 +239,13 @@ def _adjacency(num_peers: int, edges: Iterable[Edge]) -> list[list[int]]:
     return lists
 
 
-def reachable(neighbors: Sequence[Sequence[int]]) -> set[int]:
-    """Return the peers that are reachable from peer 0, given the neighbours of each peer."""
-    reached, frontier = {0}, [0]
-    while frontier:
-        new_peers = set(neighbors[frontier.pop()]) - reached
-        reached |= new_peers
-        frontier += new_peers
+def component(peer: int, peers: Collection[int], neighbors: Callable[[int], Iterable[int]]) -> set[int]:
+    """Return the connected component of `peer` in the subgraph of `peers`."""
+    reached, found = {peer}, [peer]
+    while found and len(reached) < len(peers):
+        new = {j for j in neighbors(found.pop()) if j in peers} - reached
+        reached |= new
+        found += new
     return reached
 
 
@@ -406,7 +406,7 @@ def _draw_connected(n: int, seed: int, draw: Callable[[Random], set[Edge] | None
     """
     for attempt in range(MAX_ATTEMPTS):
         edges = draw(Random(stable_seed(seed, "graph", attempt)))
-        if edges is not None and len(reachable(_adjacency(n, edges))) == n:
+        if edges is not None and len(component(0, range(n), _adjacency(n, edges).__getitem__)) == n:
             return edges
     raise TopologyError(f"none of {MAX_ATTEMPTS} random graphs of {n} peers was connected; {hint}")
 

@@ -10,7 +10,7 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -172,8 +172,23 @@ def metropolis_in(matchings: Collection[Mapping[int, int]], peer: int) -> dict[i
     return {j: 1 / (1 + max(len(partners), sum(j in matching for matching in matchings))) for j in partners}
 
 
+class OnOneGraph:
+    """The base class of schedules whose peers keep the links of `topology`, which has the edges of all rounds."""
+
+    if TYPE_CHECKING:  # a dataclass would take the property for the default of its field
+
+        @property
+        def topology(self) -> Topology: ...
+
+    def control_graph(self, round: int) -> Topology:
+        return self.topology
+
+    def links(self, round: int, peer: int) -> tuple[int, ...]:
+        return self.topology.neighbors(peer)
+
+
 @dataclass(frozen=True)
-class FixedSchedule:
+class FixedSchedule(OnOneGraph):
     """A schedule in which the peers have the same neighbours in every round, with the mixing weights of the topology."""
 
     topology: Topology
@@ -192,12 +207,6 @@ class FixedSchedule:
         if first is None:
             first = self._first_plans[peer] = make_plan(0, peer, metropolis_row(self.topology, peer))
         return RoundPlan(round, peer, first.neighbors, first.weights, first.self_weight)
-
-    def control_graph(self, round: int) -> Topology:
-        return self.topology
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("fixed", self.topology.digest())
@@ -264,7 +273,7 @@ def _random_graph(schedule: RandomGraphSchedule, number: int) -> Topology:
 
 
 @dataclass(frozen=True)
-class MatchaSchedule:
+class MatchaSchedule(OnOneGraph):
     """The schedule of MATCHA (matcha.py). The constructor raises TopologyError for an invalid budget.
 
     By default, each matching is drawn independently in each round, as in the paper. With B_j(k) = 1 if matching j is active in round k,
@@ -305,12 +314,6 @@ class MatchaSchedule:
             return make_plan(round, peer, metropolis_in([self._partner[j] for j in active], peer), active)
         partners = [self._partner[j][peer] for j in active if peer in self._partner[j]]
         return make_plan(round, peer, dict.fromkeys(partners, self.solution.alpha), active)
-
-    def control_graph(self, round: int) -> Topology:
-        return self.topology
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         solution = self.solution
@@ -364,7 +367,7 @@ def drawn(probabilities: tuple[float, ...], seed: int, round: int) -> tuple[int,
 
 
 @dataclass(frozen=True)
-class PairSchedule:
+class PairSchedule(OnOneGraph):
     """A schedule for algorithms without common rounds: after each batch, a peer averages its vector with one random neighbour.
 
     In its own round k, peer i chooses a random neighbour of higher id. Peers without such a neighbour choose nobody, and are only chosen by
@@ -389,12 +392,6 @@ class PairSchedule:
         chosen = higher.pop(int(stable_uniform(self.seed, "pair", peer, round) * len(higher)))
         higher.sort(key=lambda j: stable_uniform(self.seed, "instead", peer, round, j))
         return RoundPlan(round, peer, (chosen,), (0.5,), 0.5, alternatives=tuple(higher), requesters=lower)
-
-    def control_graph(self, round: int) -> Topology:
-        return self.topology
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self.topology.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("pairs", self.topology.digest(), self.seed)

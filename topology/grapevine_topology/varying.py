@@ -20,7 +20,7 @@ from typing import Protocol
 from grapevine_topology.base_graph import base_graph
 from grapevine_topology.graph import Matching, Topology, TopologyError, build, check_num_peers, check_size
 from grapevine_topology.randomness import stable_seed, stable_uniform
-from grapevine_topology.schedule import RoundPlan, Schedule, digest_of, make_plan, partners_in
+from grapevine_topology.schedule import OnOneGraph, RoundPlan, Schedule, digest_of, make_plan, partners_in
 
 
 class VaryingSchedule(Schedule, Protocol):
@@ -61,7 +61,7 @@ def build_varying(name: str, num_peers: int, *, seed: int = 0, k: int | None = N
 
 
 @dataclass(frozen=True)
-class PeriodicSchedule:
+class PeriodicSchedule(OnOneGraph):
     """A schedule that repeats a sequence of graphs. In round k, the edges are rounds[k mod len(rounds)], as (i, j, weight)."""
 
     name: str
@@ -74,7 +74,7 @@ class PeriodicSchedule:
         return len(self.rounds)
 
     @cached_property
-    def _union(self) -> Topology:
+    def topology(self) -> Topology:
         edges = {(i, j) for weights in self.rounds for i, j, _ in weights}
         return Topology(self.name, self.num_peers, tuple(sorted(edges)))
 
@@ -92,18 +92,12 @@ class PeriodicSchedule:
     def plan(self, round: int, peer: int) -> RoundPlan:
         return self._plans[round % len(self.rounds)][peer]._replace(round=round)
 
-    def control_graph(self, round: int) -> Topology:
-        return self._union
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self._union.neighbors(peer)
-
     def digest(self) -> str:
         return digest_of("periodic", self.num_peers, self.rounds)
 
 
 @dataclass(frozen=True)
-class EquiDynSchedule:
+class EquiDynSchedule(OnOneGraph):
     """A schedule in which each peer exchanges with at most one other peer in a round: OU-EquiDyn with eta = 1/2 (Song, Li, Jin, Shi, Yan,
     Yin, Yuan 2022, arXiv 2210.07881).
 
@@ -148,20 +142,14 @@ class EquiDynSchedule:
         return 1 - 4 * w * (1 - w) * slowest / len(self.basis)
 
     @cached_property
-    def _union(self) -> Topology:
+    def topology(self) -> Topology:
         n = self.num_peers
         edges = {(min(i, j), max(i, j)) for i in range(n) for u in self.basis if (j := (i + u) % n) != i}
         return Topology(self.name, n, tuple(sorted(edges)))
 
     def plan(self, round: int, peer: int) -> RoundPlan:
-        partner = _equidyn_round(self.num_peers, self.basis, self.seed, round)[1].get(peer)
+        partner = _equidyn_round(self.num_peers, self.basis, self.seed, round).get(peer)
         return make_plan(round, peer, {} if partner is None else {partner: self.weight})
-
-    def control_graph(self, round: int) -> Topology:
-        return self._union
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self._union.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("equidyn", self.num_peers, self.basis, self.seed)
@@ -183,11 +171,10 @@ def _draw_basis(seed: int, n: int, size: int, attempt: int) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=64)  # a simulator calls this for each of its peers
-def _equidyn_round(n: int, basis: tuple[int, ...], seed: int, round: int) -> tuple[Matching, Mapping[int, int]]:
-    """Return (the pairs of peers that exchange in a round, the partner of each peer)."""
+def _equidyn_round(n: int, basis: tuple[int, ...], seed: int, round: int) -> Mapping[int, int]:
+    """Return the partner of each peer in a round."""
     u = basis[int(stable_uniform(seed, "equidyn shift", round) * len(basis))]
-    pairs = pairs_of_shift(n, u, int(stable_uniform(seed, "equidyn start", round) * n))
-    return pairs, partners_in(pairs)
+    return partners_in(pairs_of_shift(n, u, int(stable_uniform(seed, "equidyn start", round) * n)))
 
 
 def pairs_of_shift(n: int, u: int, start: int) -> Matching:
@@ -202,7 +189,7 @@ def pairs_of_shift(n: int, u: int, start: int) -> Matching:
 
 
 @dataclass(frozen=True)
-class RandomPairsSchedule:
+class RandomPairsSchedule(OnOneGraph):
     """A schedule in which the peers exchange vectors in random pairs, with new pairs in each round. All pairs are equally likely. With an
     odd number of peers, one has no partner."""
 
@@ -210,18 +197,12 @@ class RandomPairsSchedule:
     seed: int = 0
 
     @cached_property
-    def _union(self) -> Topology:
+    def topology(self) -> Topology:
         return build("complete", self.num_peers)
 
     def plan(self, round: int, peer: int) -> RoundPlan:
         partner = _random_pairs(self.num_peers, self.seed, round).get(peer)
         return make_plan(round, peer, {} if partner is None else {partner: 0.5})
-
-    def control_graph(self, round: int) -> Topology:
-        return self._union
-
-    def links(self, round: int, peer: int) -> tuple[int, ...]:
-        return self._union.neighbors(peer)
 
     def digest(self) -> str:
         return digest_of("random pairs", self.num_peers, self.seed)

@@ -27,7 +27,6 @@ from grapevine.daemon.watches.health_watch import HealthWatch
 from grapevine.daemon.watches.link_watch import LinkWatch
 from grapevine.gossip.core.broadcast import Broadcast
 from grapevine.gossip.core.coordination import Status
-from grapevine.gossip.partitions import component
 from grapevine.members.anomaly import Anomaly
 from grapevine.members.deadlines import PRESETS, start_seconds
 from grapevine.members.digest import Digest
@@ -55,6 +54,7 @@ from grapevine.transport.records import encode_script
 from grapevine.wire.gossip_pb2 import Eviction, Finding, Invitation, Neighbor, StatusReply
 from grapevine.wire.gossip_pb2 import State as StateInReply
 from grapevine_topology import Schedule
+from grapevine_topology.graph import component
 
 if TYPE_CHECKING:
     from grapevine.monitoring.spans import PeerSpans
@@ -171,7 +171,6 @@ class BasePeer(ABC):
             edge_rates=self.edge_rates,
             fates=fates,
             validator=validator,
-            figures=PeerSummary,
             script=self.script_status,
             is_elastic=self.is_elastic,
             problems=self.monitor.problems,

@@ -15,6 +15,7 @@ from grapevine.gossip.interpreter import RoundInterpreter
 from grapevine.members.records import Member, Members, State
 from grapevine_topology import Schedule
 from grapevine_topology.directed import DirectedSchedule, missing_path
+from grapevine_topology.graph import component
 
 #: An edge is stalled if no exchange completed on it for this many seconds and half of the training so far, and this many were dropped.
 STALLED_SECONDS: Final = 20.0
@@ -95,16 +96,6 @@ class Pause:
 def names_of(peers: Collection[int]) -> str:
     more = f" and {len(peers) - MAX_NAMED} more" if len(peers) > MAX_NAMED else ""
     return f"peer{'s' * (len(peers) > 1)} {', '.join(map(str, sorted(peers)[:MAX_NAMED]))}{more}"
-
-
-def component(peer: int, peers: Collection[int], neighbors: Callable[[int], Iterable[int]]) -> set[int]:
-    """Return the connected component of `peer` in the subgraph of `peers`."""
-    reached, found = {peer}, [peer]
-    while found and len(reached) < len(peers):
-        new = {j for j in neighbors(found.pop()) if j in peers} - reached
-        reached |= new
-        found += new
-    return reached
 
 
 def partitioned(part: Collection[int], running: Collection[int], silent: Collection[int] = ()) -> Split | None:

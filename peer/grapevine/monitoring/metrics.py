@@ -59,7 +59,7 @@ class MeteredPeer:
         trainer: Where gradients are computed, with `--trainer auto` resolved.
         broadcast: The broadcast links, if the algorithm uses them.
         state: Returns the peer's state.
-        measure: Returns the measurements for the statistics declared in `figures`.
+        measure: Returns the measurements for the statistics declared in `PeerSummary`.
         deadline: Returns the exchange timeout for a neighbour, in seconds.
         link: Returns the status of the link to a neighbour.
         fates: Chunk counts by outcome, such as "finished" or "redone".
@@ -84,7 +84,6 @@ class MeteredPeer:
     edge_rates: EdgeRates
     fates: Mapping[str, int]
     validator: Validates | None
-    figures: type[PeerSummary] = PeerSummary
     script: Callable[[], ScriptStatus | None] = lambda: None
     is_elastic: bool = False
     problems: Callable[[], Mapping[str, str]] = dict

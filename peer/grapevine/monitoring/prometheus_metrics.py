@@ -103,8 +103,7 @@ class PeerMetrics(Collector):
     def _read(self) -> Iterator[Family]:
         if self.source is None:
             return
-        declared = {metric.name: metric for metric in (*METRICS, *metrics.metrics_of(self.source.figures))}
-        for metric in (*declared.values(), *self._extra):
+        for metric in (*METRICS, *self._extra):
             values = None if metric.read is None else metric.read(self.source)
             if values is not None and values != {}:
                 values = values if isinstance(values, Mapping) else {(): values}

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping
 
-from grapevine.gossip.partitions import Split, component, one_way, partitioned, slow_warning, unmixed
+from grapevine.gossip.partitions import Split, one_way, partitioned, slow_warning, unmixed
 from grapevine.sim.driver import SimPeer
 from grapevine.system.logs import event
+from grapevine_topology.graph import component
 
 log = logging.getLogger("grapevine.peer")
 
