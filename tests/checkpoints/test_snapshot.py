@@ -17,7 +17,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load
 
-from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, digest_tree, read, unpack
+from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, digest_tree, read
+from tests.checkpoints.packed import unpack
 
 ADAM = {
     "state": {0: {"step": torch.tensor(3.0), "exp_avg": torch.randn(5)}},

@@ -14,11 +14,12 @@ import pytest
 import torch
 
 from grapevine.checkpoints.checkpoints import files_of
-from grapevine.checkpoints.snapshot import read, unpack
+from grapevine.checkpoints.snapshot import read
 from grapevine.cli.export import Mean
 from grapevine.daemon.snapshots import SHARED_SECONDS, Snapshots
 from grapevine.launch.slots.start import local_slot
 from grapevine.members.health import CheckpointHealth
+from tests.checkpoints.packed import unpack
 from tests.checkpoints.test_snapshot import snapshot
 from tests.daemon.rig import config
 from tests.daemon.test_checkpoints import ROUNDS, first_rounds, settings, train

@@ -12,10 +12,11 @@ import pytest
 import torch
 
 from grapevine.checkpoints.checkpoints import files_of
-from grapevine.checkpoints.snapshot import Snapshot, unpack
+from grapevine.checkpoints.snapshot import Snapshot
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.tasks.peer import TaskPeer
 from grapevine.training.chunks.trainer import Trainer
+from tests.checkpoints.packed import unpack
 from tests.daemon.rig import Rig, config, grpc_transport
 from tests.virtual.trainer import SwitchableTask
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from grapevine.checkpoints.snapshot import unpack
 from grapevine.security.keyring import private_keyring
 from grapevine.training.loading import load_task
 from grapevine.training.model.replica import Replica
 from grapevine.transport.client import PeerClient
+from tests.checkpoints.packed import unpack
 from tests.launch.forked_command import ForkedCommand
 from tests.ports import free_ports
 from tests.tasks.launch.test_up import DONE_WITHIN, wait_for

@@ -10,12 +10,12 @@ import torch
 from rich.console import Console
 from safetensors import safe_open
 
-from grapevine.checkpoints.snapshot import unpack
 from grapevine.cli.export import Mean, export_checkpoints
 from grapevine.daemon.step_driver import StepDriver
 from grapevine.shared_batch.events import Copy
 from grapevine.tasks.peer import OLD_MODEL_SECONDS, TaskPeer
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream
+from tests.checkpoints.packed import unpack
 from tests.daemon.rig import TASK
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 

@@ -12,11 +12,11 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from grapevine.checkpoints.snapshot import unpack
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.robustness.deferral import Deferral
 from grapevine.gossip.robustness.quarantine import STREAK
 from grapevine.tasks.peer import TaskPeer
+from tests.checkpoints.packed import unpack
 from tests.daemon.rig import config
 from tests.daemon.tasks import NUM_INPUTS, Linear
 from tests.virtual.cluster import VirtualCluster

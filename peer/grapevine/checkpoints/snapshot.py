@@ -216,13 +216,6 @@ class SnapshotBuffer:
         return reader.finish()
 
 
-def unpack(data: bytes | bytearray) -> Snapshot:
-    """Return the snapshot in these bytes. Raises BadSnapshot, and no other exception, if they are invalid."""
-    reader = SnapshotReader()
-    reader.add(memoryview(data), len(data))
-    return reader.finish()
-
-
 def read(path: Path, *, values: bool | Selection = True, on_progress: Callable[[], object] = lambda: None) -> Snapshot:
     """Read a snapshot from a file in pieces, and verify its checksum, if it has one. Raises BadSnapshot.
 

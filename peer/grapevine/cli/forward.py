@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from grapevine.security.keyring import Keyring
-from grapevine.system.event_loop import Signals
+from grapevine.system.event_loop import handling_stops
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import print_notice
 from grapevine.transport.forwarding.standalone import serve_forwarder
@@ -27,7 +27,7 @@ async def forward(listen: str, keyring: Keyring) -> None:
             forwarder = await stack.enter_async_context(serving)
         except OSError as error:
             raise Fatal(ExitCode.PORT, f"the forwarder can't listen: {error.strerror}") from None
-        stack.enter_context(Signals(lambda _: stopped.set(), stopped.set))
+        stack.enter_context(handling_stops(lambda _: stopped.set(), stopped.set))
         print_notice(f"forwarding at {listen}; start each script with --join and the public address of this port")
         shown = ""
         while not stopped.is_set():

@@ -30,7 +30,7 @@ from grapevine.monitoring.terminal.progress import BestProgress, RunProgress
 from grapevine.monitoring.tracing import check_tracing
 from grapevine.options.config import AUTO, Config
 from grapevine.security.keyring import shared_with_user
-from grapevine.system.event_loop import Signals, run_loop
+from grapevine.system.event_loop import handling_stops, run_loop
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import configure_logs
 from grapevine.system.own_process import exit_at_once
@@ -148,7 +148,7 @@ async def _run(
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
             results.connect(slot.number)
             results.explain_missing_model()
-            signals.enter_context(Signals(peer.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
+            signals.enter_context(handling_stops(peer.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             exit_after_sigterm(peer.stop_seconds)
             peer.validator.listeners.append(results.add_validation)
             peer.on_start.append(restarts.note_start)

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -34,6 +33,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from grapevine.gossip.core.effects import Exchange
 from grapevine.gossip.core.round import RoundReport
+from grapevine.system.stopping import detached
 from grapevine.system.version import __version__
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.transport.base import ExchangeHandle, ExchangeKey, Outcome
@@ -219,17 +219,8 @@ class PeerSpans:
         """End and export all spans. Wait at most FLUSH_SECONDS, because the server that collects them may not respond."""
         for edge, exchange in list(self._exchanges.items()):
             self._end(edge, exchange)
-        loop, flushed = asyncio.get_running_loop(), asyncio.Event()
-
-        def flush() -> None:
-            self.shut_down()
-            with suppress(RuntimeError):  # the event loop has been closed
-                loop.call_soon_threadsafe(flushed.set)
-
-        threading.Thread(target=flush, name="last spans", daemon=True).start()
         with suppress(TimeoutError):
-            async with asyncio.timeout(FLUSH_SECONDS):
-                await flushed.wait()
+            await asyncio.wait_for(detached(self.shut_down), FLUSH_SECONDS)
 
 
 def nanoseconds(seconds: float) -> int:

@@ -7,7 +7,7 @@ import signal
 import threading
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, ClassVar, Final, TypeVar
@@ -49,38 +49,27 @@ def remove_signal_handler(sign: signal.Signals) -> None:
         signal.signal(sign, signal.default_int_handler if sign is signal.SIGINT else signal.SIG_DFL)
 
 
-class Signals:
-    """A context manager that handles the signals that stop a run.
+def handling_stops(
+    request_stop: Callable[[str], None], end_at_once: Callable[[], None]
+) -> AbstractContextManager[None]:
+    """Return a context manager that handles the signals that stop a run.
 
     SIGINT (Ctrl-C), SIGTERM and SIGHUP (the terminal was closed) call `request_stop` with the name of the signal. The second and each
     further SIGINT call `end_at_once` instead, because an impatient user presses Ctrl-C again. A second SIGTERM does not do this, because
     two programs may each send one. If SIGHUP is ignored, as with `nohup`, it stays ignored.
     """
+    was_interrupted = False
 
-    def __init__(self, request_stop: Callable[[str], None], end_at_once: Callable[[], None]) -> None:
-        self._request_stop = request_stop
-        self._end_at_once = end_at_once
-        self._was_interrupted = False
-        self._handled: list[signal.Signals] = []
-
-    def __enter__(self) -> Signals:
-        for sign in STOPPING:
-            if sign.name == "SIGHUP" and signal.getsignal(sign) is signal.SIG_IGN:
-                continue
-            add_signal_handler(sign, self._received, sign)
-            self._handled.append(sign)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for sign in self._handled:
-            remove_signal_handler(sign)
-
-    def _received(self, sign: signal.Signals) -> None:
-        if sign is signal.SIGINT and self._was_interrupted:
-            self._end_at_once()
+    def handle(sign: signal.Signals) -> None:
+        nonlocal was_interrupted
+        if sign is signal.SIGINT and was_interrupted:
+            end_at_once()
         else:
-            self._was_interrupted |= sign is signal.SIGINT
-            self._request_stop(sign.name)
+            was_interrupted |= sign is signal.SIGINT
+            request_stop(sign.name)
+
+    signs = [sign for sign in STOPPING if sign.name != "SIGHUP" or signal.getsignal(sign) is not signal.SIG_IGN]
+    return handling(signs, handle)
 
 
 @contextmanager

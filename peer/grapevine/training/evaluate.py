@@ -275,7 +275,7 @@ class Evaluator:
         lend: Callable[[Tensor], AbstractContextManager[None]] | None = None,
     ) -> tuple[float, float | None]:
         """Return the mean loss and the mean accuracy of the model `vector` [d]."""
-        model, loss, right, start = self._replica.model, _MeanLoss(), 0.0, 0
+        model, loss, num_labelled, right, start = self._replica.model, 0.0, 0, 0.0, 0
         while True:
             with self._turn(cancelled), selected(self._device), ExitStack() as stack:
                 began = time.monotonic()
@@ -285,7 +285,8 @@ class Evaluator:
                 until = time.monotonic() + max(TURN_SECONDS, copying)  # a large model needs longer to be copied
                 while start < len(samples.indices):
                     mean, accuracy, size = self._next_batch(samples, start, with_accuracy=with_accuracy)
-                    loss.add(mean, size)
+                    if mean is not None:  # like the training, skip a batch without labels
+                        loss, num_labelled = loss + mean * size, num_labelled + size
                     with_accuracy, right, start = accuracy is not None, right + size * (accuracy or 0.0), start + size
                     self.num_batches += 1
                     if cancelled():
@@ -293,7 +294,7 @@ class Evaluator:
                     if time.monotonic() > until and (model.lock.is_awaited or model.step_lock.is_awaited):
                         break
                 else:
-                    return loss.value, right / start if with_accuracy else None
+                    return loss / num_labelled if num_labelled else math.nan, right / start if with_accuracy else None
 
     def _accuracy(self, outputs: Any, targets: Any) -> float | None:
         if is_accelerator(self._device) and overrides(self._task, "accuracy"):
@@ -388,22 +389,6 @@ def _undone_on_error(roots: list[object], shared: Collection[int]) -> Iterator[N
     except Exception:
         before.restore()
         raise
-
-
-class _MeanLoss:
-    """The mean of the batches' losses. Like the training, it skips a batch without labels."""
-
-    def __init__(self) -> None:
-        self._total, self._samples = 0.0, 0
-
-    def add(self, loss: float | None, size: int) -> None:
-        if loss is not None:
-            self._total += loss * size
-            self._samples += size
-
-    @property
-    def value(self) -> float:
-        return self._total / self._samples if self._samples else math.nan
 
 
 class _Samples:

@@ -208,11 +208,11 @@ async def test_training_survives_a_full_disk_and_a_stop_survives_a_hung_one(tmp_
 
 BLOCKED = """
 import signal, threading
-from grapevine.system.event_loop import Signals, run_loop
+from grapevine.system.event_loop import handling_stops, run_loop
 from grapevine.system.stopping import exit_after_sigterm
 
 async def main():
-    with Signals(print, print):
+    with handling_stops(print, print):
         exit_after_sigterm(0.01)
         signal.raise_signal(signal.SIGTERM)
         threading.Event().wait()

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.launch.slots.process import check_open_files
-from grapevine.system.event_loop import Background, Interrupted, Signals, unless_stopped
+from grapevine.system.event_loop import Background, Interrupted, handling_stops, unless_stopped
 from grapevine.system.exit_codes import ConfigError
 from tests.conftest import Grapevine
 from tests.tasks.launch.test_up import DONE_WITHIN, assert_no_orphans, start_command, wait_for
@@ -122,7 +122,7 @@ async def test_only_a_second_ctrl_c_ends_the_process_immediately(monkeypatch: py
     stops: asyncio.Queue[str] = asyncio.Queue()
     ended = asyncio.Event()
     async with asyncio.timeout(10):
-        with Signals(stops.put_nowait, ended.set):
+        with handling_stops(stops.put_nowait, ended.set):
             for sign in (signal.SIGTERM, signal.SIGHUP, signal.SIGTERM, signal.SIGINT):
                 os.kill(os.getpid(), sign)
                 assert await stops.get() == sign.name
@@ -134,7 +134,7 @@ async def test_only_a_second_ctrl_c_ends_the_process_immediately(monkeypatch: py
 async def test_nohup_is_respected() -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with Signals(lambda sign: pytest.fail("SIGHUP was not ignored"), lambda: None):
+        with handling_stops(lambda sign: pytest.fail("SIGHUP was not ignored"), lambda: None):
             os.kill(os.getpid(), signal.SIGHUP)
             await asyncio.sleep(0.05)
         assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN

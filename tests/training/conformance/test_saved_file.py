@@ -16,10 +16,10 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from grapevine.checkpoints.checkpoints import files_of
-from grapevine.checkpoints.snapshot import unpack
 from grapevine.system.exit_codes import Fatal
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.task import Task
+from tests.checkpoints.packed import unpack
 from tests.conftest import Grapevine
 from tests.daemon.rig import Rig
 from tests.training.conformance import idioms, tasks

@@ -16,12 +16,13 @@ import torch
 
 from grapevine.assembly.training import load_replica, optimizer_of
 from grapevine.checkpoints.checkpoints import files_of
-from grapevine.checkpoints.snapshot import read, unpack, unpack_tree
+from grapevine.checkpoints.snapshot import read, unpack_tree
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.options.config import Config
 from grapevine.tasks.final_state import CURRENT, FINAL
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.task import Task
+from tests.checkpoints.packed import unpack
 from tests.daemon.rig import Rig
 from tests.training.conformance import idioms
 from tests.training.conformance.compare import (

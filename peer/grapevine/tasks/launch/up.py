@@ -42,7 +42,7 @@ from grapevine.options.config import Config, peers_text
 from grapevine.options.memory import MemoryNeed
 from grapevine.options.plan import Choice, TrainingPlan, Workload
 from grapevine.security.keyring import Keyring, new_keyring, shared_with_user
-from grapevine.system.event_loop import Background, Interrupted, IsCancelled, Signals, first_of, unless_stopped
+from grapevine.system.event_loop import Background, Interrupted, IsCancelled, first_of, handling_stops, unless_stopped
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.own_process import exit_at_once
 from grapevine.tasks.conclusion import Result
@@ -157,7 +157,7 @@ class LocalRun:
         report, and return the report. Raise Fatal or Interrupted if the run ends before training."""
         config, launcher = self.config, self.launcher
         torch.set_num_threads(1)
-        with Signals(self.request_stop, self.end_at_once), shared_with_user(launcher.keyring), self.view:
+        with handling_stops(self.request_stop, self.end_at_once), shared_with_user(launcher.keyring), self.view:
             await unless_stopped(self.stop, self._background.run(self._prepare))
             started_at = time.monotonic()
             await self._spawn(only_first=True)

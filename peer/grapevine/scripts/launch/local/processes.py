@@ -51,7 +51,7 @@ from grapevine.scripts.launch.local.worker_warnings import Warnings
 from grapevine.scripts.system.passed_signals import Receipts
 from grapevine.sites.channel.messages import FOR_SCRIPT
 from grapevine.sites.daemon.listener import ScriptListener
-from grapevine.system.event_loop import Signals, handling
+from grapevine.system.event_loop import handling, handling_stops
 from grapevine.system.exit_codes import ConfigError, ExitCode
 from grapevine.system.own_process import LAUNCHED, LAUNCHED_AT, command, own_variables, print_notice
 from grapevine.system.quick_imports import quick_imports
@@ -150,7 +150,7 @@ async def _run_workers(
         shared = _common_variables(listener, files, records_input=inputs.is_recorded)
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.
-        stack.enter_context(Signals(interrupt, interrupt))
+        stack.enter_context(handling_stops(interrupt, interrupt))
         warnings = Warnings(Path(files))
         # Counting the GPUs can need torch. A single worker gets all of them, so it does not wait for that.
         gpus = find_gpus() if request.num_loops > 1 else Gpus()

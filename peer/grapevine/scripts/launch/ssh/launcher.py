@@ -18,7 +18,7 @@ from grapevine.scripts.launch.ssh.results import Results
 from grapevine.scripts.launch.ssh.supervisor import Supervisor
 from grapevine.scripts.launch.ssh.terminal import Terminal
 from grapevine.sites.channel.messages import FOR_SCRIPT
-from grapevine.system.event_loop import Interrupted, Signals, first_of, handling, unless_stopped
+from grapevine.system.event_loop import Interrupted, first_of, handling, handling_stops, unless_stopped
 from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: The interval between fetches of new files: FETCH_SECONDS, or FETCH_FACTOR times the duration of the last fetch if that is longer.
@@ -35,7 +35,7 @@ async def launch_on_hosts(job: Job) -> int:
         raise ConfigError("--hosts: ssh was not found; install the OpenSSH client")
     with closing(Terminal([host.name for host in job.hosts], job.log_dir)) as terminal:
         launcher, at_once = Launcher(job, terminal), asyncio.Event()
-        with Signals(launcher.stop, at_once.set), handling(FOR_SCRIPT, launcher.pass_on), suppress(Interrupted):
+        with handling_stops(launcher.stop, at_once.set), handling(FOR_SCRIPT, launcher.pass_on), suppress(Interrupted):
             await unless_stopped(at_once, first_of(launcher.hosts.run(), launcher.run()))
             return launcher.code
         return ExitCode.INTERRUPTED
