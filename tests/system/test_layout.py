@@ -122,6 +122,48 @@ def test_a_site_trains_resumes_and_exports_without_the_code_for_scripts(
     torch.testing.assert_close(load_file(tmp_path / "exported.safetensors"), load_file(tmp_path / "site.safetensors"))
 
 
+#: Its arguments are two addresses.
+FRAMEWORKS = """
+import sys, lightning, torch, transformers
+from safetensors.torch import save_file
+from grapevine.callbacks import for_lightning, for_trainer
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = torch.nn.Linear(4, 1)
+    def forward(self, x):
+        return {"loss": self.net(x).square().mean()}
+    def training_step(self, batch):
+        return self(**batch)
+    def configure_optimizers(self):
+        return torch.optim.AdamW(self.parameters())
+
+data, options = [{"x": torch.ones(4)}] * 64, {"peers": 2, "min_peers": 1, "metrics_port": -1}
+site, model = for_lightning(sys.argv[1], checkpoint="fitted", **options), Model()
+trainer = lightning.Trainer(accelerator="cpu", max_steps=5, callbacks=[site], logger=False, enable_checkpointing=False)
+trainer.fit(model, torch.utils.data.DataLoader(data))
+save_file(model.state_dict(), "fitted.safetensors")
+
+site, model = for_trainer(sys.argv[2], checkpoint="trainer", **options), Model()
+arguments = transformers.TrainingArguments("out", max_steps=5, use_cpu=True, save_strategy="no")
+transformers.Trainer(model, arguments, train_dataset=data, callbacks=[site]).train()
+save_file(model.state_dict(), "trainer.safetensors")
+"""
+
+
+@pytest.mark.scripts
+def test_the_callbacks_train_and_export_without_the_code_for_scripts(
+    python: Callable[[str], str], tmp_path: Path
+) -> None:
+    (tmp_path / "frameworks.py").write_text(FRAMEWORKS)
+    python(f"frameworks.py {free_address()} {free_address()}")
+    for name in ("fitted", "trainer"):
+        python(f"-m grapevine export {name} --save {name}-exported.safetensors")
+        exported = load_file(tmp_path / f"{name}-exported.safetensors")
+        torch.testing.assert_close(exported, load_file(tmp_path / f"{name}.safetensors"))
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "words",

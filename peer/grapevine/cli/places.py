@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from grapevine.channel.variables import CLUSTER, FIRST
+from grapevine.launch.gpus import find_gpus
 from grapevine.launch.slots.slurm_step import Step, create_step_secret, find_step
 from grapevine.options.config import DECLARED, declared, flag, parsed
 from grapevine.options.launching import PORT, Launch
@@ -158,8 +159,6 @@ def _variable(text: str) -> tuple[str, str]:
 
 def take_gpus(step: Step, local: int | None) -> int | None:
     """Let this process and its children see only the GPUs of this task. Return the value for `--local`."""
-    from grapevine.launch.gpus import find_gpus
-
     visible = find_gpus()
     if own := step.gpus(visible.names):
         os.environ[visible.variable] = ",".join(own)

@@ -1510,7 +1510,7 @@ class Validation(_message.Message):
     accuracy: _builtins.float
     """From 0 to 1, if the task measures it."""
     counts: _builtins.bool
-    """Whether the model is the run's; see peer/grapevine/tasks/validation/quorum.py."""
+    """Whether the model is the run's; see peer/grapevine/tasks/quorum.py."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the task's own metrics: at most 64, of at most 100 bytes."""

@@ -49,6 +49,13 @@ def test_only_a_task_of_srun_is_in_a_step() -> None:
         step(SLURM_NODEID="7")
 
 
+@pytest.mark.parametrize("counts", ["1(x99999999999)", "0(x99999999999)", "1,99999999999", "8(x1250),1"])
+def test_a_step_has_a_limited_number_of_tasks(counts: str) -> None:
+    assert step(SLURM_STEP_TASKS_PER_NODE="8(x1250)").num_tasks == 10_000
+    with pytest.raises(ConfigError, match="at most 10000 tasks"):
+        step(SLURM_STEP_TASKS_PER_NODE=counts)
+
+
 def test_jobs_steps_and_requeued_jobs_have_their_own_port_and_secret() -> None:
     steps = [step(), step(SLURM_JOB_ID="42"), step(SLURM_STEP_ID="1"), step(SLURM_RESTART_COUNT="1")]
     assert len({each.port for each in steps}) == len({each.secret_file for each in steps}) == 4

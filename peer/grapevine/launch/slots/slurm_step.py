@@ -17,6 +17,7 @@ from grapevine.launch.node_lists import expand
 from grapevine.security.secret import create_secret, state_folder
 from grapevine.system.address import Address
 from grapevine.system.exit_codes import ConfigError, Fatal
+from grapevine.system.limits import MAX_PEERS
 
 #: Variables to hide, because they make Lightning and many scripts start DDP or skip writing files. SLURM_JOB_ID and CPU counts are kept.
 RANKS: Final = re.compile(
@@ -85,11 +86,7 @@ def find_step(variables: Mapping[str, str]) -> Step | None:
     if "SLURM_STEP_NODELIST" not in variables or _is_typed(variables):
         return None
     try:
-        counts = [
-            int(count)
-            for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", variables["SLURM_STEP_TASKS_PER_NODE"])
-            for _ in range(int(times or 1))
-        ]
+        counts = _tasks_per_node(variables["SLURM_STEP_TASKS_PER_NODE"])
         binding = variables.get("SLURM_GPU_BIND", "") + variables.get("SLURM_TRES_BIND", "")
         return Step(
             int(variables["SLURM_JOB_ID"]),
@@ -106,6 +103,19 @@ def find_step(variables: Mapping[str, str]) -> Step | None:
         raise ConfigError(
             f"the variables of Slurm are incomplete ({error!r}); name the cluster with --join, or for a task with --peer"
         ) from None
+
+
+def _tasks_per_node(text: str) -> list[int]:
+    """Expand a list such as `2(x3),1`. Raise ConfigError if it has too many tasks."""
+    counts: list[int] = []
+    total = 0
+    for count, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", text):
+        num_nodes = int(times or 1)
+        total += max(int(count), 1) * num_nodes
+        if total > MAX_PEERS:
+            raise ConfigError(f"SLURM_STEP_TASKS_PER_NODE: a step may have at most {MAX_PEERS} tasks; lower --ntasks")
+        counts += [int(count)] * num_nodes
+    return counts
 
 
 def _is_typed(variables: Mapping[str, str]) -> bool:
