@@ -205,7 +205,7 @@ class LocalRun:
         work = totals(with_data_shares(launcher.summaries, config), config)
         if work["samples"] is not None:
             work["samples"] += launcher.children[0].first_samples
-        replicas = await self._conclude(work["samples"])
+        replicas = await self._conclude(None if launcher.lost() else work["samples"])  # a lost peer has no summary
         self._keep_last_model()
         if self.result is None and results.peer_config.save and not results.model_path:
             results.why_no_model = "the model is not saved, because no peer is left"
