@@ -27,6 +27,14 @@ Totals.add = lambda totals, report: os._exit(1) if report.peer == 1 and report.r
 
 class Dying(type(load_task("digits"))):
     pass
+
+class DiesAgain(Dying):
+    # The first peer that is to save the mean of both parts dies too.
+    def saved_state(self, model):
+        if os.path.exists("m-part-2.safetensors") and not os.path.exists("died"):
+            os.mkdir("died")
+            os._exit(1)
+        return model.state_dict()
 """
 
 
@@ -48,10 +56,11 @@ def test_a_script_that_ends_right_after_the_loss_fails(machine: Start, tmp_path:
 
 
 @pytest.mark.nightly
-def test_up_saves_the_model_of_each_part(machine: Start, tmp_path: Path) -> None:
-    assert FAILED in machine("command.py", "up", *QUIET, *TASK.split(), "--save", "m.safetensors").finish(
-        ExitCode.INCOMPLETE
-    )
+@pytest.mark.parametrize("task", ["Dying", "DiesAgain"])
+def test_up_saves_the_model_of_each_part(task: str, machine: Start, tmp_path: Path) -> None:
+    words = TASK.replace("Dying", task).split()
+    assert FAILED in machine("command.py", "up", *QUIET, *words, "--save", "m.safetensors").finish(ExitCode.INCOMPLETE)
+    assert (tmp_path / "died").exists() == (task == "DiesAgain")
     mean, one, other = (load_file(tmp_path / f"m{name}.safetensors") for name in ("", "-part-0", "-part-2"))
     assert all(mean[key].allclose((one[key] + other[key]) / 2) and not one[key].equal(other[key]) for key in mean)
 

@@ -227,8 +227,8 @@ class LocalPeer:
                 return self._peer.parts.algorithm.state.weight_in_mean
         return None
 
-    async def average(self, weights: dict[str, float]) -> None:
-        """Replace the final model by the mean of these files, because the peers have failed or can't reach each other."""
+    async def average(self, weights: dict[str, float]) -> bool:
+        """Replace the final model by the weighted mean of these files. Return False if that fails, which leaves no valid model."""
 
         def average() -> None:
             final = self._peer.end.model()
@@ -236,9 +236,13 @@ class LocalPeer:
             for path, weight in weights.items():
                 model.add_(load_file(path)["model"].to(model.device), alpha=weight / sum(weights.values()))
 
-        await asyncio.to_thread(average)
+        try:
+            await asyncio.to_thread(average)
+        except (OSError, RuntimeError, SafetensorError):
+            return False
         if self._peer.split is None:
             self._averaged = {"model": "stopped", "contributors": len(weights)}
+        return True
 
     async def save(self, path: str | None, spare: str | None, samples: int | None) -> dict[str, Any]:
         """Write the model to `path`, and `spare` as `Results.spare_path`."""

@@ -12,11 +12,11 @@ import tempfile
 import threading
 import time
 import webbrowser
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 import torch
 
@@ -49,7 +49,7 @@ from grapevine.tasks.conclusion import Result
 from grapevine.tasks.launch.last_model import LastModel
 from grapevine.tasks.launch.launcher import Child, Launcher
 from grapevine.tasks.launch.single_machine import SingleMachine
-from grapevine.tasks.results import Results
+from grapevine.tasks.results import Results, save_seconds
 from grapevine.tasks.task_end import COMPLETE
 from grapevine.training.devices import device_of_peer
 from grapevine.training.loading import load_task_class
@@ -57,6 +57,8 @@ from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import STATE_RESTING, STATE_TRAINING, StatusReply
 
 T = TypeVar("T")
+#: A file with the own model of a peer, and its weight in the mean.
+Dump: TypeAlias = tuple[str, float]
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 #: How many seconds pass between two requests for the status of a peer.
@@ -419,7 +421,9 @@ class LocalRun:
 
         async def evaluate() -> None:
             for child in launcher.ranked():
-                reply = await launcher.ask(child, "save", path=target, spare=spare and str(spare), samples=samples)
+                reply = await self._save(
+                    child, dumps.values(), path=target, spare=spare and str(spare), samples=samples
+                )
                 if reply is not None:
                     self._adopt(reply)
                     is_saved.set()
@@ -437,9 +441,10 @@ class LocalRun:
             await asyncio.sleep(FINAL_EVALUATION_SECONDS)
 
         is_saved = asyncio.Event()
-        if launcher.splits or self._have_all_failed():
-            await self._join_parts()
-        await self._show_wait(first_of(evaluate(), give_up()), lambda: "saving and evaluating the final model")
+        with tempfile.TemporaryDirectory(prefix="grapevine-parts-") as folder:
+            dumps = await self._dump(folder) if launcher.splits or self._have_all_failed() else {}
+            await self._save_parts(dumps)
+            await self._show_wait(first_of(evaluate(), give_up()), lambda: "saving and evaluating the final model")
         if (result := self.result) is not None and launcher.children[0].model["has_one_model"]:
             common = {name: result.test_results()[name] for name in ("test_loss", "test_accuracy")}
             return {each.peer: common | {"train_loss": result.train_loss} for each in launcher.children}
@@ -465,29 +470,37 @@ class LocalRun:
         for message in result.warnings:
             self.view.emit(message, "said", style="yellow")
 
-    async def _join_parts(self) -> None:
-        """Save the model of each part of a partitioned run beside the final one, and give the first peer the mean of all peers."""
-        launcher, path, peers = self.launcher, self.results.peer_config.save, self.launcher.ranked()
+    async def _dump(self, folder: str) -> dict[int, Dump]:
+        """Let the peers write their own models to this folder, because they have failed or can't reach each other."""
+        dumps = {}
+        for child in self.launcher.ranked():
+            path = f"{folder}/{child.peer}"
+            if weight := await self.launcher.ask(child, "dump", self._disk_seconds(), path=path):
+                dumps[child.peer] = path, weight
+        return dumps
 
-        async def average(members: list[Child]) -> None:
-            if found := {files[each.peer]: weights[each.peer] for each in members if weights[each.peer]}:
-                await launcher.ask(members[0], "average", weights=found)
+    async def _save(self, child: Child, dumps: Collection[Dump], **arguments: object) -> dict[str, Any] | None:
+        """Let a peer save the mean of `dumps`, or its final model if there are none. Return its reply, or None if it can't."""
+        if dumps and not await self.launcher.ask(child, "average", self._disk_seconds(), weights=dict(dumps)):
+            return None
+        reply: dict[str, Any] | None = await self.launcher.ask(child, "save", **arguments)
+        return reply
 
-        with tempfile.TemporaryDirectory(prefix="grapevine-parts-") as folder:
-            files = {each.peer: f"{folder}/{each.peer}" for each in peers}
-            weights = {each.peer: await launcher.ask(each, "dump", path=files[each.peer]) for each in peers}
-            for part in sorted({each.part for each in launcher.splits}):
-                members = [each for each in peers if each.peer in part]
-                if not members or path is None:
-                    continue
-                own = path.with_stem(f"{path.stem}-part-{min(part)}")
-                await average(members)
-                reply = await launcher.ask(members[0], "save", path=str(own), spare=None, samples=None)
-                if reply is not None and reply["result"]["path"]:
-                    self.view.emit(
-                        f"model of the part with peer {min(part)}: {own}", "model", style="dim", path=str(own)
-                    )
-            await average(peers)
+    def _disk_seconds(self) -> float:
+        return save_seconds(self.launcher.children[0].model["file_bytes"] * self.config.peers)
+
+    async def _save_parts(self, dumps: Mapping[int, Dump]) -> None:
+        """Save the model of each part of a partitioned run beside the final one."""
+        path = self.results.peer_config.save
+        for part in sorted({each.part for each in self.launcher.splits}):
+            members = [each for each in self.launcher.ranked() if each.peer in part]
+            if not members or path is None:
+                continue
+            own = str(path.with_stem(f"{path.stem}-part-{min(part)}"))
+            of_part = [dump for peer, dump in dumps.items() if peer in part]
+            reply = await self._save(members[0], of_part, path=own, spare=None, samples=None)
+            if reply is not None and reply["result"]["path"]:
+                self.view.emit(f"model of the part with peer {min(part)}: {own}", "model", style="dim", path=own)
 
     async def _catch_up_alone(self) -> None:
         if self._alone is not None and self.results.fatal is None and self._curve and not self.stop.is_set():
