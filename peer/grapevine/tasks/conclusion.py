@@ -6,6 +6,7 @@ Its `Result` is the only source for the terminal, the page, the report and the m
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -61,6 +62,8 @@ class Result:
         paths = {"model": self.path, "best_model": self.best and self.best["path"]}
         about: dict[str, Any] = {name: str(Path(path).absolute()) for name, path in paths.items() if path}
         about |= {"kind": self.facts.get("model"), "rounds": self.facts.get("rounds")}
+        if self.train_loss is not None and math.isfinite(self.train_loss):
+            about["train_loss"] = self.train_loss
         seen = None if self.validation is None else Validation.from_dict(self.validation)
         peer.monitor.conclude(about, seen, self.best, error)
 

@@ -252,6 +252,8 @@ def test_the_ended_page_agrees_with_the_summary_and_the_saved_file(browser: Brow
     expect(page.locator("#end")).to_contain_text(f"target loss 0.3 reached. The model is in {model}.")
     shown = re.sub(r"\s", "", page.locator("#facts").text_content() or "")
     assert shown.endswith(f"testaccuracy{accuracy}%validationofthefinalmodelround{rounds}")
+    on_page, in_summary = re.findall(r"trainingloss([\d.]+)", shown), re.findall(r"train loss +([\d.]+)", out)
+    assert float(on_page[0]) == pytest.approx(float(in_summary[-1]), abs=1e-4)
     page.close()
 
 

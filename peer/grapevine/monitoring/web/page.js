@@ -125,7 +125,8 @@ function drawHeader() {
     ...(current.end ? [] : running),
     ["training time", own ? duration(own.seconds) : "–"],
     [sharesBatches() ? "steps" : "round", rounds.length ? steps : "–"],
-    ...(point || !isScript() ? [[sharesBatches() ? "training loss" : "loss, mean of the peers", point ? loss(point[1]) : "–"]] : []),
+    ...("train_loss" in about ? [["training loss", loss(about.train_loss)]]
+      : point || !isScript() ? [[sharesBatches() ? "training loss" : "loss, mean of the peers", point ? loss(point[1]) : "–"]] : []),
     ...Object.entries(current.evaluation).slice(0, MAX_RESULTS)
       .map(([name, value]) => [`test ${name}`, result(name, value)]),
     ...(seen ? [[`validation of ${evaluatedModel(seen)}`, `round ${whole(seen.round)}`]] : []),
