@@ -86,7 +86,9 @@ def _panels() -> dict[str, list[str]]:
     for choice in ("algorithm", "topology", "closing", "partition"):
         names = [name for name, own in CHOICE_OPTIONS.items() if own.choice == choice]
         panels[f"Options that depend on {flag(choice)}"] = names
-    return panels | {"Only for scripts": [*OF_REQUEST], "Where a script runs": [*Launch._fields]}
+    panels["This peer"].append("announce")  # `grapevine join` has it too
+    of_scripts = [name for name in OF_REQUEST if name != "announce"]
+    return panels | {"Only for scripts": of_scripts, "Where a script runs": [*Launch._fields]}
 
 
 PANELS = _panels()

@@ -34,8 +34,9 @@ FILE_HEADER = """\
 
 def template() -> str:
     lines = [FILE_HEADER]
-    for title, names in PANELS.items():
-        if names[0] not in OPTIONS:  # the commands for tasks would refuse them
+    for title, members in PANELS.items():
+        names = [name for name in members if name in OPTIONS]  # the commands for tasks would refuse the others
+        if not names:
             continue
         lines.append(f"# --- {title.lower()} ---\n")
         for name in names:

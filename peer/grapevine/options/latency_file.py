@@ -22,8 +22,8 @@ from grapevine.system.text_file import TableRow, numbers, read_table
 
 #: How many seconds a unit has.
 UNITS: Final[Mapping[str, float]] = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
-#: A unit in a text: in brackets, after "in", or alone. The beginning of µs has several codes, and is lost in other encodings than UTF-8.
-_UNIT: Final = re.compile(r"(?<=\bin )U\b|(?<=[(\[])U(?=[)\]])|^U$".replace("U", "[uµμ\ufffdm]?s"))
+#: A unit in a text: in brackets, after "in", or alone. The beginning of µs has several codes.
+_UNIT: Final = re.compile(r"(?<=\bin )U\b|(?<=[(\[])U(?=[)\]])|^U$".replace("U", "[uµμm]?s"))
 #: The latency between two places on Earth is shorter than this number of seconds, even over a satellite.
 LONGEST: Final = 1.0
 #: The latency from a peer to itself does not matter, so many tables have one of these instead.
