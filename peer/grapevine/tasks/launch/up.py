@@ -479,7 +479,7 @@ class LocalRun:
                 dumps[child.peer] = path, weight
         return dumps
 
-    async def _save(self, child: Child, dumps: Collection[Dump], **arguments: object) -> dict[str, Any] | None:
+    async def _save(self, child: Child, dumps: Collection[Dump], **arguments: Any) -> dict[str, Any] | None:
         """Let a peer save the mean of `dumps`, or its final model if there are none. Return its reply, or None if it can't."""
         if dumps and not await self.launcher.ask(child, "average", self._disk_seconds(), weights=dict(dumps)):
             return None
