@@ -19,6 +19,7 @@ from torch import Tensor
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.allreduce.low_rank import LowRankCodec
 from grapevine.options.request import COMPRESS_RATIO
+from grapevine.shared_batch.rules import Rules
 from grapevine.shared_batch.steps import Steps
 from grapevine.sim.shared_steps import SharedSteps
 
@@ -41,13 +42,12 @@ class CompressedSteps(SharedSteps):
         super().__init__(*arguments)
         self._codec, self._shapes = codec, shapes
         is_common = not self._sim_peer.algorithm.state.different_data
-        self.steps = Steps(
-            self._sim_peer.peer,
-            len(self._environment.peers),
+        rules = Rules(
             stragglers="redo" if is_common else "sites",
             can_rest=is_common,
             ratio=COMPRESS_RATIO,
         )
+        self.steps = Steps(self._sim_peer.peer, len(self._environment.peers), rules=rules)
 
     def _as_sent(self, vector: Tensor, close: AllReducePlan, *, is_mean: bool) -> Tensor:
         if not is_mean or len({*close.weights, *close.receivers}) == 1:

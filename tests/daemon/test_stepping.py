@@ -10,14 +10,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from grapevine.allreduce.decision import AllReducePlan
+from grapevine.allreduce.decision import AllReducePlan, weighted_mean
 from grapevine.daemon import step_driver as stepping
 from grapevine.daemon.step_driver import StepDriver
 from grapevine.shared_batch.steps import Steps
 
 
 async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    compute, neighbors, sums = stepping._mean, dict[int, StepDriver](), dict[int, Tensor]()
+    compute, neighbors, sums = weighted_mean, dict[int, StepDriver](), dict[int, Tensor]()
     loop, has_begun, may_end = asyncio.get_running_loop(), asyncio.Event(), threading.Event()
 
     def slow_mean(*args: Any) -> Tensor:
@@ -25,7 +25,7 @@ async def test_a_process_that_leaves_does_not_stop_the_sum_of_the_others(monkeyp
         assert may_end.wait(100)
         return compute(*args)
 
-    monkeypatch.setattr(stepping, "_mean", slow_mean)
+    monkeypatch.setattr(stepping, "weighted_mean", slow_mean)
     close = AllReducePlan(0, 0, {0: 1.0, 1: 3.0}, (2,), (4, 0), "fp32")
     for slot in range(3):
         one = StepDriver(Steps(slot), cast(Any, None), cast(Any, None), neighbors)

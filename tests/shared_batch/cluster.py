@@ -31,7 +31,7 @@ from grapevine.shared_batch.events import (
     Transfer,
 )
 from grapevine.shared_batch.messages import Done, Gradient, Message, Origin, decode, encode
-from grapevine.shared_batch.rules import Stragglers
+from grapevine.shared_batch.rules import Rules, Stragglers
 from grapevine.shared_batch.steps import Steps
 
 #: The size of the whole batch, in samples.
@@ -50,7 +50,7 @@ class Machine:
     def __init__(self, cluster: Cluster, slot: int, seconds: float, num_steps: int, min_peers: int) -> None:
         self.slot = slot
         self.seconds = seconds
-        self.steps = Steps(slot, min_peers, stragglers=cluster.stragglers, **cluster.rules)
+        self.steps = Steps(slot, min_peers, rules=Rules(stragglers=cluster.stragglers, **cluster.rules))
         self.x = torch.full((3,), 0.0 if cluster.stragglers == "redo" else float(slot))
         self.step = 0
         self.checkpoint: Origin | None = None  # the state with which it begins

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from grapevine.shared_batch.leading.deadlines import NO_HEARTBEAT_SECONDS
+from grapevine.shared_batch.rules import Rules
 from grapevine.shared_batch.steps import Steps
 from tests.shared_batch.cluster import BATCH, Cluster
 
@@ -90,7 +91,7 @@ def test_the_resting_machines_get_the_model_of_the_last_script() -> None:
 @pytest.mark.parametrize(("ending", "other_steps"), [(0, 20), (1, 100)])
 def test_a_further_process_ends_with_the_first_one_but_not_the_other_way(ending: int, other_steps: int) -> None:
     cluster = scripts(2)
-    cluster.machines[1].steps = Steps(1, 2, stragglers="wait", is_secondary=True)
+    cluster.machines[1].steps = Steps(1, 2, rules=Rules(stragglers="wait", is_secondary=True))
     cluster.machines[1].steps.link_up(0, 0.0)
     cluster.machines[ending].num_steps = 20
     cluster.run(until=100)

@@ -35,7 +35,7 @@ def test_long_steps_wait_for_peers_that_are_a_little_slower() -> None:
 
 
 def test_a_step_waits_for_a_copy_only_as_long_as_it_goes_on() -> None:
-    steps, now = Steps(0, can_rest=False), 0.0
+    steps, now = Steps(0, rules=Rules(can_rest=False)), 0.0
     steps.begin(now, "", Origin())
     steps.link_up(1, now)
     steps.receive(1, Join(None, waits=True), now)
@@ -51,7 +51,7 @@ def test_a_step_waits_for_a_copy_only_as_long_as_it_goes_on() -> None:
 
 
 def test_a_peer_whose_copy_holds_a_step_sends_heartbeats() -> None:
-    steps = Steps(1, stragglers="redo")
+    steps = Steps(1, rules=Rules(stragglers="redo"))
     steps.link_up(0, 0.0)
     steps.receive(0, Hello(1, 0, 5), 0.0)
     steps.begin(0.0)

@@ -310,7 +310,7 @@ def test_a_machine_that_begins_after_the_end_copies_the_final_model() -> None:
 
 def test_a_further_process_of_a_machine_ends_without_the_final_model() -> None:
     """Nobody sees its output, and a copy of a large model takes long."""
-    resting = Steps(1, is_secondary=True)
+    resting = Steps(1, rules=Rules(is_secondary=True))
     resting.link_up(0, 0.0)
     resting.receive(0, Hello(1, 0, 50), 0.0)
     resting.receive(0, End(0, 0, 99), 0.1)
@@ -340,7 +340,7 @@ def test_the_training_ends_while_a_machine_copies_the_model() -> None:
 
 def follower() -> Steps:
     """Return machine 1 before its first step. Machine 0 is its leader."""
-    machine = Steps(1, min_peers=2, stragglers="redo")
+    machine = Steps(1, min_peers=2, rules=Rules(stragglers="redo"))
     machine.link_up(0, 0.0)
     machine.receive(0, Hello(1, 0, 0), 0.0)
     machine.begin(0.0, origin=Origin())
@@ -578,7 +578,7 @@ def test_a_script_that_is_too_slow_for_one_sample_loses_no_samples_and_returns_w
 @pytest.mark.parametrize(("slowness", "is_secondary"), [((1, 3), False), ((10, 1), True)])
 def test_no_machine_rests_for_an_attempt_that_can_not_be_faster(slowness: tuple[int, int], is_secondary: bool) -> None:
     cluster = Cluster([SECONDS * factor for factor in slowness], num_steps=100, num_elements=3)
-    cluster.machines[1].steps = Steps(1, 2, is_secondary=is_secondary)
+    cluster.machines[1].steps = Steps(1, 2, rules=Rules(is_secondary=is_secondary))
     cluster.machines[1].steps.link_up(0, 0.0)
     cluster.run(until=100)
     assert [len(machine.models) for machine in cluster.machines.values()] == [100, 100]
@@ -630,7 +630,7 @@ def test_a_machine_that_is_dropped_before_it_has_finished_its_part_is_not_given_
 
 @pytest.mark.timeout(20)
 def test_a_leader_whose_own_gradient_has_another_kind_copies_the_state_after_the_step() -> None:
-    steps, usual = Steps(0, 3, stragglers="wait"), gradient_of(0)
+    steps, usual = Steps(0, 3, rules=Rules(stragglers="wait")), gradient_of(0)
     steps.begin(0.0, origin=Origin())
     for peer in (1, 2):
         steps.link_up(peer, 0.0)

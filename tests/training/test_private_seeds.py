@@ -34,7 +34,7 @@ def test_only_private_data_without_a_seed_is_unpredictable(options: dict[str, ob
     first, second = start(**options), start(**options)
     assert (first.seed == second.seed) == repeats
     assert (first.shuffle_seed == second.shuffle_seed) == repeats
-    assert np.array_equal(first.next(4), second.next(4)) == repeats
+    assert np.array_equal(first.take(4 * first.chunk_samples), second.take(4 * second.chunk_samples)) == repeats
 
 
 def test_a_default_is_not_a_seed_of_the_user(tmp_path: Path) -> None:
@@ -46,10 +46,10 @@ def test_a_default_is_not_a_seed_of_the_user(tmp_path: Path) -> None:
 def test_a_resumed_peer_continues_its_order_with_new_noise(tmp_path: Path) -> None:
     first, resumed, other = (start(checkpoint=tmp_path / name) for name in "aab")
     assert first.shuffle_seed == resumed.shuffle_seed != other.shuffle_seed
-    first.next(3)
+    first.take(3 * first.chunk_samples)
     resumed.seek(first.position)
     assert first.seed != resumed.seed
-    assert np.array_equal(first.next(4), resumed.next(4))
+    assert np.array_equal(first.take(4 * first.chunk_samples), resumed.take(4 * resumed.chunk_samples))
 
 
 def test_an_empty_seed_file_is_an_error(tmp_path: Path) -> None:

@@ -45,10 +45,11 @@ class AllReducePlan(NamedTuple):
         return sorted(slot for slot, weight in self.weights.items() if weight)
 
 
-def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor) -> None:
-    """Write the weighted mean of the vectors [d] into `out` [d]. The fixed order makes the result bitwise reproducible."""
+def weighted_mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float], out: Tensor | None = None) -> Tensor:
+    """Return the weighted mean of the vectors [d], in `out` [d] if it is given. The fixed order makes the result bitwise reproducible."""
     total = sum(weights.values())
     first, *others = sorted(vectors)
-    torch.mul(vectors[first], weights[first] / total, out=out)
+    mean = torch.mul(vectors[first], weights[first] / total, out=out)
     for peer in others:
-        out.add_(vectors[peer], alpha=weights[peer] / total)
+        mean.add_(vectors[peer], alpha=weights[peer] / total)
+    return mean

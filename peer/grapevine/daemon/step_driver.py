@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol
 
-import torch
 from torch import Tensor
 
 from grapevine.allreduce.decision import AllReducePlan, weighted_mean
@@ -360,12 +359,5 @@ class StepDriver:
         if self._mean is None or self._mean[0] != close:
             weights = {owner: close.weights[owner] for owner in close.owners}
             vectors = {owner: vector for owner in weights if (vector := self._neighbors[owner]._vector) is not None}
-            self._mean = close, asyncio.ensure_future(asyncio.to_thread(_mean, vectors, weights))
+            self._mean = close, asyncio.ensure_future(asyncio.to_thread(weighted_mean, vectors, weights))
         return self._mean[1]
-
-
-def _mean(vectors: Mapping[int, Tensor], weights: Mapping[int, float]) -> Tensor:
-    """Return the weighted mean of some vectors [d] in new memory, because others may still read the last one."""
-    mean = torch.empty_like(vectors[next(iter(weights))])
-    weighted_mean(vectors, weights, mean)
-    return mean

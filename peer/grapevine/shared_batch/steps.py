@@ -37,14 +37,12 @@ from grapevine.shared_batch.messages import (
 )
 from grapevine.shared_batch.replica import Replica
 from grapevine.shared_batch.roles import Roles
-from grapevine.shared_batch.rules import Rules, Stragglers
+from grapevine.shared_batch.rules import Rules
 from grapevine.shared_batch.worker import Worker
 
 
 class Steps:
     """The protocol state machine of the peer `slot`. The driver calls `drain` after every other method.
-
-    The keyword arguments are the fields of `Rules`.
 
     Args:
         min_peers: How many peers must join before the first step.
@@ -55,41 +53,17 @@ class Steps:
         events: What the driver must do.
     """
 
-    def __init__(
-        self,
-        slot: int,
-        min_peers: int = 1,
-        *,
-        stragglers: Stragglers = "wait",
-        can_rest: bool = True,
-        is_secondary: bool = False,
-        has_slow_links: bool | None = False,
-        short_seconds: float = 0.0,
-        ratio: float = 0.0,
-        min_samples: int = 1,
-        has_equal_shards: bool = False,
-        is_hung: Callable[[], bool] = lambda: False,
-    ) -> None:
-        rules = Rules(
-            stragglers,
-            can_rest,
-            is_secondary,
-            has_slow_links,
-            short_seconds,
-            ratio,
-            min_samples,
-            has_equal_shards,
-            is_hung,
-        )
+    def __init__(self, slot: int, min_peers: int = 1, *, rules: Rules | None = None) -> None:
+        rules = rules or Rules()
         self._mailbox = mailbox = Mailbox(slot)
         self.slot: Final = slot
-        self.ratio: Final = ratio
+        self.ratio: Final = rules.ratio
         self.links: Final = mailbox.links
         self.outbox: Final = mailbox.outbox
         self.events: Final = mailbox.events
         self._loop = Loop(rules, mailbox.emit)
         self._replica = Replica(self._loop)
-        self._ending = Ending(mailbox, self._replica, is_secondary=is_secondary)
+        self._ending = Ending(mailbox, self._replica, is_secondary=rules.is_secondary)
         self._roles = Roles(mailbox, rules, self._replica, self._ending, min_peers)
         self._worker = Worker(mailbox, rules, self._replica, self._ending, self._roles)
 

@@ -24,6 +24,7 @@ from grapevine.options.config import Config
 from grapevine.shared_batch.events import Begin, Copy, Donate, Ended, Load, More, Result, Transfer
 from grapevine.shared_batch.leader import SMALL_BYTES
 from grapevine.shared_batch.messages import Done, Message, Origin
+from grapevine.shared_batch.rules import Rules
 from grapevine.shared_batch.steps import Steps
 from grapevine.sim.device import Device
 from grapevine.sim.driver import Environment, SimPeer
@@ -101,14 +102,13 @@ class SharedSteps:
         config: Config,
     ) -> None:
         is_common = not sim_peer.algorithm.state.different_data
-        self.steps = Steps(
-            sim_peer.peer,
-            len(environment.peers),
+        rules = Rules(
             stragglers="redo" if is_common else "sites",
             can_rest=is_common,
             has_slow_links=False if sim_peer.algorithm.state.may_quantize else None,
             has_equal_shards=config.partition == "own",
         )
+        self.steps = Steps(sim_peer.peer, len(environment.peers), rules=rules)
         self._sim_peer = sim_peer
         self._environment = environment
         self._events = environment.event_queue
@@ -299,9 +299,8 @@ class SharedSteps:
             total.vectors[self._sim_peer.peer] = self._as_sent(self._effect.gradient, close, is_mean=False)
         total.waiting.append(self)
         if total.mean is None and total.vectors.keys() >= set(close.owners):
-            total.mean = torch.empty_like(next(iter(total.vectors.values())))
-            weighted_mean(total.vectors, {owner: close.weights[owner] for owner in close.owners}, total.mean)
-            total.mean = self._all[close.owners[0]]._as_sent(total.mean, close, is_mean=True)
+            mean = weighted_mean(total.vectors, {owner: close.weights[owner] for owner in close.owners})
+            total.mean = self._all[close.owners[0]]._as_sent(mean, close, is_mean=True)
             total.ends_at = self._time_of_exchanges(close)
         if total.mean is not None:
             for steps in total.waiting:
@@ -346,7 +345,7 @@ class SharedSteps:
             state.samples_clock,
             algorithm.position,
             state.params.clone(),
-            _cloned(optimizer),
+            deepcopy(optimizer),
             self._environment.copy_local_state(self._sim_peer.peer, peer),
         )
         arrives_at = self._arrival(peer, max(self._environment.vector_bytes(state.params), 1))
@@ -386,12 +385,3 @@ class SharedSteps:
             self._environment.training_ended(self._sim_peer)
         else:
             self._sim_peer.begin()
-
-
-def _cloned(tree: Any) -> Any:
-    """Return a copy of nested dicts and lists with tensors."""
-    if isinstance(tree, Tensor):
-        return tree.clone()
-    if isinstance(tree, dict):
-        return {key: _cloned(value) for key, value in tree.items()}
-    return [_cloned(value) for value in tree] if isinstance(tree, list) else tree

@@ -29,6 +29,7 @@ from grapevine.security.keyring import is_local
 from grapevine.shared_batch.events import Begin, Donate, Ended, Failed, Load, More, Result, StepEvent
 from grapevine.shared_batch.leader import LOCAL_BYTES
 from grapevine.shared_batch.messages import Done, Origin
+from grapevine.shared_batch.rules import Rules
 from grapevine.shared_batch.steps import Steps
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.parts import TaskParts
@@ -61,8 +62,7 @@ class TaskSteps:
         self._control, self._runner, self._snapshots, self._trainer = control, runner, snapshots, parts.trainer
         self._is_hung_site: Callable[[], bool] = lambda: state.different_data and is_hung()
         # Only with common data can a peer go idle, or compute the samples of a straggler.
-        self._steps = Steps(
-            control.peer,
+        rules = Rules(
             stragglers="sites" if state.different_data else "redo",
             can_rest=not state.different_data,
             has_slow_links=False if state.may_quantize else None,
@@ -71,6 +71,7 @@ class TaskSteps:
             has_equal_shards=config.partition == "own",  # a small shard would cover little of a site's data
             is_hung=self._is_hung_site,
         )
+        self._steps = Steps(control.peer, rules=rules)
         self._shapes = tuple((*each.shape,) for each in parts.replica.model.parameters() if config.compression)
         self._driver = StepDriver(self._steps, control.transport, self, {}, control.state_changed.set)
         self._driver.attach(control)

@@ -155,7 +155,11 @@ def test_the_simulator_computes_the_passes_of_a_real_peer(chunks: int) -> None:
     data, model = task.train_data(), build_model(task, 0)
     streams = [make_stream(run.config, make_shares(run.config, task, data), peer) for peer in range(2)]
     for _ in range(12):
-        parts = [data[indices] for stream in streams for indices in np.split(stream.next(8), chunks or 1)]
+        parts = [
+            data[indices]
+            for stream in streams
+            for indices in np.split(stream.take(8 * stream.chunk_samples), chunks or 1)
+        ]
         loss, weights = torch.stack([task.loss(model(x), y) for x, y in parts]).mean(), [*model.parameters()]
         for weight, gradient in zip(weights, torch.autograd.grad(loss, weights), strict=True):
             weight.data -= run.config.lr * gradient

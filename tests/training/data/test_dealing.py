@@ -180,7 +180,10 @@ def test_a_peer_without_added_ones_has_the_order_of_a_simulated_peer(scheme: str
         stream.seek(23)
     for num_chunks in (1, 4, 2, 9, 1):
         assert (dealt.position, dealt.seed) == (plain.position, plain.seed)
-        assert dealt.next(num_chunks).tolist() == plain.next(num_chunks).tolist()
+        assert (
+            dealt.take(num_chunks * dealt.chunk_samples).tolist()
+            == plain.take(num_chunks * plain.chunk_samples).tolist()
+        )
         assert dealt.position_before(7 * num_chunks) == plain.position_before(7 * num_chunks)
 
 
@@ -189,10 +192,10 @@ def test_an_added_peer_gets_the_same_samples_after_it_has_put_them_back() -> Non
     ledger.begin(0)
     stream = DealtStream(EveryNth(0, 1), 0, ledger, 4)
     stream.next()
-    position, indices = stream.position, stream.next(3)
+    position, indices = stream.position, stream.take(3 * stream.chunk_samples)
     stream.push_back(indices)
     assert (stream.position, stream.num_taken) == (position, 4)
-    assert stream.next(3).tolist() == indices.tolist()
+    assert stream.take(3 * stream.chunk_samples).tolist() == indices.tolist()
 
 
 def test_a_peer_that_has_loaded_its_checkpoint_passes_on_its_saved_reading() -> None:

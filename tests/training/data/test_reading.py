@@ -229,5 +229,5 @@ def test_workers_collate_the_batches_of_the_expected_size() -> None:
     data: Any = range(SIZE)
     read = batch_reader(data, {"num_workers": 1, "collate_fn": _with_place}, ahead)
     for num_chunks, in_worker in ((4, True), (4, True), (1, False), (3, False), (4, True)):
-        position, indices = order.position, order.next(num_chunks)
+        position, indices = order.position, order.take(num_chunks * order.chunk_samples)
         assert read(indices, position) == ((indices.tolist(),), in_worker)

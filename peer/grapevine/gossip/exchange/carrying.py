@@ -101,7 +101,7 @@ class CarriedExchanges:
 
     def open(self, effect: Mix, round: int, num_links: int, now: float) -> None:
         """Open the exchanges of an effect. The vectors of the previous result become invalid."""
-        offers = self._exchanger.offers()
+        offers = self._exchanger.carrier.offers()
         for peer, vector in sorted(effect.send.items()):
             if peer in self._transfers or (self._served.pop(peer, None) == round and peer not in offers):
                 continue
@@ -111,7 +111,7 @@ class CarriedExchanges:
             buffer, header = self._free_buffer(vector.nbytes), effect.headers.get(peer)
             exchange = self._exchanger.open_carried(peer, vector, _shaped(buffer, vector), weight, header)
             if exchange is not None:
-                self._exchanger.update_link(peer, self.links[peer])
+                self._exchanger.carrier.update_link(peer, self.links[peer])
                 self._transfers[peer] = _Transfer(
                     exchange,
                     vector,
@@ -234,7 +234,7 @@ class CarriedExchanges:
         return self._transfers.keys()
 
     def _offers(self, round: int) -> frozenset[int]:
-        return frozenset(peer for peer, offered in self._exchanger.offers().items() if offered <= round)
+        return frozenset(peer for peer, offered in self._exchanger.carrier.offers().items() if offered <= round)
 
     def _num_bytes(self, transfer: _Transfer) -> int:
         """Return the size of each of the two vectors, or 0 if they differ."""

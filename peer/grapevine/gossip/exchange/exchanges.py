@@ -135,7 +135,7 @@ class Exchanger:
         self.is_watching = False
         self._algorithm, self._weigh = algorithm, weigh
         self._coordination = coordination
-        self._carrier = carrier
+        self.carrier = carrier
         self._arrived: dict[int, Request] = {}  # requests that wait for a reply, in the order of arrival
         self._lost: dict[int, str] = {}  # failed exchanges that were in no answer yet
         self._outgoing: list[PeerExchange] = []  # the exchanges that receive only a placeholder
@@ -183,7 +183,7 @@ class Exchanger:
             peers = [peer for peer in peers if self._takes_part(peer, coordination.round)]
         is_symmetric = effect.atomic and plan.out_weights is None
         weights = dict(zip(plan.neighbors, plan.weights, strict=False)) if is_symmetric else {}
-        exchanges = self._carrier.open_exchanges(coordination.round, effect, {j: weights.get(j, 0.0) for j in peers})
+        exchanges = self.carrier.open_exchanges(coordination.round, effect, {j: weights.get(j, 0.0) for j in peers})
         if senders is not effect.receive:
             self._outgoing = [exchange for exchange in exchanges if exchange.peer not in senders]
         for exchange in exchanges:
@@ -202,13 +202,7 @@ class Exchanger:
             return None
         if peer in coordination.new_links:
             self._use_new_link(peer)
-        return self._carrier.open_carried(peer, coordination.round, vector, buffer, weight, header)
-
-    def offers(self) -> Mapping[int, int]:
-        return self._carrier.offers()
-
-    def update_link(self, peer: int, link: LinkModel) -> None:
-        self._carrier.update_link(peer, link)
+        return self.carrier.open_carried(peer, coordination.round, vector, buffer, weight, header)
 
     def own_weight(self, exchange: CarriedExchange, agreed: float, header: SliceHeader | None) -> float:
         """Return this peer's weight for a completed exchange: the agreed one, unless an end is behind or the masses differ."""
@@ -253,7 +247,7 @@ class Exchanger:
             round = requests.pop(peer) if effect.any_round else effect.stamps.get(peer, coordination.round)
             if not self._takes_part(peer, round):
                 continue
-            request = self._carrier.open_request(peer, round, effect.receive[peer], atomic=effect.atomic)
+            request = self.carrier.open_request(peer, round, effect.receive[peer], atomic=effect.atomic)
             if request is None:
                 self._drop(peer, "stale")
                 continue
@@ -320,4 +314,4 @@ class Exchanger:
     def _drop(self, peer: int, reason: str) -> None:
         self._lost[peer] = reason
         is_new_suspect = reason == "deadline" and self._coordination.mark_timed_out(peer)
-        self._carrier.report_loss(peer, reason, is_new_suspect=is_new_suspect)
+        self.carrier.report_loss(peer, reason, is_new_suspect=is_new_suspect)

@@ -13,7 +13,7 @@ from typing import Final, Literal
 import torch
 from torch import Tensor
 
-from grapevine.gossip.core.algorithm import blocks_beside
+from grapevine.gossip.core.algorithm import add_across
 from grapevine.gossip.robustness.quarantine import STREAK
 from grapevine.members.anomaly import ALL_NORMAL, Screened
 
@@ -101,8 +101,7 @@ class Deferral:
         size = norm(held.values()) / weight
         share = portion / size if size > portion else 1.0
         for slot, each in held.items():
-            for part, remainder in blocks_beside(parts[slot], each):
-                part.add_(remainder, alpha=share / weight)
+            add_across(parts[slot], each, share / weight)
             if share < 1:
                 each.mul_(1 - share)
             else:

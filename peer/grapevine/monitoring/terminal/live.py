@@ -221,9 +221,9 @@ def describe(config: Config) -> str:
     return f"{where}{wire}{scenario}{stragglers}, task {config.task}"
 
 
-def headline(config: Config, curve: Curve, alone: Curve = ()) -> Text:
+def headline(config: Config, curve: Curve) -> Text:
     """Return a line with the most important options of the run, followed by the text of `progress_text`."""
-    return Text(describe(config) + "\n", style="dim").append_text(progress_text(config, curve, alone))
+    return Text(describe(config) + "\n", style="dim").append_text(progress_text(config, curve))
 
 
 def progress_text(config: Config, curve: Curve, alone: Curve = ()) -> Text:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import torch
 from torch import Tensor
 
 from grapevine.allreduce.contribution import AllReduceResult
@@ -109,9 +108,7 @@ class OpenStep:
         vectors = {slot: vector for slot in weights if (vector := self.gradients[slot].vector) is not None}
         if not weights or len(vectors) < len(weights):
             return None
-        mean = torch.empty_like(next(iter(vectors.values())))
-        weighted_mean(vectors, weights, mean)
-        return mean
+        return weighted_mean(vectors, weights)
 
     def next_attempt(self, first: int) -> int:
         return first if self._attempt is None else self._attempt + 1

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
 
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
-from grapevine.gossip.core.algorithm import blocks_beside
+from grapevine.gossip.core.algorithm import add_across
 from grapevine.system.torch_internals import is_compiler_loaded
 from grapevine.training.chunks.counting import LossCounter, are_same_count, divisors_of, find_rule
 from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
@@ -156,7 +156,7 @@ class SplitCheck:
         if not error > max(DIFFERENT, watch.rounding):
             return watch.cause
         difference.copy_(self._gradient_of(samples, seed=0)[0])
-        _subtract_(difference, self._gradient_of(samples, seed=1)[0])
+        add_across(difference, self._gradient_of(samples, seed=1)[0], -1.0)
         if float(difference.norm()) > 0.1 * error * norm:
             watch.suspicion = "it differed in a test, but random numbers from outside torch could explain that"
             return ""
@@ -168,7 +168,7 @@ class SplitCheck:
         for number, start in enumerate(range(0, len(samples), size), 1):
             gradient, part = self._gradient_of(samples[start : start + size], seed=number)
             if count := part.count_by(self.counter):
-                _subtract_(target, gradient, per_count * count / part.num_samples)
+                add_across(target, gradient, -per_count * count / part.num_samples)
             passes.append(part)
         return passes
 
@@ -243,11 +243,6 @@ def _without_zero_weights(model: FlatModel) -> Iterator[None]:
     finally:
         for each in zero:
             each.zero_()
-
-
-def _subtract_(target: Tensor, source: Tensor, factor: float = 1.0) -> None:
-    for mine, theirs in blocks_beside(target, source):
-        mine.sub_(theirs, alpha=factor)
 
 
 def _generator_states() -> object:

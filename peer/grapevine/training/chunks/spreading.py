@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 
-from grapevine.gossip.core.algorithm import blocks_beside
+from grapevine.gossip.core.algorithm import add_across
 from grapevine.gossip.core.effects import Accumulated
 
 
@@ -42,8 +42,7 @@ class Spreader:
             self._rounds_since_work = 0
         gradient, held, self._held = done.grad_sum[: self._num_params], self._held, None
         if held is not None:
-            for part, earlier in blocks_beside(gradient, held.grad_sum):
-                part.add_(earlier)
+            add_across(gradient, held.grad_sum)
             done = done._replace(
                 num_samples=held.num_samples + done.num_samples,
                 num_chunks=held.num_chunks + done.num_chunks,

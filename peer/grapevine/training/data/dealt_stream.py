@@ -58,9 +58,6 @@ class DealtStream(SampleStream):
         self._place = self._num_taken = position
         self._passes.clear()
 
-    def next(self, num_chunks: int = 1) -> Indices:
-        return self.take(num_chunks * self.chunk_samples)
-
     def take(self, num_samples: int) -> Indices:
         places = self._deal(self._place, num_samples)
         self._passes.append((self._place, num_samples))

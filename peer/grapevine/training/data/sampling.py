@@ -353,10 +353,8 @@ class SampleStream:
         if self.stride is not None:
             self.seek(position)
 
-    def next(self, num_chunks: int = 1) -> Indices:
-        """Return the samples of the next chunks, as indices [b] of the data set."""
-        if num_chunks > 1:
-            return np.concatenate([self.next() for _ in range(num_chunks)])
+    def next(self) -> Indices:
+        """Return the samples of the next chunk, as indices [b] of the data set."""
         return self.take(self.chunk_samples)
 
     def take(self, num_samples: int) -> Indices:

@@ -32,6 +32,7 @@ from grapevine.scripts.forward.protocol.replica import LogReplica
 from grapevine.scripts.loader.daemon.checkpoints import LoopCheckpoints
 from grapevine.scripts.loader.daemon.loop_link import LoopLink
 from grapevine.scripts.sharing_peer import SharingPeer
+from grapevine.shared_batch.rules import Rules
 from grapevine.shared_batch.steps import Steps
 from grapevine.sites.channel.messages import LeftCluster, PeerCountChanged
 from grapevine.sites.daemon.listener import ScriptListener
@@ -161,9 +162,7 @@ class Sharing:
     def make_step_driver(self, number: int, peer: BasePeer, loop: LoopLink) -> StepDriver:
         """Return the protocol for `--split loader`. A script may select it later, with `grapevine.part`."""
         request = self._request
-        steps = Steps(
-            peer.peer,
-            self._min_peers,
+        rules = Rules(
             stragglers="wait",
             can_rest=not request.whole_batches,
             is_secondary=number > 0,
@@ -171,6 +170,7 @@ class Sharing:
             short_seconds=request.short_seconds,
             ratio=request.compress_ratio,
         )
+        steps = Steps(peer.peer, self._min_peers, rules=rules)
         step_driver = StepDriver(steps, peer.transport, loop, self._neighbors, project=loop.project)
         step_driver.pace.is_whole = request.whole_batches
         if request.checkpoint is not None and request.splits_loader:
