@@ -9,6 +9,7 @@ import pytest
 
 from grapevine.cli.status import to_json
 from grapevine.members import digest
+from grapevine.monitoring.metrics import METRICS, metrics_of
 from grapevine.monitoring.report.figures import PeerSummary, figure
 from grapevine.monitoring.web import page
 from tests.daemon.rig import Rig, config
@@ -34,6 +35,7 @@ async def test_a_new_figure_is_shown_everywhere(monkeypatch: pytest.MonkeyPatch)
     writes. It is then in
     `grapevine status --json`, in the `/state` of all peers, on the web page, in the metrics and in the report."""
     monkeypatch.setattr("grapevine.daemon.base_peer.PeerSummary", WithCakes)
+    monkeypatch.setattr("grapevine.monitoring.prometheus_metrics.METRICS", (*METRICS, metrics_of(WithCakes)[-1]))
     monkeypatch.setattr(digest, "PUBLISH_SECONDS", 0.05)
     async with running(Rig(config(peers=2, max_rounds=None, chunk_seconds=0.002))) as rig:
         one, two = rig.peers

@@ -48,8 +48,7 @@ REFUSED: list[tuple[str, dict[str, object], str]] = [
     ("sync-sgd", {"weighting": "relative"}, "--weighting: relative does not work with sync-sgd"),
     ("noloco", {"outer_momentum": 0.9}, "--consensus-step: with --outer-momentum 0.9 and 4 peers, noloco diverges from"),
     ("dpsgd", {"consensus_step": 0.5}, "--consensus-step: this option has no effect with --wire-dtype fp32, only with int8 and top-k"),
-    ("slowmo", {"local_steps": 1 << 22}, "--local-steps: with slowmo, a peer can have at most .* samples in a round, not 33,554,432"),
-    ("async-sgd", {"batch_size": 1 << 25}, "--batch-size: with async-sgd, a peer can have at most .* samples in a round, not 33,554,432"),
+    ("slowmo", {"local_steps": 1 << 19, "batch_size": 64}, "--local-steps: with slowmo, .* samples in a round, not 33,554,432"),
     ("qg-dsgdm", {"optimizer": "momentum"}, "--optimizer: qg-dsgdm has its own optimizer step and works only with sgd, not momentum"),
     ("qg-dsgdm", OWN_OPTIMIZER, "--task: qg-dsgdm needs plain SGD, not the optimizer of task tests.gossip.tasks:OwnOpt"),
     ("gradient-tracking", OWN_OPTIMIZER, "--task: gradient-tracking needs plain SGD, not the optimizer"),
@@ -194,3 +193,8 @@ def test_supported_combinations_start(algorithm: str) -> None:
     steps = {"local_steps": 2} if "local_steps" in own else {}
     for name in kind.wire_dtypes:
         Simulation(config(algorithm=algorithm, wire_dtype=TO_SEND.get(name, name), **steps))
+
+
+def test_the_samples_of_one_batch_can_be_counted_in_float32() -> None:
+    with pytest.raises(BAD_INPUT, match="--batch-size: input should be less than"):
+        config(algorithm="async-sgd", batch_size=(1 << 24) + 1)

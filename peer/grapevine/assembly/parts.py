@@ -36,7 +36,7 @@ from grapevine.gossip.mixing.gradient_mixing import TaskGradientMixing
 from grapevine.gossip.round_closing.policies import AllSites, Backups, ClosingPolicy, make_closing
 from grapevine.members.deadlines import PRESETS
 from grapevine.members.limits import LENGTHS
-from grapevine.options.config import SCRIPT, TIMING, Config, alike, flag, joined
+from grapevine.options.config import SCRIPT, TIMING, Config, alike, joined
 from grapevine.options.methods import (
     MAX_STALENESS,
     AsyncSGDOptions,
@@ -159,8 +159,7 @@ def _conflicts(config: Config) -> Iterator[str]:
         yield f"--optimizer: {name} has its own optimizer step and works only with sgd, not {config.optimizer}; leave it out"
     samples = config.batch_size * config.local_steps
     if samples > MAX_FLOAT32_INTEGER and (kind.sums_gradients or kind.has_parameter_server):
-        option = flag("local_steps" if config.local_steps > 1 else "batch_size")
-        yield f"{option}: with {name}, a peer can have at most {MAX_FLOAT32_INTEGER:,} samples in a round, not {samples:,}; lower it"
+        yield f"--local-steps: with {name}, a peer can have at most {MAX_FLOAT32_INTEGER:,} samples in a round, not {samples:,}; lower it"
 
 
 def _plug_in_conflicts(config: Config, kind: type[Algorithm]) -> Iterator[str]:
