@@ -27,7 +27,7 @@ from grapevine.checkpoints.spool import Spool
 from grapevine.options.config import SCRIPT
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
-from grapevine.system.output import lock
+from grapevine.system.output import FileInUse, lock
 
 log = logging.getLogger("grapevine.checkpoint")
 
@@ -143,7 +143,7 @@ def _matching(path: Path, facts: Snapshot, fingerprint: str) -> CheckpointFile:
 class CheckpointFolder:
     """Writes the checkpoints of one peer into its folder. Until `close`, a lock prevents other processes from writing into the same folder.
 
-    Raises ConfigError if this process can't write into the folder, or if another process has the lock."""
+    Raises ConfigError if this process can't write into the folder, and FileInUse if another process has the lock."""
 
     def __init__(self, folder: Path, peer: int) -> None:
         self.path = folder / f"peer-{peer}"
@@ -157,7 +157,7 @@ class CheckpointFolder:
             raise ConfigError(f"--checkpoint: can't write the folder {self.path}: {error.strerror}") from None
         if self._lock is not None and not lock(self._lock):
             self.close()
-            raise ConfigError(
+            raise FileInUse(
                 f"--checkpoint: another process is writing to {self.path}; stop it, or choose another folder"
             )
         for unfinished in self.path.glob("*.partial"):  # a process was killed while it wrote them

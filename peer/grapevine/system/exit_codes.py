@@ -48,5 +48,9 @@ class SlotTaken(Fatal):
     """Another running process already has this peer's id."""
 
 
+class CheckpointsInUse(Fatal):
+    """Another process on this host has locked the checkpoints of this peer's id."""
+
+
 class UntestedTorch(Fatal, ImportError):
     """The installed torch lacks a private name that Grapevine uses. As an ImportError, it causes no traceback in the fork server."""

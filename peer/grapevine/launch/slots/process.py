@@ -23,8 +23,9 @@ from grapevine.options.config import Config
 from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
 from grapevine.system.address import Address, host_of
-from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.exit_codes import CheckpointsInUse, ConfigError, ExitCode, Fatal
 from grapevine.system.logs import configure_logs
+from grapevine.system.output import FileInUse
 from grapevine.transport.grpc import GrpcTransport
 from grapevine.transport.grpc_channel import listen_error
 from grapevine.transport.message_stream import SlowNetwork
@@ -98,6 +99,8 @@ async def open_peer(
             opened.push_async_callback(local_peer.close)
             check_open_files(len(local_peer.parts.schedule.links(0, peer)))
             prepare(local_peer)
+        except FileInUse as error:
+            raise CheckpointsInUse(ExitCode.CONFIG, str(error)) from None
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
         local_peer.allow_for_loading(loaded_in + time.monotonic() - began)

@@ -40,7 +40,7 @@ from grapevine.security.certificates import names_in, peer_name
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyring_for, keyrings_for
 from grapevine.system.address import Address, host_of
 from grapevine.system.event_loop import cancel_and_wait
-from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, SlotTaken
+from grapevine.system.exit_codes import CheckpointsInUse, ConfigError, ExitCode, Fatal, SlotTaken
 from grapevine.system.limits import MAX_PEERS
 from grapevine.transport.client import (
     CONNECT_SECONDS,
@@ -67,6 +67,8 @@ SILENT_SECONDS: Final = 10.0
 HEAD_START_SECONDS: Final = 0.2
 #: How long the first host waits before it begins a new run, if a process accepts connections at a known address but does not answer.
 PAUSED_SECONDS: Final = 30.0
+#: How long a script looks for another slot if the checkpoints of its slot are locked.
+LOCKED_SECONDS: Final = 15.0
 #: A search takes at most this many addresses from other peers.
 MAX_HINTS: Final = 256
 
@@ -202,18 +204,18 @@ class SlotSearch:
         """
         if self.announce is not None and ("/" in self.announce or self.announce.startswith(("0.0.0.0:", "[::]:"))):
             raise ConfigError(f"--announce: other hosts can't connect to {self.announce}; write the public HOST:PORT")
-        until = math.inf
+        began = math.inf
         while True:
             async with self._finding:
                 slot = self._with_routes(await self.find(own), own)
-            until = min(until, time.monotonic() + WAIT_SECONDS)
+            began = min(began, time.monotonic())
             try:
                 return await run_peer(slot)
             except SlotTaken:
                 self._free_address(slot)
                 self.on_taken(slot.number)
             except Fatal as fatal:
-                if self.new_run is None or not _has_run_changed(slot, fatal) or time.monotonic() > until:
+                if self.new_run is None or not _has_run_changed(slot, fatal, time.monotonic() - began):
                     raise
                 self.release(slot)
                 await asyncio.sleep(RETRY_SECONDS)
@@ -479,9 +481,16 @@ async def _claim(forwarder: str, keyring: Keyring) -> bool:
     return False
 
 
-def _has_run_changed(slot: Slot, fatal: Fatal) -> bool:
-    """Return whether a peer has failed because another process took its port first, or because its run ended before the peer trained."""
-    return fatal.code is ExitCode.ABSENT or (fatal.code is ExitCode.PORT and not can_listen(slot.config.listen))
+def _has_run_changed(slot: Slot, fatal: Fatal, seconds: float) -> bool:
+    """Return whether a peer has failed because another process took its slot first, or because its run ended before the peer trained.
+
+    Args:
+        seconds: The time since the first attempt.
+    """
+    if isinstance(fatal, CheckpointsInUse):  # a process of the same run will soon listen, and then offer another slot
+        return seconds < LOCKED_SECONDS
+    has_lost_port = fatal.code is ExitCode.PORT and not can_listen(slot.config.listen)
+    return seconds < WAIT_SECONDS and (fatal.code is ExitCode.ABSENT or has_lost_port)
 
 
 def _advice(first: str) -> str:
