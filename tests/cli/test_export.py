@@ -115,6 +115,11 @@ def test_a_peer_with_only_old_checkpoints_is_not_in_the_mean(tmp_path: Path) -> 
         file.unlink()
     train(**settings(tmp_path / "other", task=TASK, max_rounds=2))
     (tmp_path / "other" / "peer-1").replace(tmp_path / "peer-1")
+    with pytest.raises(ConfigError, match="peer-1 belong to different runs"):
+        export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
+    settings_of_run = read(files_of(tmp_path, 0)[-1]).settings
+    for file in files_of(tmp_path, 1):
+        file.write_bytes(replace(read(file), settings=settings_of_run).pack().numpy().tobytes())
     export_checkpoints([tmp_path], tmp_path / "model", Console(quiet=True), TASK)
     exported = load_file(tmp_path / "model")["0.weight"].flatten()
     torch.testing.assert_close(exported, torch.stack(models[::2]).mean(dim=0)[: exported.numel()])

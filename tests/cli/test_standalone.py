@@ -20,6 +20,7 @@ from rich.console import Console
 from grapevine.cli import standalone
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot
+from grapevine.members.run_id import RunId
 from grapevine.members.validation import Validation
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import validated
@@ -60,7 +61,7 @@ class Host:
     has_reached_limit = has_own_limit = False
     newer_peer: int | None = None
     stop_seconds = 60.0
-    split = outcome = None
+    split = outcome = ending = None
     resumed = missing_sites = ""
     task: Linear = Failing()
 
@@ -68,6 +69,8 @@ class Host:
         self.peer, self.stop_reason, self.monitor = 0, "", Mock()
         self.end = Mock(check_target=lambda loss_of, seconds: loss_of(torch.zeros(7), None), is_stopped=False)
         self.on_start: list[object] = []
+        self.on_ending: list[object] = []
+        self.identity = SimpleNamespace(run_id=RunId())
         self.fault_watch = SimpleNamespace(summary=list, shortened=str)
         self.code = SimpleNamespace(summary=list)
         self.limits = SimpleNamespace(applied=None)

@@ -12,6 +12,8 @@ from rich.console import Console
 from grapevine.cli.hosting import print_invitation
 from grapevine.cli.invitations import read_invitation
 from grapevine.launch.slots.open_run import OpenRun, opens_run
+from grapevine.members.records import Member, State
+from grapevine.members.run_id import NO_ID, RunId, Tokens
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.options.config import Config
 from grapevine.options.sources import load
@@ -45,6 +47,27 @@ def test_the_secret_and_the_peers_survive_a_restart() -> None:
     third = OpenRun(options(run="restarted")).slot
     assert (third.addresses, third.keyring == first.slot.keyring) == ({0: ROUTER}, False)
     assert OpenRun(options(run="another")).slot.keyring != first.slot.keyring
+
+
+def test_the_id_survives_a_restart_but_not_the_end() -> None:
+    def start(*, is_resumed: bool = True, saved: Tokens = NO_ID) -> Tokens:
+        OpenRun(options(run="named")).keep_id(run_id := RunId(saved), is_resumed=is_resumed)
+        return run_id.tokens
+
+    first = start()
+    assert start() == first != NO_ID
+    OpenRun(options(run="named")).forget()
+    assert len({first, start(), start(is_resumed=False), NO_ID}) == 4
+    assert start(saved=first) == start() == first
+
+
+def test_a_host_that_may_have_lost_its_files_takes_the_id_of_its_friends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GRAPEVINE_SECRET", new_secret())
+    OpenRun(options(run="lost")).keep_id(run_id := RunId(), is_resumed=True)
+    run_id.begin([Member(0, state=State.TRAINING, token=run_id.token)], {0}, 1)
+    assert run_id.meet(frozenset({7}))
+    OpenRun(options(run="lost")).keep_id(restarted := RunId(), is_resumed=True)
+    assert restarted.tokens == {7}
 
 
 @pytest.mark.parametrize(("is_terminal", "is_given"), [(True, False), (False, False), (True, True)])

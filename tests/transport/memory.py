@@ -180,7 +180,10 @@ class MemoryDonor(PeerClient):
         return self._service().status()
 
     async def introduce(self, identity: Identity, member: Member) -> list[Member]:
-        return list(self._service().introduce(member))
+        service = self._service()
+        if isinstance(service, BasePeer) and not service.identity.run_id.admits(identity.run_id.tokens, member.process):
+            raise PeerUnreachable(f"the peer at {self._address} belongs to another run")
+        return list(service.introduce(member))
 
     async def complete_snapshot(self, most: int, timeout: float = 30.0, *, of_script: bool = False) -> bytearray:
         try:

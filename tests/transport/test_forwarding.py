@@ -11,6 +11,7 @@ import grpc.aio
 import pytest
 import torch
 
+from grapevine.members.records import Member as Record
 from grapevine.monitoring.terminal.crawl import Crawl
 from grapevine.security.certificates import Credentials
 from grapevine.security.keyring import new_keyring
@@ -171,3 +172,17 @@ def test_a_direct_connection_gets_a_head_start_and_then_the_forwarders_take_turn
     assert rule.choose({2: []}, -100) == {}
     chosen = [rule.choose({2: routes}, tick * HEAD_START_SECONDS) for tick in range(4)]
     assert chosen == [{}, {2: routes[0]}, {}, {2: routes[1]}]
+
+
+async def test_a_peer_takes_no_link_record_or_registration_of_another_run(star: Star) -> None:
+    own, sleeper = await star.add(0), await star.add(1)
+    own.transport.identity.run_id.meet(frozenset({1}))
+    sleeper.transport.identity.run_id.meet(frozenset({2}))
+    async with sleeper.transport.donor(own.address, 0) as donor:
+        with pytest.raises(PeerUnreachable, match="another run"):
+            await donor.introduce(sleeper.transport.identity, Record(1))
+    async with open_channel(own.address, KEYRING.credentials(1)) as channel:
+        method: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(f"/{SERVICE}/Register")
+        call = method(vars(sleeper.transport)["_registrations"]._own.SerializeToString())
+        assert await call.code() is grpc.StatusCode.FAILED_PRECONDITION
+    assert not await sleeper.transport._connect_once(0, own.address)

@@ -21,4 +21,5 @@ Then the faults end, and the test checks the following:
 - Each peer ends when it is stopped, and leaves no task and no timer behind. Its report accounts for every sample.
 
 accidents.py instead runs a task to its end, with one accident, and checks the saved files.
+sleepers.py lets a peer of an ended run meet the next one.
 """

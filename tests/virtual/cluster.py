@@ -16,6 +16,7 @@ import networkx
 import torch
 from torch import Tensor
 
+from grapevine.checkpoints.notes import Ending
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.allreduce.ring import RingAlgorithm
@@ -135,9 +136,15 @@ class VirtualCluster:
         self.daemons.append(daemon)
         return daemon
 
+    def _ending(self, i: int) -> Ending | None:
+        return None
+
     def _make(self, i: int, process: Process) -> Daemon:
         peer = TaskPeer(
-            self.schedule.config, i, lambda peer: Transport(self.network, peer.parts.identity, service=peer)
+            self.schedule.config,
+            i,
+            lambda peer: Transport(self.network, peer.parts.identity, service=peer),
+            ending=self._ending(i),
         )
         transport = peer.transport
         assert isinstance(transport, Transport)

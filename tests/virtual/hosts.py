@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from grapevine import Task, option
-from grapevine.cli.peer_results import conclude
+from grapevine.checkpoints.notes import Ending
+from grapevine.cli.peer_results import conclude, follow_run
 from grapevine.cli.rescue import rescue
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.monitoring.report.figures import PeerSummary
@@ -138,16 +139,21 @@ class Hosts(VirtualCluster):
         self.ended.pop(i, None)
         return super().start(i)
 
+    def _ending(self, i: int) -> Ending | None:
+        return Restarts(self.schedule.config, i).ending
+
     async def _live(self, daemon: Daemon) -> PeerSummary:
         peer, output = daemon.peer, io.StringIO()
         reporter = Reporter(Console(file=output, width=400))
+        restarts = Restarts(peer.config, peer.peer)
+        follow_run(peer, restarts)
         with Results(peer.config, reporter) as results:
             peer.validator.listeners.append(results.add_validation)
             try:
                 summary = await peer.run(self._addresses)
             except Fatal as fatal:
                 results.fatal, summary = fatal, peer.summary()
-            report = await conclude(peer, summary, results, Restarts(peer.config, peer.peer), reporter)
+            report = await conclude(peer, summary, results, restarts, reporter)
         rescue(results, reporter)
         await peer.close()
         code = 0
@@ -186,6 +192,7 @@ async def hosts(
     cluster = Hosts(root, seed, options)
     with (
         mock.patch.object(Background, "run", _without_thread),
+        mock.patch("grapevine.launch.slots.sleepers.state_folder", return_value=root / "state"),
         mock.patch.dict(Blobs.input_scales),
         mock.patch.dict(Blobs.loss_scales),
     ):

@@ -152,7 +152,7 @@ async def test_added_peers_take_part_in_the_all_reduce(algorithm: str) -> None:
 
 @in_virtual_time
 @pytest.mark.slow
-async def test_a_newcomer_replaces_a_peer_that_has_left_but_not_a_silent_one() -> None:
+async def test_a_peer_that_is_silent_or_has_stopped_keeps_its_id_while_the_run_can_grow() -> None:
     async with training(range(3), peers=3) as cluster:
         cluster.kill(cluster.current.pop(1))
         await asyncio.sleep(SLOT_KEPT_SECONDS + 10)
@@ -160,7 +160,8 @@ async def test_a_newcomer_replaces_a_peer_that_has_left_but_not_a_silent_one() -
         assert ([*invitation.empty_slots], invitation.preferred_slots[0], invitation.preferred_slots[-1]) == ([1], 3, 1)
         cluster.current[2].peer.request_stop("its user has left")
         await asyncio.sleep(10)
-        assert cluster.current[0].peer.invitation().preferred_slots[:2] == [2, 3]
+        preferred = cluster.current[0].peer.invitation().preferred_slots
+        assert (preferred[0], {*preferred[-2:]}) == (3, {1, 2})
         del cluster.current[2]
 
 

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from torch import Tensor
 
 from grapevine.checkpoints.good_checkpoint import CANDIDATE, good_folder, keep_good
-from grapevine.checkpoints.notes import END, START
+from grapevine.checkpoints.notes import END, ROLLBACK, START
 from grapevine.checkpoints.old_folders import link_or_copy, set_aside
 from grapevine.checkpoints.rotation import Rotation
 from grapevine.checkpoints.snapshot import BadSnapshot, NewerSnapshot, Snapshot, examine, read_facts
@@ -178,6 +178,7 @@ class CheckpointFolder:
             rotation.write_parts(path, path.with_suffix(".partial"), content.parts())
         else:
             rotation.write(path, path.with_suffix(".partial"), content.numpy().data)
+        (self.path / ROLLBACK).unlink(missing_ok=True)
         return path
 
     def keep_good(self, samples_clock: int) -> None:

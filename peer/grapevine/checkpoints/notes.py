@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -17,12 +17,36 @@ from grapevine.system.output import write_atomically
 START: Final = "start.json"
 #: The name of the run and its limits, such as --max-rounds, after it has reached one of them.
 END: Final = "end.json"
+#: The name of the run, its limits and an `Ending`, from the end of the training on. Without END, the model may not be saved yet.
+ENDING: Final = "ending.json"
+#: Exists from a rollback until its first checkpoint. The older checkpoints have the id of the abandoned run.
+ROLLBACK: Final = "rollback.json"
 #: A restart repeats these exit codes, so that it does not turn a failed run into a success. The values are the advice.
 FAILED_ENDS: Final = {
     ExitCode.NONFINITE: "For a new run, add --run with a new name",
     ExitCode.TASK: "To continue it, set a higher limit",
     ExitCode.INCOMPLETE: "To continue it, start all peers with a higher limit",
 }
+
+
+class Ending(NamedTuple):
+    """Why a training has ended, and how many peers took part in it then."""
+
+    reason: str
+    num_peers: int
+
+
+def record_ending(folder: Path, peer: int, limits: Mapping[str, Any], ending: Ending) -> None:
+    """Record that the training is over, so that a restarted peer only saves the model. Raises OSError."""
+    write_note(folder / f"peer-{peer}" / ENDING, {"limits": limits, **ending._asdict()})
+
+
+def read_ending(folder: Path, peer: int, limits: Mapping[str, Any]) -> Ending | None:
+    """Return how the training with these limits has ended, or None."""
+    match read_note(folder / f"peer-{peer}" / ENDING):
+        case {"limits": noted, "reason": str(reason), "num_peers": int(count)} if noted == limits and reason:
+            return Ending(reason, count)
+    return None
 
 
 def record_start(folder: Path, peer: int, command: Mapping[str, Any]) -> None:
@@ -82,7 +106,7 @@ def forget_ends(folder: Path) -> None:
             (each / END).unlink()
 
 
-def write_note(path: Path, values: Mapping[str, Any]) -> None:
+def write_note(path: Path, values: Mapping[str, Any] | Sequence[int]) -> None:
     """Write a note atomically. Raises OSError."""
     write_atomically(path, json.dumps(values).encode())
 

@@ -27,6 +27,7 @@ from torch import Tensor
 
 from grapevine.checkpoints.packing import ALIGNMENT, DTYPES, NO_CHECKSUM, PIECE_BYTES, FileLayout, new_memory
 from grapevine.checkpoints.unpacking import DAMAGE, TensorReader, header_size, parse_header, unpack_tensors
+from grapevine.members.run_id import Tokens, id_of
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.version import __version__
 
@@ -88,6 +89,10 @@ class Snapshot:
     @property
     def is_quarantined(self) -> bool:
         return bool(self.settings.get("quarantined"))
+
+    @property
+    def run_id(self) -> Tokens:
+        return id_of(self.settings.get("run id"))
 
     @property
     def is_behind(self) -> bool:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
+from itertools import combinations
 from pathlib import Path
 
 from rich.console import Console
@@ -15,6 +16,7 @@ from grapevine.checkpoints.checkpoints import CheckpointFile, files_of
 from grapevine.checkpoints.phases import folder_of, last_phase
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader, read, read_facts
 from grapevine.cli.options import allowed_task
+from grapevine.members.run_id import is_same_run
 from grapevine.monitoring.report.model_file import ModelFile, NotSaved, pack_model, restore_replica
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.monitoring.terminal.crawl import Crawl
@@ -72,6 +74,8 @@ class Mean:
 
     def add(self, snapshot: Snapshot) -> None:
         """Add the model of a peer. Raise ConfigError if its parameters differ in name or shape, or if the user has not allowed its task."""
+        if self.first is not None and not is_same_run(self.first.run_id, snapshot.run_id):
+            raise ConfigError(f"export: peers {self.first.peer} and {snapshot.peer} belong to different runs")
         if self.first is not None and _defects(snapshot) != _defects(self.first):
             if _defects(snapshot) > _defects(self.first):
                 return
@@ -244,9 +248,18 @@ def _read(file: Path, how: Callable[[Path], Snapshot]) -> Snapshot:
         raise Fatal(ExitCode.CONFIG, f"export: {file} {error}") from None
 
 
+def _check_one_run(latest: Mapping[Path, Snapshot]) -> None:
+    """Raise ConfigError unless the newest checkpoints of these folders are of one run. Scripts get a new name at each start."""
+    for (one, first), (other, second) in combinations(latest.items(), 2):
+        has_same_name = first.settings.get("task") == SCRIPT or first.settings.get("run") == second.settings.get("run")
+        if not (has_same_name and is_same_run(first.run_id, second.run_id)):
+            raise ConfigError(f"export: {one} and {other} belong to different runs; move one of them away")
+
+
 def _find(folders: Sequence[Path], reporter: Reporter) -> dict[int, list[CheckpointFile]]:
     """Return the checkpoints in the folders, by the id of their peer. Raise ConfigError if the folders have no valid checkpoint."""
     found: dict[int, list[CheckpointFile]] = {}
+    latest: dict[Path, Snapshot] = {}  # by folder
     damaged = 0
     for own in sorted(path for folder in folders for path in folder.glob("peer-*")):
         match = re.fullmatch(r"peer-(\d+)", own.name)  # folders with other names have checkpoints of earlier runs
@@ -258,6 +271,8 @@ def _find(folders: Sequence[Path], reporter: Reporter) -> dict[int, list[Checkpo
                 damaged += 1
                 continue
             found.setdefault(facts.peer, []).append(CheckpointFile(facts.round, facts.samples_clock, path))
+            latest[own] = facts
+    _check_one_run(latest)
     if damaged and not found:
         raise ConfigError(f"export: none of the {damaged} checkpoints in {folders[0]} can be used")
     if not found:

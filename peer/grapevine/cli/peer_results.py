@@ -1,4 +1,4 @@
-"""After the run of a standalone peer: concludes it (tasks/conclusion.py), and writes its report."""
+"""Records the run of a standalone peer, concludes it (tasks/conclusion.py), and writes its report."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Any, Final
 
 from grapevine.assembly.parts import reported_task_options
 from grapevine.balancing.gossip_advice import scaling_advice
+from grapevine.checkpoints.notes import Ending
 from grapevine.launch.slots.restarts import Restarts
+from grapevine.launch.slots.sleepers import recall_sleepers, remember_sleepers
 from grapevine.monitoring.report.divergence import has_stopped_improving
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.monitoring.terminal.console import Reporter
@@ -22,6 +24,24 @@ from grapevine.tasks.results import Results
 NOTE_SECONDS: Final = 30.0
 
 
+def follow_run(peer: TaskPeer, restarts: Restarts) -> None:
+    """Keep out the sleepers of earlier runs, and let the peer record its start and its end. Call this before it runs."""
+
+    def note_start() -> None:
+        restarts.note_start()
+        if peer.ending is None:
+            restarts.forget_ending()
+
+    def note_ending(ending: Ending) -> None:
+        detached(restarts.note_ending, ending, peer.limits.applied)
+        detached(remember_sleepers, peer.sleepers())
+
+    if not peer.identity.run_id.tokens:  # otherwise its checkpoints continue a run, whose sleepers may return
+        peer.identity.run_id.sleepers = {*recall_sleepers()}
+    peer.on_start.insert(0, note_start)  # a later function may end the training
+    peer.on_ending.append(note_ending)
+
+
 async def conclude(
     peer: TaskPeer, summary: PeerSummary, results: Results, restarts: Restarts, reporter: Reporter
 ) -> dict[str, Any]:
@@ -32,6 +52,9 @@ async def conclude(
     result, has_model = conclusion.result, outcome is not None or peer.has_own_limit
     await conclusion.save()
     _announce_model(peer, result.facts, reporter)
+    if outcome is not None and outcome.num_peers > 1 and result.path and not results.has_write_failed:
+        # No checkpoint has this mean, so a restart must not replace its file.
+        await asyncio.wait([detached(restarts.note_end, results.fatal, peer.limits.applied)], timeout=NOTE_SECONDS)
     if has_model:
         await conclusion.evaluate()
     for message in result.warnings:
@@ -86,8 +109,9 @@ def _advise(peer: TaskPeer, report: Mapping[str, Any], reporter: Reporter) -> No
 def _announce_model(peer: TaskPeer, facts: Mapping[str, Any], reporter: Reporter) -> None:
     """Print which model this peer has, given the metadata of its file."""
     rounds = facts.get("rounds")
-    if count := facts.get("contributors"):
-        owner = "its part of the run" if peer.split and not peer.split.is_averaged else "the run"
+    if (count := facts.get("contributors")) and facts["model"] != "replica":
+        is_part = not peer.split.is_averaged if peer.split else facts["model"] == "part"
+        owner = "its part of the run" if is_part else "the run"
         peers = f"{count} peer{'s' * (count != 1)}"
         reporter.emit(f"peer {peer.peer} has the final model of {owner}, from {peers}", "said", style="dim")
     elif facts and peer.newer_peer is not None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 from rich.console import Console
 
 from grapevine.cli.hosting import check_growth, follow_members, print_invitation
-from grapevine.cli.peer_results import conclude
+from grapevine.cli.peer_results import conclude, follow_run
 from grapevine.cli.rescue import rescue
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.launch.addresses import page_address
@@ -90,12 +90,14 @@ async def run_peer(
         limit = "a higher limit" if has_length else "a limit such as --max-epochs"
         advice = f"to continue it, set {limit}{without}; for a new run, add --run with a new name"
         reporter.emit(f"peer {slot.number}: the run has ended; {advice}", "ended")
+        if hosted is not None:
+            hosted.forget()
         return
     with Results(with_default_device(restarts.config()), reporter) as results:
         report, has_resumed = await _run(
             slot._replace(config=results.peer_config), reporter, results, restarts, on_listening, hosted
         )
-    if hosted is not None and report["model"] == "final":
+    if hosted is not None and (report["model"] == "final" or (restarts.ending and results.fatal is None)):
         hosted.forget()
     results.announce_best()
     reason = f" ({report['stop_reason']})" if results.fatal is None else ""  # an error is printed at the end
@@ -138,11 +140,18 @@ async def _run(
     # The peer first loads its data on this thread. Only an exception can interrupt the loading, so ctrl-C must raise one.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with ExitStack() as signals:
-        former = slot.addresses.keys() - {0} if hosted else ()
-        make = partial(TaskPeer, former=former, on_replica=lambda seen: results.track_validation(seen, "replica/"))
+        was_alone = restarts.ending is not None and restarts.ending.num_peers == 1
+        make = partial(
+            TaskPeer,
+            former=slot.addresses.keys() - {0} if hosted and not was_alone else (),
+            ending=restarts.ending,
+            on_replica=lambda seen: results.track_validation(seen, "replica/"),
+        )
         async with open_peer(slot, make, TaskPeer.prepare) as peer:
+            follow_run(peer, restarts)
             if hosted is not None:
                 check_growth(peer)
+                hosted.keep_id(peer.identity.run_id, is_resumed=not restarts.begins_anew)
             if slot.config.save is not None:
                 results.reserve(expected_bytes(peer.replica))
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
@@ -151,7 +160,6 @@ async def _run(
             signals.enter_context(handling_stops(peer.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             exit_after_sigterm(peer.stop_seconds)
             peer.validator.listeners.append(results.add_validation)
-            peer.on_start.append(restarts.note_start)
             plan = peer.parts.algorithm.state.plan
             if slot.config.device == AUTO:
                 _announce_device(peer, reporter)

@@ -331,6 +331,11 @@ class BasePeer(ABC):
     def on_end_ordered(self) -> None:  # noqa: B027
         """Handle the operator's order to end the run."""
 
+    def on_replaced(self, fatal: Fatal) -> None:
+        """Handle the news that most peers are in another run with the same name."""
+        if self.state == "training" and not self.stop_reason:
+            self._fail(fatal)
+
     def uses_link(self, peer: int) -> bool:
         """Return whether the link to a peer must stay open, although the schedule may not need it."""
         return False
@@ -392,9 +397,7 @@ class BasePeer(ABC):
         if self.joining.rules.searches:
             empty, new = self._offers.for_script(empty, new, now)
         else:
-            # One of the first peers has a shard of the data. If it has left in order, a newcomer should replace it.
-            free = (j for j in empty if j < self.config.peers > 1 and coordination.members.has_left(j))
-            owned = {*coordination.members.held, *self.joining.rules.former}.difference(free)
+            owned = {*coordination.members.held, *self.joining.rules.former}
             preferred = self._offers.for_task(empty, new, owned, client, now)
         options = options_of_run(self.config.model_dump(mode="json", exclude_unset=True))
         if self.config.resume != "auto":  # the new peer's old checkpoints must not undo a new start or a rollback

@@ -14,6 +14,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeAlias
@@ -21,12 +22,13 @@ from typing import Final, TypeAlias
 from torch import Tensor
 
 from grapevine.checkpoints.checkpoints import CheckpointFolder, check_any_usable, files_of, find_checkpoints
-from grapevine.checkpoints.notes import forget_ends
+from grapevine.checkpoints.notes import ROLLBACK, forget_ends, write_note
 from grapevine.checkpoints.old_folders import MODEL
 from grapevine.checkpoints.snapshot import BadSnapshot, Selection, Snapshot, read, read_facts
 from grapevine.checkpoints.spool import SMALL_BYTES, Spool
 from grapevine.members.health import CheckpointHealth
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint
+from grapevine.members.run_id import NO_ID
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import event
@@ -105,6 +107,7 @@ class Checkpointing:
     Attributes:
         are_used: Whether the run continues from checkpoints, if there are any.
         found: The newest checkpoints from which this peer can resume.
+        run_id: The id of their run. `--resume PATH` begins a new run, so it takes no id.
         last_round: The round of the last checkpoint that this process began to write.
         stop_by: The time of the event loop after which `finish` waits no longer.
     """
@@ -116,6 +119,10 @@ class Checkpointing:
         self.are_used = source is not None
         self.found = tuple(Checkpoint(file.round, file.samples_clock) for file in files[-MAX_CHECKPOINTS:])
         self._paths = {file.round: file.path for file in files}
+        self.run_id = NO_ID
+        if files and config.resume == "auto" and not files[-1].path.with_name(ROLLBACK).exists():
+            with suppress(BadSnapshot):
+                self.run_id = read_facts(files[-1].path).run_id
         self._folder = None if config.checkpoint is None else CheckpointFolder(config.checkpoint, peer)
         self._writing: asyncio.Task[None] | None = None
         self.health, self.last_round = CheckpointHealth(config.checkpoint_every, cost=2.0), -1
@@ -169,6 +176,8 @@ class Checkpointing:
             aside = self._folder.begin(
                 samples_clock, [*self._paths.values()], is_late=is_late, run=run, model=config.save
             )
+            if config.resume != "auto" and files_of(path.parent, self._peer):
+                write_note(path / ROLLBACK, {})
         except OSError as error:
             what = f"can't keep the earlier checkpoints and model of {path}: {error.strerror}"
             raise Fatal(ExitCode.CONFIG, f"--checkpoint: {what}; repair the disk, or choose another folder") from None

@@ -18,6 +18,8 @@ from grapevine.daemon.evictions import PREFIX as OF_EVICTION
 from grapevine.daemon.evictions import Evictions
 from grapevine.daemon.neighbors import Neighbors
 from grapevine.daemon.parts import Parts
+from grapevine.daemon.run_id_links import PREFIX as OF_RUN_ID
+from grapevine.daemon.run_id_links import RunIdLinks
 from grapevine.daemon.watches.ring_watch import PREFIX as OF_RING_WATCH
 from grapevine.daemon.watches.ring_watch import RingWatch
 from grapevine.gossip.allreduce.ring import RingAlgorithm
@@ -25,10 +27,11 @@ from grapevine.gossip.core.broadcast import BroadcastLinks, decode, encode
 from grapevine.gossip.core.coordination import MAY_END_ROUND, Coordination, Status
 from grapevine.gossip.round_closing.policies import make_closing
 from grapevine.members.records import Closed, Member, NewRecord, State, Tally
+from grapevine.members.run_id import OTHER_RUN, REMEDY
 from grapevine.monitoring.prometheus_metrics import PeerMetrics
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor
 from grapevine.options.config import Config
-from grapevine.system.exit_codes import Fatal
+from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.transport.base import RELEASED, REPLACED, ExchangeKey, Identity, LossReason, Transport
 from grapevine_topology import Schedule
@@ -115,6 +118,8 @@ class Owner(Protocol):
 
     def on_end_ordered(self) -> None: ...
 
+    def on_replaced(self, fatal: Fatal) -> None: ...
+
     def uses_link(self, peer: int) -> bool: ...
 
 
@@ -171,6 +176,8 @@ class ControlLinks:
             transport, self.coordination.members, self.on_members, owner.on_evicted, owner.on_end_ordered
         )
         self.register(OF_EVICTION, Handlers(lambda _, data: self.evictions.receive(data)))
+        self._run_id_links = RunIdLinks(transport, owner.identity.run_id)
+        self.register(OF_RUN_ID, Handlers(self._run_id_links.receive))
         self._records_timer: asyncio.TimerHandle | None = None
         self._owner, self._algorithm, self._metrics, self._monitor = owner, algorithm, owner.metrics, owner.monitor
         self._is_leaving = False
@@ -201,6 +208,16 @@ class ControlLinks:
         statuses = {self.coordination.status(slot) for slot in others}
         return Status.SUSPECT in statuses and Status.ALIVE not in statuses
 
+    def replaced(self) -> Fatal | None:
+        """Return an error if a majority of the first peers is in another run. Fewer may be sleepers, which must not end this one."""
+        identity, is_alive = self._owner.identity, self.coordination.is_alive
+        refused = (j for j, each in self.refusals.items() if each.field == OTHER_RUN)
+        others = [j for j in refused if j < identity.num_peers and j != self.peer and not is_alive(j)]
+        if not identity.run_id.tokens or 2 * len(others) <= identity.num_peers:
+            return None
+        why = f"peer {min(others)} is now in another run with the same name, so this peer stays out"
+        return Fatal(ExitCode.REFUSED, f"peer {self.peer}: {why}; to join that run, restart this peer {REMEDY}")
+
     def required_role(self, peer: int) -> str:
         """Return the role that makes `peer` indispensable, such as the parameter server, or "" if training can continue without it."""
         return "" if self._algorithm is None else self._algorithm.required_role(peer)
@@ -213,7 +230,7 @@ class ControlLinks:
         Args:
             changes: New values of other fields in its record.
         """
-        self.coordination.announce(state, self._now(), **changes)
+        self.coordination.announce(state, self._now(), token=self._owner.identity.run_id.token, **changes)
         self._membership_changed()
         self.state_changed.set()
 
@@ -301,6 +318,7 @@ class ControlLinks:
         was_missing = peer in self._seen  # otherwise this is the first link to that peer
         self._seen.add(peer)
         self.refusals.pop(peer, None)
+        self._run_id_links.link_up(peer)
         self.evictions.link_up(peer)  # before the records, which depend on the orders
         if self.coordination.link_up(peer, process, self._now()) and was_missing:
             log.warning("peer %d has a link to peer %d again", self.peer, peer, extra=event("link-back", neighbor=peer))
@@ -343,7 +361,8 @@ class ControlLinks:
     def on_refused(self, peer: int | None, field: str, message: str) -> None:
         self._metrics.refused(field)
         self._monitor.refused(message)
-        if peer is not None:
+        # A process of another run can have the id of a linked peer.
+        if peer is not None and not (field == OTHER_RUN and peer in self.transport.linked()):
             before = self.refusals.get(peer)
             if before is None or before.field != field:
                 refused = event("refused", neighbor=peer, reason=message)
@@ -353,6 +372,8 @@ class ControlLinks:
             self.refusals[peer] = RefusedLink(field, message, self._now())
             if field == "evicted":
                 self.evictions.fetch(peer, self.neighbors.addresses.get(peer, ""))
+            elif field == OTHER_RUN and (fatal := self.replaced()) is not None:
+                self._owner.on_replaced(fatal)
         self.state_changed.set()
 
     def on_dropped(self, peer: int | None, reason: str) -> None:

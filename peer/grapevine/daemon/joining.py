@@ -30,6 +30,7 @@ from grapevine.daemon.waiting import Waiting
 from grapevine.gossip.core.catching_up import FAR_SECONDS, far_rounds
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, StartState, State, choose_start
+from grapevine.members.run_id import OTHER_RUN
 from grapevine.options.config import Config
 from grapevine.options.scripts import has_open_size
 from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
@@ -82,6 +83,7 @@ class StartRules(NamedTuple):
         check: Called while the peer waits for a run to begin. It may raise Fatal.
         copy_frozen: Copies the frozen weights of a neighbour, if they can differ between peers.
         former: The ids that have joined an earlier process of this peer. They keep their slots, and may still have the model.
+        has_ended: Whether the run has ended, and only its final model is missing. After `--start-timeout`, any peers are then enough.
     """
 
     begins: bool = True
@@ -92,6 +94,7 @@ class StartRules(NamedTuple):
     check: Callable[[], object] = lambda: None
     copy_frozen: Callable[[int], Awaitable[None]] | None = None
     former: Collection[int] = ()
+    has_ended: bool = False
 
 
 class Joining:
@@ -207,7 +210,7 @@ class Joining:
     def _overdue_min_peers(self) -> int | None:
         config = self._config
         is_open = self.rules.searches and has_open_size(config.algorithm, config.partition)
-        return 1 if config.min_peers and is_open else config.min_peers
+        return 1 if (config.min_peers and is_open) or self.rules.has_ended else config.min_peers
 
     def _may_begin_incomplete(self) -> bool:
         peers = self._config.peers
@@ -288,10 +291,14 @@ class Joining:
 
     def _check_refusals(self) -> None:
         """Raise Fatal if all neighbours refuse the options of this peer. If only some do, their own options may be wrong."""
+        if (replaced := self._control.replaced()) is not None:
+            raise replaced
         refusals, wanted = self._control.refusals, self._neighbors.wanted
         if (healer := self._coordination.healer) is not None:  # an unanswered probe says nothing about the options
             wanted = set(healer.schedule.current.links(self._control.round, self._peer))
         temporary = (*TEMPORARY, "run") if self.expected else TEMPORARY  # a neighbour is about to leave the last phase
+        if self._peer == 0 and not self.rules.searches:  # otherwise a peer of another run could end this one
+            temporary = (*temporary, OTHER_RUN)
         reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in temporary]
         if reasons and len(reasons) == len(wanted):
             has_moved_on = self.rules.searches and reasons[0].field == "run"  # the search then begins again
@@ -350,6 +357,8 @@ class Joining:
             async with self._transport.donor(self._neighbors.addresses[slot], slot) as donor:
                 members = await donor.introduce(self._transport.identity, self._coordination.members.own)
         except PeerUnreachable:
+            return False
+        if members and members[0].process in self._transport.identity.run_id.sleepers:
             return False
         self._control.on_members(slot, members)
         running = [member.slot for member in members[:1] if member.state < State.DRAINING]

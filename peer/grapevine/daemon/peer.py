@@ -97,6 +97,9 @@ class Peer(BasePeer):
                 after_error.callback(self._spans.shut_down)
             health = self._checkpoints.health if self._checkpoints.are_written else None
             super().__init__(config, parts.identity, parts.schedule, make_transport, parts, self._spans, health)
+            self.identity.run_id.meet(self._checkpoints.run_id)
+            if rules.searches:  # a lone host may have lost the checkpoints that the next one brings
+                self.identity.run_id.min_founders = 2
             self.limits = RunLimits(config, self.control.coordination.members, self._length)
             self.runner = RoundRunner(parts, self.control, make_round_settings(config), self._execute)
             self.totals, self.exchanges = self.runner.totals, self.runner.exchanges
@@ -160,6 +163,7 @@ class Peer(BasePeer):
         if self.joining.resumed:
             release_free_memory()  # that of the snapshot
         await self._before_training()
+        self._name_run()
         self._announce_training()
         self.runner.interpreter.origin = time.monotonic()
         trainer.begin()
@@ -191,6 +195,13 @@ class Peer(BasePeer):
             await self._after_training()
             # The trainer has computed the gradients of these samples, but no finished round contains them. Count them as abandoned.
             trainer.revoke(trainer.samples.applied - self.runner.totals.samples)
+
+    def _name_run(self) -> None:
+        """Give the run an id, if it has none and enough peers take part."""
+        if not self.identity.run_id.tokens:
+            own = self.control.coordination
+            records = [held.member for held in own.members.held.values()]
+            self.identity.run_id.begin(records, {self.peer, *own.connected()}, self.config.peers)
 
     async def _run_rounds(self) -> None:
         control = self.control
@@ -358,6 +369,8 @@ class Peer(BasePeer):
     # events of the links
 
     def on_membership(self) -> None:
+        if self.state == "training":
+            self._name_run()
         if self.limits.update() and self.state == "training" and self._ended_at == math.inf and not self.stop_reason:
             self._set_time_limit()
         coordination = self.control.coordination

@@ -32,7 +32,7 @@ class SlotOffers:
         """Return all slots with the best one first, and reserve that for a `client` other than 0.
 
         Args:
-            owned: The slots that a host has had. It may only be asleep, so they come last while the run can grow.
+            owned: The slots that a host has had. It may only be asleep or restarting, so they come last while the run can grow.
         """
 
         def rank(slot: int) -> tuple[bool, int]:

@@ -259,6 +259,8 @@ class Snapshots(ABC):
             settings["task options"] = self._task_options
         if self._host_options:
             settings["host options"] = self._host_options
+        if tokens := self._parts.identity.run_id.tokens:
+            settings["run id"] = sorted(tokens)
         if self._control.coordination.members.own.is_quarantined:
             settings["quarantined"] = True
         if self._runner.interpreter.catching_up.is_behind:

@@ -21,6 +21,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `gives_from` | its model has no weight | only about itself |
 | `progress` | extends their waits in a round | to MAX_EXTENSION times `--round-timeout` (gossip/core/progress.py) |
 | `is_copying` | extends their wait for the start | only while frames arrive, of a state of bounded size |
+| `token` | becomes a part of the run's id | a majority of the first peers, and only while the run has no id |
 | `checkpoints`, `start_clock` | the newest one starts the run | same run and model. If it does not load, the next one is used |
 | `site_samples` | its share of an epoch | only its own summand, fixed at the start |
 | `reading` | which samples they skip, and where an added peer begins | one share of one order, until its claim ends |

@@ -164,6 +164,7 @@ class Member(NamedTuple):
     start_clock: int = 0
     proposal: Proposal = Proposal()
     hostname: str = ""
+    token: int = 0
     loop: LoopProgress = NO_LOOP
     revision: int = 0
     watch: int = 0

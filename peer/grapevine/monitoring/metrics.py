@@ -184,6 +184,7 @@ REFUSALS: Final = (
     *("run", "num_peers", "fingerprint", "peer", "hello", "protocol", "duplicate", "certificate", "data", "secret"),
     "problem",
     "revoked",
+    "run_id",
     "evicted",
     "forwarding",
     "other",

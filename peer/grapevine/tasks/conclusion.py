@@ -105,6 +105,9 @@ class Conclusion:
             own = peer.summary().as_dict()
             return {"model": "replica", "peer": peer.peer, "rounds": own["round"], "samples": own["samples"]}
         kind = "part" if split else "final"
+        # After a restart, the peers that took part in the end may have left with another mean.
+        if peer.ending is not None and outcome.num_peers < peer.ending.num_peers and not peer.end.has_one_model:
+            kind = "replica" if outcome.num_peers == 1 else "part"
         facts = {"model": "stopped" if peer.end.is_stopped else kind, "peer": peer.peer}
         facts |= {"contributors": outcome.num_peers, "rounds": outcome.rounds, "samples": outcome.samples}
         if outcome.missing:

@@ -14,6 +14,7 @@ from torch import OutOfMemoryError, Tensor
 from grapevine.assembly.events import needs_epochs
 from grapevine.assembly.parts import has_sites, num_train_samples
 from grapevine.assembly.splitting import warn_about_split
+from grapevine.checkpoints.notes import Ending
 from grapevine.daemon.base_peer import AddressBook
 from grapevine.daemon.control_links import Progress
 from grapevine.daemon.joining import StartRules
@@ -78,6 +79,7 @@ class TaskPeer(Peer):
     Args:
         begins: See `StartRules`.
         former: See `StartRules`.
+        ending: How the training of an earlier process has ended. This one then only gets the final model.
         shares_log: Whether all peers write to one log, so that only one of them warns about the task or a faulty peer.
         on_replica: Gets each validation of this peer's own replica, with `--metrics-eval-every`.
 
@@ -87,6 +89,7 @@ class TaskPeer(Peer):
         has_own_limit: Whether the limit that ended the training was only this peer's, so that the others continue.
         missing_sites: After a complete training, the error message if it lacks the private data of a site.
         newer_peer: After the training, the peer with the newest model if this one has missed steps, for instance because it was idle.
+        on_ending: Functions to call once, when the training of the run is over. A limit first gets its checkpoint.
         split: After a complete training, why the peers have no common model. The caller must save the model, and then fail.
     """
 
@@ -103,11 +106,14 @@ class TaskPeer(Peer):
         *,
         begins: bool = True,
         former: Collection[int] = (),
+        ending: Ending | None = None,
         shares_log: bool = False,
         on_replica: Callable[[Validation], object] = lambda seen: None,
     ) -> None:
         self.needs_all_heartbeats = config.method.shares_batches
         self.has_own_limit, self.missing_sites = False, ""
+        self.ending = ending
+        self.on_ending: list[Callable[[Ending], object]] = []
         self.newer_peer: int | None = None
         self.split: Split | None = None
         self._shares_log, self._on_replica = shares_log, on_replica
@@ -123,7 +129,8 @@ class TaskPeer(Peer):
             config, peer, self._on_trainer_event, lambda: None if self._clock is None else self._clock.elapsed()
         )
         self.replica = parts.replica
-        rules = StartRules(begins, is_patient="start_timeout" not in config.model_fields_set, former=former)
+        is_patient = "start_timeout" not in config.model_fields_set
+        rules = StartRules(begins, is_patient=is_patient, former=former, has_ended=ending is not None)
         super().__init__(config, parts, make_transport, rules)
 
     def _make_snapshots(self) -> TaskSnapshots:
@@ -141,6 +148,7 @@ class TaskPeer(Peer):
             self._claims = DataClaims(parts.ledger, control, has_full_rounds=config.closing == "barrier")
         self.code = CodeWatch(control.coordination.members, {})
         self.on_start.append(self.on_end_ordered)  # the order may have arrived while this peer was joining
+        self.on_start.append(self._end_again)
         self._quorum = quorum = Quorum(config, control, self.partitions, self.limits, runner.totals)
         self.snapshots.absences, self.snapshots.inherit_absences = quorum.absences, quorum.inherit
         self.end = TaskEnd(
@@ -257,6 +265,7 @@ class TaskPeer(Peer):
         if self.has_own_limit:
             self.end.leave_at_own_limit()
         elif self.has_reached_limit and not self._stop_requested.is_set():
+            self._report_ending()
             with suppress(Interrupted):
                 if self._steps is not None and not self._was_overtaken:
                     await unless_stopped(self._stop_requested, self._steps.finish())
@@ -273,6 +282,8 @@ class TaskPeer(Peer):
     # the rounds
 
     async def _before_training(self) -> None:
+        if self.limits.applied.lengths() != self.limits.own.lengths():  # most peers extend the run
+            self.ending = None
         self._quorum.inherit(self.snapshots.restored_absences)
         await self.validator.prepare(continues=bool(self.joining.resumed) or self.joining.is_late)
         if self._claims is not None:
@@ -409,6 +420,25 @@ class TaskPeer(Peer):
         is_stale = self._steps is not None and self._steps.is_behind and self._steps.newer_peer() is not None
         if self.control.evictions.end is not None and self.state == "training" and not (self.stop_reason or is_stale):
             self._reach_limit("the operator has ended the run")
+            self._report_ending()
+
+    def _report_ending(self) -> None:
+        ending = Ending(self.stop_reason, 1 + len(self._reachable()))
+        while self.on_ending:
+            self.on_ending.pop()(ending)
+
+    def _reachable(self) -> set[int]:
+        return {*self.control.coordination.connected()} - {self.peer}
+
+    def sleepers(self) -> list[int]:
+        """Return the processes of the peers that have neither left nor can be reached."""
+        records, present = self.control.coordination.members.held, {self.peer, *self._reachable()}
+        return [each.process for j, (each, _) in records.items() if j not in present and not each.has_left]
+
+    def _end_again(self) -> None:
+        """End the training before its first round if it has ended before a restart, and has not been extended."""
+        if self.ending is not None:
+            self._reach_limit(self.ending.reason)
 
     # a request to stop
 

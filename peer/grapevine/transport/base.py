@@ -368,6 +368,8 @@ class Transport(ABC):
         if refusal is not None:
             self._report_refusal(remote.peer, refusal)
             return None
+        if not self.identity.run_id.meet(remote.run_id.tokens):  # another link has set the id meanwhile
+            return None
         return Handshake(
             remote.peer,
             self.identity.max_peers,

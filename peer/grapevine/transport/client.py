@@ -132,7 +132,8 @@ class PeerClient:
 
     async def introduce(self, identity: Identity, member: Member) -> list[Member]:
         """Send the record of this peer. Return all records that the remote peer has, its own first."""
-        request = wire.IntroduceRequest(run=identity.run, member=to_wire([member]).members[0])
+        record = to_wire([member]).members[0]
+        request = wire.IntroduceRequest(run=identity.run, member=record, run_id=identity.run_id.tokens)
         reply = await self._call("Introduce", request, wire.IntroduceReply, REQUEST_SECONDS)
         return valid_members(reply.members, identity.max_peers)
 

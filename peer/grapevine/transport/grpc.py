@@ -29,6 +29,7 @@ from torch import Tensor
 
 from grapevine.members.digest import NO_DIGEST
 from grapevine.members.records import Member
+from grapevine.members.run_id import id_of
 from grapevine.security.certificates import Credentials, peer_name
 from grapevine.security.keyring import is_local
 from grapevine.system.address import Address, host_of
@@ -138,8 +139,10 @@ class GrpcTransport(Transport):
             lambda message: self._listener.on_refused(None, "forwarding", message),
             identity.run,
             identity.peer,
+            identity.run_id,
         )
-        own = wire.Registration(run=identity.run, peer=identity.peer)
+        own = wire.Registration(run=identity.run, peer=identity.peer, run_id=identity.run_id.tokens)
+        identity.run_id.on_set.append(lambda: own.run_id.extend(identity.run_id.tokens))
         self._registrations = Registrations(own, credentials, timeout, forwarders, self._tunnel_port)
         self._routing: asyncio.Task[None] | None = None
         self._hidden: set[int] = set()  # peers whose address was unreachable when their last link came up
@@ -475,6 +478,8 @@ class GrpcTransport(Transport):
             self._service.on_caller(members[0], request.run)
         if request.run != self.identity.run or not members:
             await end(context, grpc.StatusCode.FAILED_PRECONDITION, f"this peer belongs to run {self.identity.run!r}")
+        if not self.identity.run_id.admits(id_of(request.run_id), members[0].process):
+            await end(context, grpc.StatusCode.FAILED_PRECONDITION, "this peer belongs to another run with this name")
         if peer_name(members[0].slot) not in certificate_names(context):
             await end(context, grpc.StatusCode.PERMISSION_DENIED, "the certificate names another peer")
         answer = self._service.introduce(members[0])

@@ -14,6 +14,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from grapevine.members.run_id import OTHER_RUN, REMEDY, RunId, id_of
 from grapevine.options.problem import Problem, Sketch, difference
 from grapevine.security.certificates import peer_name
 from grapevine.system.version import __version__
@@ -21,7 +22,7 @@ from grapevine.transport.message_stream import Bytes
 from grapevine.transport.model_difference import TensorFacts, first_difference, unpack
 from grapevine.wire import gossip_pb2 as wire
 
-PROTOCOL: Final = 33
+PROTOCOL: Final = 34
 """The version of the protocol between peers. Two peers can connect only if they have the same version."""
 
 MAX_CONTROL_BYTES: Final = 64 * 1024
@@ -38,6 +39,7 @@ class Identity:
         fingerprint: A hash of the names, shapes and dtypes in the model.
         settings: The options that must be equal on all peers, as text.
         process: A number that differs between two processes of one peer.
+        run_id: Tells runs with the same name apart. It is set during the life of a process that starts without one.
         max_growth: How many slots the run can add to `num_peers`. It follows from the settings, and is not sent.
         tensors: What the fingerprint covers. It is only sent to explain a refusal.
         problem: A summary of the data and the frozen weights. It only needs to be equal up to rounding.
@@ -49,6 +51,7 @@ class Identity:
     fingerprint: str
     settings: Mapping[str, str]
     process: int = field(default_factory=lambda: time.time_ns(), compare=False)
+    run_id: RunId = field(default_factory=RunId, compare=False, repr=False, kw_only=True)
     max_growth: int = field(default=0, compare=False)
     problem: Problem = field(default_factory=Problem, compare=False, repr=False)
     tensors: Sequence[TensorFacts] = field(default=(), compare=False, repr=False)
@@ -94,7 +97,7 @@ class Refusal:
 
     Attributes:
         message: The explanation for the user.
-        field: The setting that differs, or another reason: run, protocol, num_peers, fingerprint, peer, certificate, secret, hello,
+        field: The setting that differs, or another reason: run, run_id, protocol, num_peers, fingerprint, peer, certificate, secret, hello,
             problem, duplicate, data, revoked, evicted, or the name of an option.
     """
 
@@ -134,6 +137,9 @@ def check_hello(
     name = f"peer {remote.peer}"
     if remote.run != local.run:
         return Refusal("run", f"{name} belongs to run {_quote(remote.run)}, but this peer to run {_quote(local.run)}")
+    if not local.run_id.admits(remote.run_id.tokens, remote.process):
+        remedy = f"restart the peer of the unwanted run {REMEDY}"
+        return Refusal(OTHER_RUN, f"{name} belongs to another run with the same name; {remedy}")
     if remote.num_peers != local.num_peers:
         sizes = f"expects {remote.num_peers} peers in the cluster, but this peer expects {local.num_peers}"
         return Refusal("num_peers", f"{name} {sizes}")
@@ -203,6 +209,7 @@ def encode_hello(identity: Identity, tag_in: int, forwarder: str = "") -> bytes:
         name: getattr(identity, name) for name in ("run", "peer", "num_peers", "fingerprint", "settings", "process")
     }
     fields["problem"] = _encode_problem(identity.problem)
+    fields["run_id"] = identity.run_id.tokens
     hello = wire.Hello(protocol=PROTOCOL, release=__version__, session=tag_in, forwarder=forwarder, **fields)
     return wire.ControlMessage(hello=hello).SerializeToString()
 
@@ -219,6 +226,7 @@ def identity_in(hello: wire.Hello) -> Identity:
         hello.fingerprint,
         dict(hello.settings),
         hello.process,
+        run_id=RunId(id_of(hello.run_id)),
         problem=_decode_problem(hello.problem),
     )
 

@@ -92,19 +92,25 @@ class Registration(_message.Message):
 
     RUN_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
     run: _builtins.str
     """Name of its run."""
     peer: _builtins.int
     """Its id, which its certificate must contain."""
+    @_builtins.property
+    def run_id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in Hello."""
+
     def __init__(
         self,
         *,
         run: _builtins.str = ...,
         peer: _builtins.int = ...,
+        run_id: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "run", b"run", "run_id", b"run_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -228,6 +234,7 @@ class Hello(_message.Message):
 
     PROTOCOL_FIELD_NUMBER: _builtins.int
     RUN_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
     PEER_FIELD_NUMBER: _builtins.int
     NUM_PEERS_FIELD_NUMBER: _builtins.int
     FINGERPRINT_FIELD_NUMBER: _builtins.int
@@ -256,6 +263,10 @@ class Hello(_message.Message):
     forwarder: _builtins.str
     """From the connecting peer: the name of the forwarder of this connection. Empty if it is direct."""
     @_builtins.property
+    def run_id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The tokens of the run's random id; none if the sender has no id yet. See peer/grapevine/members/run_id.py."""
+
+    @_builtins.property
     def settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Options that must be equal on all peers, as text, by option name."""
 
@@ -268,6 +279,7 @@ class Hello(_message.Message):
         *,
         protocol: _builtins.int = ...,
         run: _builtins.str = ...,
+        run_id: _abc.Iterable[_builtins.int] | None = ...,
         peer: _builtins.int = ...,
         num_peers: _builtins.int = ...,
         fingerprint: _builtins.str = ...,
@@ -280,7 +292,7 @@ class Hello(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["problem", b"problem"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "forwarder", b"forwarder", "num_peers", b"num_peers", "peer", b"peer", "problem", b"problem", "process", b"process", "protocol", b"protocol", "release", b"release", "run", b"run", "session", b"session", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fingerprint", b"fingerprint", "forwarder", b"forwarder", "num_peers", b"num_peers", "peer", b"peer", "problem", b"problem", "process", b"process", "protocol", b"protocol", "release", b"release", "run", b"run", "run_id", b"run_id", "session", b"session", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1271,6 +1283,7 @@ class Member(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
     PROCESS_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
@@ -1313,6 +1326,8 @@ class Member(_message.Message):
     """Grows with every change. The record with the greater (incarnation, version) is the newer one."""
     process: _builtins.int
     """Identifies the process, and changes when the peer restarts. Equal to `Hello.process`."""
+    token: _builtins.int
+    """A random number that can become a part of the run's id; 0 if the member has that id."""
     state: Global___State.ValueType
     """The state of the member."""
     address: _builtins.str
@@ -1433,6 +1448,7 @@ class Member(_message.Message):
         incarnation: _builtins.int = ...,
         version: _builtins.int = ...,
         process: _builtins.int = ...,
+        token: _builtins.int = ...,
         state: Global___State.ValueType = ...,
         address: _builtins.str = ...,
         round: _builtins.int = ...,
@@ -1470,7 +1486,7 @@ class Member(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "token", b"token", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2074,26 +2090,56 @@ class Bundle(_message.Message):
 Global___Bundle: _TypeAlias = Bundle  # noqa: Y015
 
 @_typing.final
+class RunId(_message.Message):
+    """The id of the run, for a link that came up before the sender had it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKENS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in Hello."""
+
+    def __init__(
+        self,
+        *,
+        tokens: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunId: _TypeAlias = RunId  # noqa: Y015
+
+@_typing.final
 class IntroduceRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RUN_FIELD_NUMBER: _builtins.int
     MEMBER_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
     run: _builtins.str
     """Name of the training run."""
     @_builtins.property
     def member(self) -> Global___Member:
         """The record of the client."""
 
+    @_builtins.property
+    def run_id(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in Hello."""
+
     def __init__(
         self,
         *,
         run: _builtins.str = ...,
         member: Global___Member | None = ...,
+        run_id: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member", "run", b"run"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member", b"member", "run", b"run", "run_id", b"run_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

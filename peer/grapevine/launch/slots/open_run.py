@@ -1,6 +1,6 @@
 """An open run: one host starts `grapevine peer` with only its own address, and any number of others join with an invitation.
 
-The host keeps the secret and the addresses of the others in the user's private folder, so that both survive its restart.
+The host keeps the secret, the run's id and the addresses of the others in the user's private folder, so that they survive its restart.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 from grapevine.checkpoints.notes import read_note, write_note
 from grapevine.launch.addresses import address_to_listen_at, check_address, is_here
 from grapevine.launch.slots.start import Slot
+from grapevine.members.run_id import RunId, id_of
 from grapevine.options.config import Config
 from grapevine.options.plan import OPEN
 from grapevine.security.keyring import find_keyring
@@ -61,8 +62,32 @@ class OpenRun:
             with suppress(OSError):  # a restarted host then catches up with the others after its first rounds
                 write_note(self._file(".peers"), {str(peer): each for peer, each in others.items()})
 
+    def keep_id(self, run_id: RunId, *, is_resumed: bool) -> None:
+        """Set the id of the run unless a checkpoint has, and store it.
+
+        Args:
+            is_resumed: Whether the command continues an unfinished run, if there is one.
+        """
+
+        def store() -> None:
+            with suppress(OSError):
+                write_note(self._file(".id"), sorted(run_id.tokens))
+
+        note = None
+        with suppress(OSError):
+            note = read_note(self._file(".id"))
+        if note is None and is_resumed and not self.has_own_secret:
+            run_id.min_founders = 2  # this host may have lost its files, while the others still train
+        else:
+            run_id.meet((id_of(note) if is_resumed else None) or id_of([run_id.token]))
+        run_id.on_set.append(store)
+        if run_id.tokens:
+            store()
+
     def forget(self) -> None:
-        """Delete the files, because the run has ended. With a new secret, a peer that slept through the end can't enter the next run."""
+        """Record that the run has ended. The next one gets a new id, and a new secret unless checkpoints can continue this one."""
+        with suppress(OSError):
+            write_note(self._file(".id"), [])
         can_continue = self.slot.config.checkpoint is not None
         for suffix in (".peers",) if can_continue else (".peers", ".secret"):
             with suppress(OSError):

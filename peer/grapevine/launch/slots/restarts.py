@@ -18,7 +18,11 @@ log = logging.getLogger("grapevine.checkpoint")
 
 
 class Restarts:
-    """Reads and writes the notes of one peer. Without `--checkpoint`, every start is the first one."""
+    """Reads and writes the notes of one peer. Without `--checkpoint`, every start is the first one.
+
+    Attributes:
+        ending: How the training has ended, if an earlier process has reached its end.
+    """
 
     def __init__(self, config: Config, peer: int) -> None:
         self._config, self._peer, self._folder = config, peer, config.checkpoint
@@ -30,11 +34,19 @@ class Restarts:
             of_run["task_options"] = shared_options(config.task, config.task_options)
         self._command = {**of_run, "resume": config.resume}
         self._is_repeated = self._folder is not None and notes.has_started(self._folder, peer, self._command)
+        self.ending: notes.Ending | None = None
+        if self._folder is not None and (config.resume == "auto" or self._is_repeated) and files_of(self._folder, peer):
+            self.ending = notes.read_ending(self._folder, peer, notes.limits_of(config))
 
     @property
     def continues(self) -> bool:
         """Whether the same command has already written a checkpoint, so that its `--resume` has taken effect."""
         return self._folder is not None and self._is_repeated and bool(files_of(self._folder, self._peer))
+
+    @property
+    def begins_anew(self) -> bool:
+        """Whether this is the first start of a command whose `--resume` replaces the run in the checkpoints."""
+        return self._folder is not None and self._config.resume != "auto" and not self._is_repeated
 
     def has_ended(self) -> bool:
         """Return whether the run of this command has reached its limits. Raise Fatal if it has ended with an error."""
@@ -59,6 +71,20 @@ class Restarts:
         if self._folder is not None:
             with suppress(OSError):  # the first checkpoint reports the disk
                 notes.record_start(self._folder, self._peer, self._command)
+
+    def forget_ending(self) -> None:
+        """Record that the run trains, although it may have ended before."""
+        self.ending = None
+        if self._folder is not None:
+            with suppress(OSError):
+                (self._folder / f"peer-{self._peer}" / notes.ENDING).unlink()
+
+    def note_ending(self, ending: notes.Ending, reached: Limits) -> None:
+        """Record that the training is over, before the final model is computed and saved. `reached` is as in `note_end`."""
+        if self._folder is not None and self.ending is None:
+            limits = notes.limits_of(self._config.model_copy(update=reached.lengths()))
+            with suppress(OSError):
+                notes.record_ending(self._folder, self._peer, limits, ending)
 
     def note_end(self, error: Fatal | None = None, reached: Limits | None = None) -> None:
         """Record that the run has reached its limits, so that a restarted peer exits at once.

@@ -15,6 +15,7 @@ from typing import Any, Final, NoReturn
 
 import grpc
 
+from grapevine.members.run_id import RunId, id_of, is_same_run
 from grapevine.security.certificates import Credentials, peer_name
 from grapevine.transport.forwarding.tunnel import SERVICE, TARGET_KEY, splice
 from grapevine.transport.grpc_stream import Context, GrpcStream, certificate_names, client_certificate, end
@@ -53,6 +54,7 @@ class Forwarder:
         on_refused: Called with a message for each request that is not allowed.
         run: The only run whose peers may register. If None, the first peer determines the run, until all peers have left.
         peer: The id of the peer that forwards; None for a standalone forwarder.
+        run_id: That of the peer that forwards.
 
     Attributes:
         vacated_at: When a registration has last ended (`time.monotonic`).
@@ -64,7 +66,9 @@ class Forwarder:
         on_refused: Callable[[str], object],
         run: str | None = None,
         peer: int | None = None,
+        run_id: RunId | None = None,
     ) -> None:
+        self._run_id = run_id or RunId()
         self.num_tunnels = 0
         self.vacated_at = -math.inf
         self._credentials, self._on_refused, self._run, self._peer = credentials, on_refused, run, peer
@@ -102,6 +106,7 @@ class Forwarder:
             await self._refuse(context, f"the certificate is not that of peer {request.peer}")
         run = request.run.partition("-phase-")[0]
         has_other_run = any(each.run != run for each in self._registrations)
+        has_other_run |= not is_same_run(self._run_id.tokens, id_of(request.run_id))
         if has_other_run or self._run not in (None, request.run) or request.peer == self._peer:
             await end(context, grpc.StatusCode.FAILED_PRECONDITION, "it forwards only to the other peers of its run")
         if len(self._registrations) >= MAX_REGISTRATIONS:
