@@ -136,11 +136,18 @@ def test_no_pass_exceeds_a_smaller_batch(values: dict[str, object], size: int) -
 
 @pytest.mark.slow
 def test_a_smaller_batch_does_not_change_a_contrastive_test_loss() -> None:
-    peers = run(options(task=f"{__name__}:Contrastive", max_rounds=3), 4)
+    peers = run(options(task=f"{__name__}:Contrastive", max_rounds=3, chunks=8), 4)
     model = peers[0].final_model()[0]
     host, friend = (peer.validator.validate_final(model, 3, 0, lambda: False).loss for peer in peers)
     assert friend == pytest.approx(host)
     assert peers[1].make_evaluator().test(model, lambda: False)[0] == pytest.approx(host)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("values", [{}, {"algorithm": "ring-all-reduce"}, {"chunks": 2}], ids=str)
+def test_a_smaller_batch_is_refused_if_it_changes_the_loss(values: dict[str, object]) -> None:
+    with pytest.raises(ConfigError, match="--batch-size 8 splits the run's batch of 32, which changes the gradient"):
+        run(options(task=f"{__name__}:Contrastive", **values), 8)
 
 
 def test_a_pass_exceeds_the_batch_of_the_run_only_while_it_ends_in_time() -> None:

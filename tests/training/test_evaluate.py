@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from typing import Any
 
 import numpy as np
@@ -49,6 +50,17 @@ def test_a_large_set_is_evaluated_on_the_same_random_samples_each_time() -> None
         "evaluated_train_samples": 8,
         "evaluated_test_samples": 8,
     }
+
+
+@pytest.mark.parametrize(("most", "size"), [(8, None), (40, 30)])
+def test_the_first_samples_of_a_stream_are_not_reported_as_its_size(most: int, size: int | None) -> None:
+    class Stream(torch.utils.data.IterableDataset[object]):
+        def __iter__(self) -> Iterator[object]:
+            return map(Counting().train_data().__getitem__, range(30))
+
+    task = type("Streamed", (Counting,), {"train_data": lambda self: Stream()})()
+    sizes = Evaluator(Replica(task, 0), most).sizes
+    assert (sizes["train_samples"], sizes["evaluated_train_samples"]) == (size, min(most, 30))
 
 
 def test_a_batch_without_labels_is_skipped_and_none_has_a_single_sample() -> None:

@@ -136,9 +136,14 @@ def test_a_metric_is_found_by_its_usual_names(wanted: str, name: str | None) -> 
 # hooks
 
 
-def test_an_unmarked_method_is_no_hook(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    assert not hooks_of(changed(monkeypatch, on_train_epoch_end=lambda self: None, on_validation_end=3)())
-    assert "Changed.on_train_epoch_end() is never called" in caplog.text
+def test_an_unmarked_hook_is_refused_unless_another_base_class_has_it(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with pytest.raises(TaskError, match=r"Changed.on_train_epoch_end\(\) is never called; .* @grapevine.hook"):
+        hooks_of(changed(monkeypatch, on_train_epoch_end=lambda self: None)())
+    framework = type("Framework", (), {"on_train_epoch_end": lambda self: None})
+    assert not hooks_of(type("Mixed", (framework, changed(monkeypatch, on_validation_end=3)), {})())
+    assert "Mixed.on_train_epoch_end() is never called" in caplog.text
 
 
 def write_weight(self: Any) -> None:

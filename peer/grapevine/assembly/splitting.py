@@ -1,17 +1,21 @@
-"""Derives from the options when a peer splits its batch, runs the split check, and reports its result."""
+"""Derives from the options when a peer splits its batch, runs the split check, and refuses or reports its result."""
 
 from __future__ import annotations
 
 import logging
 from dataclasses import replace
 
+from torch import nn
+
 from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.options.config import Config
 from grapevine.options.plan import Choice, TrainingPlan
+from grapevine.options.request import MIN_BATCH_NORM
+from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 from grapevine.training.chunks.own_batch import OwnBatchPlanner
 from grapevine.training.chunks.passes import PassPlanner, Splitting
-from grapevine.training.chunks.split_check import QUICK_SECONDS, quick_check
+from grapevine.training.chunks.split_check import QUICK_SECONDS, batch_norm_layers, quick_check
 from grapevine.training.chunks.trainer import GradientWorker
 
 log = logging.getLogger("grapevine.peer")
@@ -53,11 +57,61 @@ def check_split(
     return worker.check_split(quick_check(max(part_samples, 1), seconds)._replace(peer=peer))
 
 
-def warn_about_split(config: Config, result: SplitChecked | None) -> None:
-    """Log a warning if the options force a split that changes the gradient."""
+def is_split_chosen(config: Config) -> bool:
+    """Return whether the user or the task has asked for a split, which may then change the gradient."""
+    return "algorithm" in config.model_fields_set if config.method.shares_batches else bool(config.chunks)
+
+
+def min_shard(config: Config, module: nn.Module) -> int:
+    """Return the smallest shard of `shared-batch` on common data. If the user has chosen the split, all peers can get a shard."""
+    if not batch_norm_layers(module):
+        return 1
+    largest = config.step_samples // config.peers if is_split_chosen(config) else config.step_samples
+    return max(min(MIN_BATCH_NORM, largest), 2)
+
+
+def refuse_split(config: Config, result: SplitChecked | None) -> None:
+    """Raise ConfigError if the peers would train another objective than one machine, and the user has not asked for that."""
+    if result is None:
+        return
+    if result.queue and (config.peers > 1 or config.is_open):
+        raise ConfigError(
+            f"the model's buffer {result.queue!r} is a queue of samples, which the peers would average; "
+            "pass persistent=False to its register_buffer, so that each peer keeps its own"
+        )
+    if not result.changes_loss:
+        return
+    shares_batches, is_chosen = config.method.shares_batches, is_split_chosen(config)
+    if shares_batches and config.peers > 1 and not is_chosen:
+        raise ConfigError(
+            f"the default algorithm divides each batch among {config.peers} peers, which {result.warning}. "
+            "Add --algorithm ring-all-reduce, so that each peer computes whole batches, or --algorithm shared-batch to accept this"
+        )
+    is_as_on_others = is_chosen and (shares_batches or config.pass_samples >= config.chunk_samples)
+    if config.pass_samples < config.batch_size and not is_as_on_others:
+        raise ConfigError(
+            f"--batch-size {config.pass_samples} splits the run's batch of {config.batch_size}, which {result.warning}. "
+            "Leave the option out, or start the run with a --batch-size that fits all hosts"
+        )
+
+
+def warn_about_split(config: Config, result: SplitChecked | None, shard_samples: int = 1) -> None:
+    """Log a warning if the options force a split that changes the gradient.
+
+    Args:
+        shard_samples: The smallest shard of `shared-batch`.
+    """
     if config.method.shares_batches:
         num_parts, split = config.peers, f"shared-batch divides each batch among {config.peers} peers"
         remedy = "With --algorithm ring-all-reduce or dpsgd, each peer computes whole batches"
+        if shard_samples > 2 and (num_parts := min(num_parts, config.step_samples // shard_samples)) < config.peers:
+            log.warning(
+                "BatchNorm needs %d samples in a shard, so a batch of %d keeps only %d of %d peers busy. %s. "
+                "--algorithm shared-batch allows smaller shards",
+                *(shard_samples, config.step_samples, num_parts, config.peers, remedy),
+                extra=event("shards-limited", samples=shard_samples),
+            )
+            num_parts = 1
     else:
         num_parts, split = config.chunks, f"--chunks {config.chunks} splits each batch"
         remedy = "Use --chunks 0 to compute whole batches"

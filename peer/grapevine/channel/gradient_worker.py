@@ -62,12 +62,16 @@ class SplitChecked(NamedTuple):
         cause: Why they do not.
         suspicion: Why they probably do not, although the check could not show it.
         doubt: Why the check can't rule out that they differ.
+        changes_loss: Whether the parts train another objective: neither BatchNorm nor rounding explains the `cause`.
+        queue: The name of a float buffer to which each pass appends its samples, or "".
     """
 
     is_equal: bool
     cause: str = ""
     suspicion: str = ""
     doubt: str = ""
+    changes_loss: bool = False
+    queue: str = ""
 
     @property
     def warning(self) -> str:

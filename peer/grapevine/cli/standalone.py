@@ -156,7 +156,6 @@ async def _run(
                 results.reserve(expected_bytes(peer.replica))
             # Only now, because a peer with the threads of a tracker could not fork its trainer.
             results.connect(slot.number)
-            results.explain_missing_model()
             signals.enter_context(handling_stops(peer.request_stop, lambda: exit_at_once(ExitCode.INTERRUPTED)))
             exit_after_sigterm(peer.stop_seconds)
             peer.validator.listeners.append(results.add_validation)

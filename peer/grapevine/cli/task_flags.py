@@ -39,6 +39,7 @@ class TaskCommand(TyperCommand):
                 if not any(word in _HELP for word in args):
                     raise
                 print_notice(f"the help lacks the options of the task: {error}")
+        _refuse_options_of_others(ctx, {word.partition("=")[0] for word in args} - _options(self))
         left = super().parse_args(ctx, args)
         typed = {name.removeprefix(_PREFIX): ctx.params.pop(name) for name in [*ctx.params] if name.startswith(_PREFIX)}
         if options := [f"{name}={value}" for name, value in typed.items() if value is not None]:
@@ -68,6 +69,18 @@ class JoinCommand(TaskCommand):
             if (option := word.partition("=")[0]) in of_run:
                 raise ConfigError(f"{option}: the cluster sets this option; leave it out")
         return super().parse_args(ctx, args)
+
+
+def _options(command: Any) -> set[str]:
+    return {option for parameter in command.params for option in parameter.opts}
+
+
+def _refuse_options_of_others(ctx: Any, unknown: set[str]) -> None:
+    """Raise ConfigError if a word is an option that only other commands have. Click would suggest an unrelated one."""
+    commands = {} if ctx.parent is None else ctx.parent.command.commands
+    for option in sorted(unknown.intersection(map(flag, OPTIONS))):
+        if others := [name for name, command in commands.items() if option in _options(command)]:
+            raise ConfigError(f"{option}: `{ctx.info_name}` lacks this option; it belongs to {', '.join(others)}")
 
 
 def options_of_task(task: str) -> dict[str, tuple[DeclaredOption, Any]]:

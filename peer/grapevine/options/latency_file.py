@@ -1,7 +1,7 @@
 """Read the file with the latencies between all peers of a scenario.
 
 It is a table with one row for each sender and one column for each receiver. Both can have names. If the columns have the same names as the
-rows, their order does not matter.
+rows, their order does not matter. A word in all names, such as "to", is ignored.
 """
 
 from __future__ import annotations
@@ -89,6 +89,8 @@ def without_names(path: Path, above: Sequence[TableRow], rows: Sequence[TableRow
     if _any_number(names) and not has_ids:
         return list(rows)
     for header in ([cell.lower() for cell in row.cells] for row in above):
+        if not set(names) & set(header) and {*(short := _distinct(names))} == {*_distinct(header[-len(names) :])}:
+            names, header = short, [*header[: -len(names)], *_distinct(header[-len(names) :])]
         if len(set(names)) < len(names) or not set(names) & set(header):
             continue
         if missing := next((row for row, name in zip(rows, names, strict=True) if name not in header), None):
@@ -98,6 +100,12 @@ def without_names(path: Path, above: Sequence[TableRow], rows: Sequence[TableRow
         places = [header.index(name) - len(header) for name in names]  # from the end: the column of names can have none
         return [TableRow(line, [cells[place] for place in places]) for line, cells in rows]
     return [TableRow(line, cells[1:]) for line, cells in rows]
+
+
+def _distinct(names: Sequence[str]) -> list[str]:
+    """Return the names without the words that all of them have, such as "to" in "to a" and "to b"."""
+    words = [re.findall(r"[^\W_]+", name) for name in names]
+    return [" ".join(word for word in each if not all(word in other for other in words)) for each in words]
 
 
 def _any_number(cells: Sequence[str]) -> bool:

@@ -29,6 +29,7 @@ class Rules(NamedTuple):
         short_seconds: If an unsharded step is shorter than this, secondary processes go idle.
         ratio: The compression ratio of `--compress`, or 0.
         min_samples: The minimum size of a non-empty shard.
+        batch_size: The global batch size, if the first step needs it to respect `min_samples`, or 0.
         has_equal_shards: Whether the shards do not depend on the speeds of the peers.
         is_hung: Returns whether the loop of this peer hangs. With `sites`, the steps then continue without it.
     """
@@ -40,5 +41,6 @@ class Rules(NamedTuple):
     short_seconds: float = 0.0
     ratio: float = 0.0
     min_samples: int = 1
+    batch_size: int = 0
     has_equal_shards: bool = False
     is_hung: Callable[[], bool] = lambda: False

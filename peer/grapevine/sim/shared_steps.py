@@ -100,12 +100,15 @@ class SharedSteps:
         all_steps: Sequence[SharedSteps],
         sums: dict[tuple[int, int, int], PendingAllReduce],
         config: Config,
+        min_samples: int,
     ) -> None:
         is_common = not sim_peer.algorithm.state.different_data
         rules = Rules(
             stragglers="redo" if is_common else "sites",
             can_rest=is_common,
             has_slow_links=False if sim_peer.algorithm.state.may_quantize else None,
+            min_samples=min_samples,
+            batch_size=config.step_samples if min_samples > 2 else 0,
             has_equal_shards=config.partition == "own",
         )
         self.steps = Steps(sim_peer.peer, len(environment.peers), rules=rules)

@@ -35,7 +35,14 @@ from grapevine.assembly.parts import (
     num_train_samples,
     parameter_server_of,
 )
-from grapevine.assembly.splitting import check_split, make_planner, warn_about_split, with_chunks
+from grapevine.assembly.splitting import (
+    check_split,
+    make_planner,
+    min_shard,
+    refuse_split,
+    warn_about_split,
+    with_chunks,
+)
 from grapevine.assembly.training import MakeOptimizer, initialize, load_replica, make_training, optimizer_of
 from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.gossip.allreduce.ring import RingAlgorithm
@@ -154,6 +161,7 @@ class Simulation:
         self.crashed: set[int] = set()
         # For each pair of peers: how many interruptions of the network separate them now. Several can overlap.
         self._num_cuts: Counter[tuple[int, int]] = Counter()
+        self._shard_samples = 1
         self.peers: list[SimPeer] = []  # each peer keeps this list, so it exists before them
         self._add_peers(self._with_model(exact) if self._sized else self._without_model())
         self._non_iid = NonIidWatch(config, self.peers[0].algorithm.state.plan)
@@ -165,7 +173,7 @@ class Simulation:
     def _share_batches(self) -> None:
         made: list[SharedSteps] = []
         sums: dict[tuple[int, int, int], PendingAllReduce] = {}
-        made += [SharedSteps(peer, self, made, sums, self.config) for peer in self.peers]
+        made += [SharedSteps(peer, self, made, sums, self.config, self._shard_samples) for peer in self.peers]
         for peer, steps in zip(self.peers, made, strict=True):
             peer.sharing = steps
 
@@ -235,7 +243,10 @@ class Simulation:
         gradient_worker = LocalGradientWorker(task, first.model, data)
         warn_about_batch_norm(config, 0, first.module)
         self._checked = check_split(config, gradient_worker, seconds=0)  # a time limit would make it nondeterministic
-        warn_about_split(config, self._checked)
+        refuse_split(config, self._checked)
+        if config.is_iid:
+            self._shard_samples = min_shard(config, first.module)
+        warn_about_split(config, self._checked, self._shard_samples)
         self._planner.is_equal = self._checked is not None and self._checked.is_equal
         fuse = self._planner.is_equal and not exact
         self._params = first.model.vector.repeat(config.peers, 1)

@@ -44,7 +44,7 @@ class Result:
     train_loss: float | None = None
     validation: dict[str, Any] | None = None
     best: dict[str, Any] | None = None
-    sizes: dict[str, int] = field(default_factory=dict)
+    sizes: dict[str, int | None] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
 
     def test_results(self) -> dict[str, Any]:

@@ -26,7 +26,7 @@ from grapevine.assembly.parts import (
     nominal_chunk_seconds,
 )
 from grapevine.assembly.private_seeds import private_seeds
-from grapevine.assembly.splitting import check_split, make_planner, with_chunks
+from grapevine.assembly.splitting import check_split, make_planner, min_shard, refuse_split, with_chunks
 from grapevine.assembly.training import initialize, load_replica, make_training, optimizer_of
 from grapevine.channel.gradient_worker import SplitChecked
 from grapevine.daemon.parts import Parts, identity
@@ -75,6 +75,7 @@ class TaskParts(Parts):
         data: The training set as the peer reads it, for `warm_up`.
         ledger: None if a leader assigns the samples.
         min_samples: How many samples the model needs at a time. BatchNorm can't compute the statistics of a single one.
+        shard_samples: The smallest shard of `shared-batch`.
         gradient_worker: Computes the gradients. Once the trainer has started, only the trainer may use it.
         memory: The estimated memory of the peer.
         events: None if the task gets none.
@@ -86,6 +87,7 @@ class TaskParts(Parts):
     data: Dataset[Any]
     ledger: Ledger | None
     min_samples: int
+    shard_samples: int
     gradient_worker: GradientWorker
     memory: MemoryNeed
     events: Events | None
@@ -180,6 +182,7 @@ def _assemble(
                 config, peer, replica, schedule, algorithm.state.plan, device, rule.optimizers if rule else ()
             ),
             min_samples=min_samples,
+            shard_samples=max(min_samples, 1 if algorithm.state.different_data else min_shard(config, module)),
             events=events,
             rule=rule,
         )
@@ -223,6 +226,7 @@ def warm_up(config: Config, parts: TaskParts) -> SplitChecked | None:
     """Compute the gradient of one chunk, and return the result of `check_split`. Call this before the process starts threads.
 
     The first calls of torch functions are slow. Without this, they would delay the first round. A gradient process warms up itself.
+    Raises ConfigError if the check refuses the options.
     """
     worker, peer = parts.gradient_worker, parts.identity.peer
     if isinstance(worker, LocalGradientWorker):
@@ -233,6 +237,7 @@ def warm_up(config: Config, parts: TaskParts) -> SplitChecked | None:
                 worker.start_loader(peer if config.method.shares_batches else 0)  # the position seeds the workers
             worker.warm_up(own_data(parts.data, peer), len(first_chunk(config, peer, parts.data)))
     result, state = check_split(config, worker, peer=peer), parts.algorithm.state
+    refuse_split(config, result)
     if result is not None and result.is_equal:
         parts.trainer.allow_chunks()
     state.plan = with_chunks(state.plan, config, result)

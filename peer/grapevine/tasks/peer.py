@@ -208,7 +208,7 @@ class TaskPeer(Peer):
             self.validator.use_batch_size(config.batch_size)
         self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.pass_samples)
         if not (self._shares_log and self.peer):
-            warn_about_split(config, checked)
+            warn_about_split(config, checked, parts.shard_samples)
         files = source_hashes(type(self.replica.task), is_private=config.partition == "own")
         self.code = CodeWatch(self.control.coordination.members, files)
         release_free_memory()  # building and warming up the model has left about two copies of it

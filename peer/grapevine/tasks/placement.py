@@ -24,6 +24,7 @@ from rich import filesize
 from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.assembly.planning import memory_of, plan_of
+from grapevine.assembly.splitting import is_split_chosen
 from grapevine.daemon.parts import TrainerKind
 from grapevine.options.config import Config
 from grapevine.options.memory import BESIDE_MODEL, OPTIMIZER_STATES, MemoryNeed
@@ -69,6 +70,7 @@ def make_gradient_worker(
     Call this before the process starts threads, and before it allocates the vectors of the peer, of which a fork would keep a copy.
     """
     task, part_samples = replica.task, config.own_batch_size or math.inf
+    keeps_loss = not is_split_chosen(config)
     if config.trainer == "process" and not (sys.platform == "linux" and Path("/proc/self/fd").is_dir()):
         raise ConfigError("--trainer: a separate process for gradients needs Linux with /proc; use thread")
     if config.trainer == "process" and (why := _needs_one_process(replica)):
@@ -78,7 +80,7 @@ def make_gradient_worker(
         try:
             model = replica.flatten(memory=shared_vector)
             guard = UnchangedEntries(replica.local_state, "a separate process would lose that; use --trainer thread")
-            worker = LocalGradientWorker(task, model, data, order, after_pass=guard.check)
+            worker = LocalGradientWorker(task, model, data, order, after_pass=guard.check, keeps_loss=keeps_loss)
             worker.part_samples = part_samples
             guard.allow_changes()
             replica.forget_data()
@@ -91,7 +93,9 @@ def make_gradient_worker(
     model = replica.flatten(keeps_masters=False)
     # Other threads sum and apply the gradients during a pass, which a device without streams does not allow.
     pool = VectorPool(model.layout.dim, model.device if has_streams(model.device) else CPU)
-    worker = LocalGradientWorker(task, model, data, order, pool=pool, after_pass=replica.note_integers)
+    worker = LocalGradientWorker(
+        task, model, data, order, pool=pool, after_pass=replica.note_integers, keeps_loss=keeps_loss
+    )
     worker.part_samples = part_samples
     return worker, "thread"
 

@@ -52,7 +52,7 @@ class Results:
         seconds_to_target: After how many seconds of training the target loss was reached.
         model_path: Path of the saved model.
         is_state_dict: Whether that file has the model's `state_dict()`.
-        why_no_model: Why it was not saved, until that is printed.
+        why_no_model: Why it was not saved.
         spare_path: If set, this file gets the `state_dict()` unless the saved one has it.
         has_write_failed: Whether an error has prevented saving the model.
         validations: The periodic validations of the run's model.
@@ -75,13 +75,10 @@ class Results:
         self._tracker: Tracker | None = None
         with ExitStack() as opened:
             self._report_file = opened.enter_context(open_report(config) or nullcontext())
-            try:
-                if is_held and config.save is not None:
-                    self._model_file: ModelFile | None = ModelFile(OutputFile(OPTION, config.save, is_held=True))
-                else:
-                    self._model_file = None if is_held else open_model_file(config)
-            except NotSaved as reason:
-                self._model_file, self.why_no_model = None, str(reason)
+            if is_held and config.save is not None:
+                self._model_file: ModelFile | None = ModelFile(OutputFile(OPTION, config.save, is_held=True))
+            else:
+                self._model_file = None if is_held else open_model_file(config)
             if self._model_file is not None:
                 opened.callback(self._model_file.close)
             self._opened = opened.pop_all()
@@ -184,12 +181,6 @@ class Results:
         except Fatal as error:
             self.fatal = self.fatal or error
 
-    def explain_missing_model(self) -> None:
-        """Print why the model is not saved, unless the user has seen the reason already."""
-        reason, self.why_no_model = self.why_no_model, ""
-        if reason:
-            self._reporter.emit(reason, "no-model", reason=reason)
-
     def announce_best(self) -> None:
         """Print the best model, if there is one and the user has not seen it already."""
         best, self.best = self.best, None
@@ -203,8 +194,8 @@ class Results:
             self._reporter.emit(f"report: {path}", "report", style="dim", path=str(path))
         if self.model_path is not None:
             self._reporter.model(self.model_path, is_state_dict=self.is_state_dict)
-        else:
-            self.explain_missing_model()
+        elif self.why_no_model:
+            self._reporter.emit(self.why_no_model, "no-model", reason=self.why_no_model)
         if self.fatal is not None:
             raise self.fatal
 

@@ -67,7 +67,8 @@ class TaskSteps:
             can_rest=not state.different_data,
             has_slow_links=False if state.may_quantize else None,
             ratio=config.compression,
-            min_samples=parts.min_samples,
+            min_samples=parts.shard_samples,
+            batch_size=config.step_samples if parts.shard_samples > 2 else 0,
             has_equal_shards=config.partition == "own",  # a small shard would cover little of a site's data
             is_hung=self._is_hung_site,
         )

@@ -24,7 +24,7 @@ from torch.utils.data import Dataset, IterableDataset, Subset
 
 from grapevine.system.logs import event
 from grapevine.system.torch_internals import ORIGINAL_MODULE
-from grapevine.training.data.reading import batch_reader, first_samples
+from grapevine.training.data.reading import EVALUATED_SAMPLES, batch_reader, first_samples
 from grapevine.training.data.sampling import Indices, generator, permutation
 from grapevine.training.devices import CPU, is_accelerator, is_out_of_memory, selected
 from grapevine.training.host_calls import accepting_host_inputs
@@ -125,8 +125,8 @@ class Evaluator:
         return _Samples(self._task, self._replica.test_data, "evaluate-test", self._seed, self._max_samples)
 
     @property
-    def sizes(self) -> dict[str, int]:
-        """The sizes of the datasets and of their evaluated subsets, keyed by their names in the report."""
+    def sizes(self) -> dict[str, int | None]:
+        """The sizes of the datasets and of their evaluated subsets, keyed by their names in the report. None: a longer stream."""
         return {
             "train_samples": self._train.available,
             "test_samples": self._test.available,
@@ -395,9 +395,10 @@ class _Samples:
     """The evaluation subset of a dataset: all samples, or `most` random ones. For an iterable dataset, it is the first samples."""
 
     def __init__(self, task: Task, dataset: Dataset[Any], purpose: str, seed: int, most: int) -> None:
-        dataset = first_samples(dataset, most)
-        self.available = num_samples(dataset)
+        is_stream, dataset = isinstance(dataset, IterableDataset), first_samples(dataset, most)
+        size = num_samples(dataset)
+        self.available = None if is_stream and size == (most or EVALUATED_SAMPLES) else size
         self.read = batch_reader(dataset, task.loader)
-        self.indices: Indices = np.arange(self.available, dtype=np.int64)
-        if 0 < most < self.available:
-            self.indices = np.sort(permutation(generator(seed, purpose), self.available)[:most])
+        self.indices: Indices = np.arange(size, dtype=np.int64)
+        if 0 < most < size:
+            self.indices = np.sort(permutation(generator(seed, purpose), size)[:most])

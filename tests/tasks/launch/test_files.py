@@ -128,15 +128,14 @@ def test_two_runs_never_write_the_same_file(tmp_path: Path, monkeypatch: pytest.
     assert open_model_file(validated({"save": "none"})) is None
 
 
-def test_a_read_only_folder_does_not_prevent_training(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """The working folder of a container is often read-only, so the final model can't be saved there. Without --save, the run must continue
-    nevertheless. With --save, this is an error."""
+def test_a_read_only_folder_is_refused_before_the_training(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The working folder of a container is often read-only."""
 
     def read_only(self: Path, *_: object) -> None:
         raise OSError(30, "Read-only file system")
 
     monkeypatch.setattr(Path, "open", read_only)
-    with pytest.raises(NotSaved, match=r"will not be saved: can't write grapevine-model.safetensors: Read-only file"):
+    with pytest.raises(ConfigError, match=r"would be lost: can't write grapevine-model.safetensors: Read-only.* none"):
         open_model_file(validated({}))
     with pytest.raises(ConfigError, match=r"--save: can't write .*m.safetensors: Read-only"):
         open_model_file(validated({"save": str(tmp_path / "m.safetensors")}))
@@ -281,9 +280,7 @@ def test_disk_space_for_the_final_model_is_reserved_at_the_start(tmp_path: Path)
     assert path.stat().st_size <= reserved.st_blocks * 512
 
 
-def test_a_full_disk_at_the_start_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_full_disk_at_the_start_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("os.posix_fallocate", no_space)
     chosen, default = open_model_file(validated({"save": "m.safetensors"})), open_model_file(validated({}))
@@ -294,9 +291,8 @@ def test_a_full_disk_at_the_start_is_reported(
         pytest.raises(ConfigError, match=r"can't reserve .* MB for m.safetensors: No space .* free some"),
     ):
         chosen.reserve(expected_bytes(Replica(Signs())))
-    with closing(default):
+    with closing(default), pytest.raises(ConfigError, match=r"can't reserve .* or use --save none"):
         default.reserve(expected_bytes(Replica(Signs())))
-    assert "the final model may be lost: --save: can't reserve" in caplog.text
     with pytest.raises(ConfigError, match=r"--report: can't reserve 1.0 MB for r.json: No space left"):
         open_report(validated({"report": "r.json"}))
     assert not list(tmp_path.iterdir())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 import threading
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -22,7 +23,7 @@ from grapevine.training.chunks.trainer import Trainer
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.stragglers import Slowness
-from grapevine.training.task import Task, build_model
+from grapevine.training.task import Task, TaskError, build_model
 from tests.training.chunks import split_tasks
 from tests.training.chunks.clocks import SkippingClock
 from tests.training.chunks.split_tasks import DIFFERENT, DOUBTFUL, EQUAL, Annealed, Contrastive, Plain, TokenMean
@@ -250,6 +251,14 @@ def test_a_batch_that_does_not_fit_into_memory_is_computed_in_chunks(
         torch.testing.assert_close(chunk.gradient, expected)
     assert "in chunks of at most 4" in caplog.messages[-1]
     assert ("changes the gradient" in caplog.messages[-1]) == (kind is Contrastive)
+    task = Limited()
+    careful = LocalGradientWorker(task, FlatModel(build_model(task, 0)), task.train_data(), keeps_loss=True)
+    with (
+        pytest.raises(TaskError, match="do not fit into memory, and a split changes the gradient")
+        if kind is Contrastive
+        else nullcontext()
+    ):
+        torch.testing.assert_close(careful.compute(indices).gradient, expected)
     Limited.most = 0
     with pytest.raises(RuntimeError, match="allocate"):
         worker.compute(indices)

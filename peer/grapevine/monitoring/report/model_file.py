@@ -6,7 +6,6 @@ It contains the tensors of `Task.saved_state`, by default the model's `state_dic
 from __future__ import annotations
 
 import itertools
-import logging
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
@@ -21,7 +20,6 @@ from grapevine.checkpoints.packing import DTYPES, FileLayout, copy_bytes, pieces
 from grapevine.gossip.core.run_length import TICKS
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.logs import event
 from grapevine.system.output import FileInUse, NoSpace, OutputFile
 from grapevine.system.stopping import has_abandoned_threads
 from grapevine.system.torch_internals import ORIGINAL_MODULE
@@ -31,8 +29,6 @@ from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.replica import Replica
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.task import TaskError, overrides, share_attribute, uses
-
-log = logging.getLogger("grapevine.run")
 
 OPTION = "--save"
 #: With this key in its metadata, a file has the model's `state_dict()` even if the task has its own `saved_state`.
@@ -68,19 +64,16 @@ Pack: TypeAlias = Callable[[Tensor, Mapping[str, object]], PackedModel]
 class ModelFile:
     """The file for the final model. It is opened at the start of the run, so that the user learns at once if the path is invalid."""
 
-    def __init__(self, file: OutputFile, *, is_chosen: bool = True) -> None:
+    def __init__(self, file: OutputFile) -> None:
         self.path = file.path
         self._file = file
-        self._is_chosen = is_chosen
 
     def reserve(self, num_bytes: int) -> None:
-        """Reserve space on the disk. Raise ConfigError if it is full, but only warn if the user did not choose the path."""
+        """Reserve space on the disk. Raise ConfigError if it is full."""
         try:
             self._file.reserve(num_bytes)
         except NoSpace as full:
-            if self._is_chosen:
-                raise ConfigError(f"{full}; free some space, choose another file, or use {OPTION} none") from None
-            log.warning("the final model may be lost: %s", full, extra=event("no-space", path=str(self.path)))
+            raise ConfigError(f"{full}; free some space, choose another file, or use {OPTION} none") from None
 
     def check(self, vector: Tensor, facts: Mapping[str, object]) -> None:
         """Raise NotSaved if a model [d] with this metadata contains NaN or infinite values, or was never trained."""
@@ -252,7 +245,7 @@ def open_model_file(config: Config) -> ModelFile | None:
     """Open the file for the final model. Return None with `--save none`.
 
     If the user chose a file, raise ConfigError if it can't be written or if another run writes it. Otherwise the file gets a default name
-    in the chosen folder or in the current one. If another run writes a file of this name, the next number is appended. Raise NotSaved if
+    in the chosen folder or in the current one. If another run writes a file of this name, the next number is appended. Raise ConfigError if
     the folder can't be written.
     """
     folder = config.save if config.save is not None and config.save.is_dir() else Path()
@@ -262,10 +255,10 @@ def open_model_file(config: Config) -> ModelFile | None:
     for number in itertools.count(1):
         path = folder / (f"{name}.safetensors" if number == 1 else f"{name}-{number}.safetensors")
         try:
-            return ModelFile(OutputFile(OPTION, path), is_chosen=False)
+            return ModelFile(OutputFile(OPTION, path))
         except FileInUse:
             continue
         except ConfigError as error:
             reason = str(error).removeprefix(f"{OPTION}: ")
-            raise NotSaved(f"the final model will not be saved: {reason}; choose a path with {OPTION}") from None
+            raise ConfigError(f"the final model would be lost: {reason}; use {OPTION} PATH, or {OPTION} none") from None
     raise AssertionError("there is always a next number")

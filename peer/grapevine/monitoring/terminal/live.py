@@ -405,6 +405,8 @@ def _has_one_model(config: Mapping[str, Any]) -> bool:
 def _share_of(report: Mapping[str, Any], name: str, adjective: str) -> str:
     """Describe how many samples of the data set `name` ("train" or "test") were evaluated."""
     evaluated, available = report[f"evaluated_{name}_samples"], report[f"{name}_samples"]
+    if evaluated and available is None:
+        return f"first {evaluated:,} {adjective} samples"
     return f"whole {adjective} set" if evaluated == available else f"{evaluated:,} of {available:,} {adjective} samples"
 
 

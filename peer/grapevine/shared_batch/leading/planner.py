@@ -32,6 +32,7 @@ class Planner:
         self.plan: Plan | None = None
         self.wire = Wire(has_slow_links=None if rules.ratio else rules.has_slow_links)
         self._min_samples, self._has_equal_shards = rules.min_samples, rules.has_equal_shards
+        self._batch_size = rules.batch_size
         self._roster = roster
         self._history = history
         self._divisions = ShardBalancer[dict[int, ShardRange]](IMBALANCE)
@@ -48,7 +49,8 @@ class Planner:
         resting.add(links - plan.parts.keys())
 
     def divide_equally(self, team: Collection[int]) -> None:
-        self.plan = Plan(assign_shards(dict.fromkeys(sorted(team), 1.0)), 0, (), dict(self._roster.resting.too_far))
+        parts = assign_shards(dict.fromkeys(sorted(team), 1.0), self._batch_size, self._min_samples)
+        self.plan = Plan(parts, 0, (), dict(self._roster.resting.too_far))
 
     def expect(self, slot: int, join: Join) -> None:
         """Choose the format of the vectors for a peer that participates."""

@@ -169,7 +169,6 @@ class LocalRun:
                 self.view.emit(describe(config), "start", style="dim", run=config.run, peers=config.peers)
                 self.view.show_plan(self._plan())
                 self.view.show_memory(MemoryNeed(*launcher.children[0].model["memory"]))
-                self.results.explain_missing_model()
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
                 await self._spawn(only_first=False)
                 report = await self._run_started(started_at)

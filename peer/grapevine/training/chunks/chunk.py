@@ -80,6 +80,7 @@ class LocalGradientWorker:
         order: The order in which the peer uses its samples. If it is given, the worker processes of a DataLoader may read samples in
             advance.
         pool: The memory of the results, on the model's device or on the host.
+        keeps_loss: Whether a batch that does not fit into memory is an error if its parts have another loss.
 
     Attributes:
         part_samples: A pass computes at most this many samples at a time.
@@ -95,11 +96,12 @@ class LocalGradientWorker:
         *,
         pool: VectorPool | None = None,
         after_pass: Callable[[], None] = lambda: None,
+        keeps_loss: bool = False,
     ) -> None:
         self._task, self._dataset = task, dataset
         self._max_samples = math.inf  # of a part that is not known to run out of memory
         self._read = batch_reader(dataset, task.loader, order)
-        self._after_pass = after_pass
+        self._after_pass, self._keeps_loss = after_pass, keeps_loss
         self.part_samples = math.inf
         self.counter: LossCounter | None = None
         self._loss_count: float | None = None  # of the last attempt at a pass
@@ -268,7 +270,8 @@ class LocalGradientWorker:
                 self.free_gradient()
                 raise NoRoomForSecondGradient
             half = math.ceil(size / 2)
-            warning = self.check_split(quick_check(half)._replace(peer=self._peer)).warning if size > 1 else ""
+            checked = self.check_split(quick_check(half)._replace(peer=self._peer)) if size > 1 else SplitChecked(True)
+            warning = checked.warning
             if may_make_room and (warning or size == 1):
                 may_make_room = False
                 if make_room():
@@ -276,6 +279,11 @@ class LocalGradientWorker:
                         log.info("whole batches are tried again, because the optimizer has left the device")
                     self._max_samples = math.inf
                     continue
+            if checked.changes_loss and self._keeps_loss:
+                raise TaskError(
+                    f"{size} samples do not fit into memory, and a split {warning}. "
+                    "Lower --batch-size, or accept the split with --chunks 2 (with shared-batch, with --algorithm shared-batch)."
+                )
             if size > 1:
                 self._limit_parts(size, half, warning)
 

@@ -3,6 +3,8 @@
 Each part has the weight of its loss's count (counting.py). The gradients then add up if the loss is a mean over independent samples or
 tokens. They don't with BatchNorm or a contrastive loss. The check leaves the model and the order of the samples unchanged.
 
+BatchNorm is in evaluation mode meanwhile, because it would hide a second cause. The check also finds a queue among the float buffers.
+
 A peer runs it before the training, on a few small batches. So no round waits for it, and its time does not grow with the batch size.
 """
 
@@ -11,7 +13,7 @@ from __future__ import annotations
 import math
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
@@ -28,7 +30,7 @@ from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
 from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import generator
 from grapevine.training.devices import CPU, selected
-from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.flat import FlatModel, Layout
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import seeded
 from grapevine.training.task import Batch, Task, num_samples
@@ -41,6 +43,9 @@ MAX_BATCHES: Final = 16
 STREAM_SAMPLES: Final = 32
 #: A larger difference than this fraction of the gradient's norm, and than `SplitWatch.rounding`, is no rounding error.
 DIFFERENT: Final = 1e-2
+#: Only a difference of this many times `SplitWatch.rounding` stops a run. Rounding can flip a ReLU, which matters in a small batch.
+CERTAIN: Final = 4
+BATCH_NORM: Final = "BatchNorm computes the statistics of each part separately"
 #: The counts of the parts must add up to this precision. A mask in bfloat16 has a rounded sum.
 COUNT_ROUNDING: Final = 1e-2
 #: A peer's check begins no further batch after this time.
@@ -57,12 +62,13 @@ def quick_check(part_samples: int, seconds: float = QUICK_SECONDS) -> CheckSplit
 
 
 class _Pass(NamedTuple):
-    """A pass of the check. `terms` has the values of `divisors_of` its loss."""
+    """A pass of the check. `terms` has the values of `divisors_of` its loss, and `writes` is the result of `_writes`."""
 
     batch: Batch
     num_samples: int
     loss: float
     terms: list[list[float]]
+    writes: Mapping[str, tuple[int, int]]
 
     def count_by(self, counter: LossCounter | None) -> float:
         if counter is None or not isinstance(counter.source, int) or counter.source >= len(self.terms):
@@ -95,12 +101,26 @@ class SplitCheck:
         self._watch = SplitWatch(model.module)
         self.counter: LossCounter | None = None
         self._compared: list[list[_Pass]] = []  # each batch, followed by its parts
-        self._has_probed_state = False
+        self._has_probed_state = self._may_be_rounding = False
+        self._queue = ""
 
     def run(self, request: CheckSplit) -> SplitChecked:
         """Compare batches with their parts. The result is inconclusive if the task fails, or if the evidence is not clear."""
-        if any(map(_uses_batch_statistics, self._model.module.modules())):
-            return SplitChecked(False, "BatchNorm computes the statistics of each part separately")
+        layers = batch_norm_layers(self._model.module)
+        if any(layer.running_mean is None for layer in layers):  # it has no evaluation mode
+            return SplitChecked(False, BATCH_NORM)
+        try:
+            for layer in layers:
+                layer.training = False
+            result = self._run(request)
+        finally:
+            for layer in layers:
+                layer.training = True
+        if layers and not result.changes_loss:
+            result = SplitChecked(False, BATCH_NORM)
+        return result._replace(queue=self._queue)
+
+    def _run(self, request: CheckSplit) -> SplitChecked:
         watch = self._watch
         with ExitStack() as stack:
             stack.enter_context(selected(self._device))
@@ -115,7 +135,7 @@ class SplitCheck:
                 self.counter = None
                 return SplitChecked(False, doubt=f"a batch of another size fails with {type(error).__name__}")
         if cause:
-            return SplitChecked(False, cause)
+            return SplitChecked(False, cause, changes_loss=not self._may_be_rounding)
         return SplitChecked(not (watch.doubt or watch.suspicion), suspicion=watch.suspicion, doubt=watch.doubt)
 
     def _compare_batches(self, request: CheckSplit) -> str:
@@ -145,6 +165,7 @@ class SplitCheck:
         difference = gradient.to(CPU, copy=True)
         passes = [whole, *self._subtract_parts(difference, samples, part_samples, whole)]
         self._compared.append(passes)
+        self._queue = self._queue or _find_queue(*passes)
         if self.counter is not None and not self._is_additive(self.counter):
             others = (_counter_of(whole, term) for term in range(len(whole.terms)))
             self.counter = next(filter(self._is_additive, others), None)
@@ -160,6 +181,7 @@ class SplitCheck:
         if float(difference.norm()) > 0.1 * error * norm:
             watch.suspicion = "it differed in a test, but random numbers from outside torch could explain that"
             return ""
+        self._may_be_rounding = error <= CERTAIN * watch.rounding
         return f"it differed by {100 * error:.0f} % in a test, so the loss is not a mean over independent samples or tokens"
 
     def _subtract_parts(self, target: Tensor, samples: Sequence[Any], size: int, whole: _Pass) -> list[_Pass]:
@@ -223,7 +245,31 @@ class SplitCheck:
             if generators != _generator_states():  # they may choose another branch later
                 self._watch.doubt = "a pass draws random numbers outside torch"
         loss, terms = seen[-1]
-        return total, _Pass(batch, len(samples), loss.item(), [[*map(float, factors)] for factors in terms])
+        values = [[*map(float, factors)] for factors in terms]
+        return total, _Pass(batch, len(samples), loss.item(), values, _writes(total, self._model.layout))
+
+
+def _writes(total: Tensor, layout: Layout) -> dict[str, tuple[int, int]]:
+    """Return the first changed element and the number of changed elements of each buffer that a pass has changed."""
+    writes, start = {}, 0
+    for name, size in zip(layout.names, layout.sizes, strict=True):
+        if start >= layout.num_params and (change := total[start : start + size]).any():
+            places = change.to(CPU).nonzero()
+            writes[name] = int(places[0]), len(places)
+        start += size
+    return writes
+
+
+def _find_queue(whole: _Pass, *parts: _Pass) -> str:
+    """Return a buffer in which the parts overwrite each other, although their batch has room for all of them.
+
+    A running mean, or a table with a row for each class, is no such buffer: a batch changes only the elements that its parts change.
+    """
+    for name, (first, count) in whole.writes.items():
+        firsts, counts = zip(*(part.writes.get(name, (-1, 0)) for part in parts), strict=True)
+        if len(parts) > 1 and {*firsts} == {first} and sum(counts) == count:
+            return name
+    return ""
 
 
 def _counter_of(whole: _Pass, term: int) -> LossCounter:
@@ -250,5 +296,7 @@ def _generator_states() -> object:
     return random.getstate(), state[1].tobytes(), state[2]
 
 
-def _uses_batch_statistics(layer: nn.Module) -> bool:
-    return isinstance(layer, BatchNorm) and (layer.training or layer.running_mean is None)
+def batch_norm_layers(module: nn.Module) -> list[BatchNorm]:
+    """Return the layers that normalize with the statistics of their batch."""
+    layers = (each for each in module.modules() if isinstance(each, BatchNorm))
+    return [layer for layer in layers if layer.training or layer.running_mean is None]

@@ -1,0 +1,139 @@
+"""Tests that default options never split a batch in a way that trains another model than one machine."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from grapevine.options.config import Config, validated
+from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ConfigError
+from tests.daemon.rig import Rig
+from tests.training.chunks.split_tasks import Contrastive, Normalized, Plain
+from tests.virtual.loop import VirtualLoop
+from tests.virtual.one_machine import train_alone
+from tests.virtual.trainer import run_peers
+
+pytestmark = pytest.mark.slow
+SIZES: list[int] = []
+
+
+class _Norm(nn.BatchNorm1d):
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training:
+            SIZES.append(len(inputs))
+        return super().forward(inputs)
+
+
+class Recorded(Plain):
+    repeatable: ClassVar[bool] = True
+
+    def layer(self) -> nn.Module:
+        return _Norm(8)
+
+
+class Pairs(Contrastive):
+    repeatable: ClassVar[bool] = True
+
+
+class NormalizedPairs(Normalized, Contrastive):
+    pass
+
+
+class _Memory(nn.Module):
+    """Keeps its inputs in a queue, as a running mean, or as the largest value in each of many bins."""
+
+    kept: Tensor
+
+    def __init__(self, kind: str) -> None:
+        super().__init__()
+        self.kind, self.position = kind, 0
+        self.register_buffer("kept", torch.zeros(64, 8), persistent=kind != "own queue")
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        values = inputs.detach()
+        if self.kind == "mean":
+            self.kept.lerp_(values.mean(0), 0.1)
+        elif self.kind == "table":
+            self.kept[(100 * values[:, 0]).long() % 64] = values
+        else:
+            self.kept[(self.position + torch.arange(len(values))) % 64] = values
+            self.position += len(values)
+        return inputs
+
+
+class Remembering(Plain):
+    kind: ClassVar[str] = "queue"
+
+    def layer(self) -> nn.Module:
+        return nn.Sequential(nn.BatchNorm1d(8), _Memory(self.kind))
+
+
+def options(task: type[Plain], **values: object) -> Config:
+    usual = {"peers": 4, "batch_size": 32, "max_rounds": 20, "chunk_seconds": 0.05, "eval_samples": 16}
+    return validated({"task": f"{__name__}:{task.__name__}", "trainer": "thread", "metrics_port": -1} | usual | values)
+
+
+def run(settings: Config) -> Rig:
+    async def main(loop: VirtualLoop) -> Rig:
+        rig = Rig(settings).build()
+        for peer in rig.peers:
+            peer.prepare()
+        SIZES.clear()
+        await rig.run()
+        return rig
+
+    return run_peers(main)
+
+
+@pytest.mark.parametrize(
+    ("values", "smallest"),
+    [({}, 16), ({"peers": 3, "batch_size": 47}, 16), ({"algorithm": "shared-batch"}, 8)],
+    ids=str,
+)
+def test_batch_norm_gets_no_tiny_shard_and_no_sample_is_lost(values: dict[str, object], smallest: int) -> None:
+    rig = run(settings := options(Recorded, straggler=["1=8x"], **values))
+    assert smallest <= min(SIZES) < settings.batch_size
+    assert rig.peers[0].parts.algorithm.state.samples_clock == 20 * settings.batch_size
+
+
+def test_a_small_batch_with_batch_norm_gives_the_model_of_one_machine(caplog: pytest.LogCaptureFixture) -> None:
+    rig = run(settings := options(Recorded, batch_size=8))
+    assert "keeps only 1 of 4 peers busy" in caplog.text
+    torch.testing.assert_close(rig.peers[0].final_model()[0], train_alone(settings, 20), rtol=1e-4, atol=1e-5)
+
+
+def test_the_simulator_has_the_same_shards() -> None:
+    simulation = Simulation(options(Recorded, straggler=["1=8x"]))
+    SIZES.clear()
+    simulation.run()
+    assert min(SIZES) == 16
+
+
+@pytest.mark.parametrize("task", [Pairs, NormalizedPairs])
+@pytest.mark.parametrize("start", [run, Simulation])
+def test_the_default_algorithm_refuses_a_loss_that_depends_on_the_batch(task: type[Plain], start: type) -> None:
+    with pytest.raises(ConfigError, match=r"among 4 peers, which changes the gradient.*--algorithm ring-all-reduce"):
+        start(options(task))
+
+
+@pytest.mark.parametrize(
+    "values", [{"peers": 1}, {"algorithm": "ring-all-reduce"}, {"algorithm": "shared-batch"}], ids=str
+)
+def test_such_a_loss_trains_alone_and_with_both_remedies(values: dict[str, object]) -> None:
+    assert run(options(Pairs, max_rounds=2, **values)).peers[0].runner.master.rounds == 2
+
+
+@pytest.mark.parametrize("algorithm", ["shared-batch", "dpsgd"])
+def test_a_queue_of_samples_is_not_averaged(algorithm: str) -> None:
+    with pytest.raises(ConfigError, match=r"buffer '1.1.kept' is a queue of samples.*persistent=False"):
+        Simulation(options(Remembering, algorithm=algorithm))
+
+
+@pytest.mark.parametrize(("kind", "peers"), [("mean", 4), ("table", 4), ("own queue", 4), ("queue", 1)])
+def test_other_buffers_are_accepted(monkeypatch: pytest.MonkeyPatch, kind: str, peers: int) -> None:
+    monkeypatch.setattr(Remembering, "kind", kind)
+    assert len(Simulation(options(Remembering, peers=peers)).peers) == peers
