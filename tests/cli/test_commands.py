@@ -190,8 +190,8 @@ def test_lines_are_not_wrapped_without_a_terminal(grapevine: Grapevine) -> None:
             "--metrics-port: 8 peers need 8 ports from 65530 on",
         ),
         (["up", "--open", "--metrics-port", "-1"], 2, "--open: with --metrics-port -1 there is no page"),
-        (["up", "--listen", "127.0.0.1:1"], 2, "--listen: `up` lacks this option; it belongs to peer"),
-        (["simulate", "--checkpoint=x"], 2, "--checkpoint: `simulate` lacks this option; it belongs to up"),
+        (["up", "--listen", "127.0.0.1:1"], 2, "--listen: `up` lacks this option; it belongs to run, peer, join"),
+        (["simulate", "--checkpoint=x"], 2, "--checkpoint: `simulate` lacks this option; it belongs to run, up, peer"),
         (["up", "--task", "digits-cnn", "--batch-size", "36", "--lr", "0"], 2, "--lr: input should be greater than 0"),
         (["plan", "--topology", "missing.json"], 2, "No such file"),
         (

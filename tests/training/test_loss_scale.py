@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 from grapevine.channel.gradient_worker import CheckSplit
@@ -56,6 +57,28 @@ def test_tiny_gradients_equal_those_of_grad_scaler() -> None:
     expected = torch.cat([p.grad.flatten() for p in module.parameters() if p.grad is not None]) / scaler.get_scale()
     assert expected.count_nonzero() > 0.9 * len(expected)
     assert torch.equal(worker_of(task).compute(ALL).gradient / 16, expected)
+
+
+class Hidden(Half):
+    """Only a reentrant checkpoint uses float16, so the autograd graph does not show it."""
+
+    def loss_and_outputs(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
+        def forward(inputs: Tensor) -> Tensor:
+            with torch.autocast("cpu", self.dtype, enabled=self.dtype is not None):
+                outputs: Tensor = model(inputs)
+            return outputs.float()
+
+        inputs = batch.outputs(nn.Identity())
+        outputs = checkpoint(forward, inputs.clone().requires_grad_(), use_reentrant=True)
+        return self.loss(outputs, batch.targets), outputs
+
+
+@pytest.mark.slow
+def test_the_split_check_finds_float16_that_the_graph_hides() -> None:
+    worker, full = worker_of(Hidden(1e-7)), worker_of(Half(1e-7, None)).compute(ALL).gradient
+    assert (worker.compute(ALL).gradient - full).norm() > 0.5 * full.norm()
+    assert not worker.check_split(CheckSplit(8, 4)).changes_loss
+    assert (worker.compute(ALL).gradient - full).norm() < 1e-2 * full.norm()
 
 
 @pytest.mark.slow

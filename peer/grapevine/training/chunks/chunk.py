@@ -297,6 +297,9 @@ class LocalGradientWorker:
                 result = check.run(request)
         except (InterruptedError, TaskError):  # the next pass raises it too
             return SplitChecked(is_equal=False)
+        if check.has_float16 and not self._loss_scale.is_enabled:  # the check's own gradients may have underflowed
+            self._loss_scale.is_enabled = True
+            return self.check_split(request)
         self.counter = check.counter or self.counter
         return result
 

@@ -104,6 +104,11 @@ class SplitCheck:
         self._has_probed_state = self._may_be_rounding = False
         self._queue = ""
 
+    @property
+    def has_float16(self) -> bool:
+        """After `run`, whether the gradients need a loss scale."""
+        return self._watch.has_float16
+
     def run(self, request: CheckSplit) -> SplitChecked:
         """Compare batches with their parts. The result is inconclusive if the task fails, or if the evidence is not clear."""
         layers = batch_norm_layers(self._model.module)
@@ -296,7 +301,7 @@ def _generator_states() -> object:
     return random.getstate(), state[1].tobytes(), state[2]
 
 
-def batch_norm_layers(module: nn.Module) -> list[BatchNorm]:
+def batch_norm_layers(module: nn.Module) -> list[Any]:
     """Return the layers that normalize with the statistics of their batch."""
     layers = (each for each in module.modules() if isinstance(each, BatchNorm))
     return [layer for layer in layers if layer.training or layer.running_mean is None]

@@ -42,6 +42,7 @@ class SplitWatch(TorchDispatchMode):
         rounding: The fraction of its norm by which rounding may change the gradient.
         draws_low: Whether uniform random numbers are replaced by a small one, instead of 0.5.
         is_loss_compiled: Whether `torch.compile` would have hidden a mean or a division of the loss.
+        has_float16: Whether a backward pass has used float16, also in a function that the autograd graph hides.
         counted_tensors: The places in `tensors_of(batch)` of the tensors on which the loss's count depends.
         special_values: The values that may mark padding: each `ignore_index`, and then those with which the task compares its samples.
     """
@@ -52,7 +53,7 @@ class SplitWatch(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.cause = self.suspicion = self.doubt = ""
         self.rounding = FINE
-        self.draws_low = self.is_loss_compiled = False
+        self.draws_low = self.is_loss_compiled = self.has_float16 = False
         self.counted_tensors: set[int] = set()
         self.special_values: list[float] = []
         self._layers = {*map(id, module.modules())}
@@ -110,6 +111,8 @@ class SplitWatch(TorchDispatchMode):
         if backward_pass_id() < 0:
             self._inspect(operator, name, named, result)
             self._track(result, named)
+        else:
+            self.has_float16 |= any(each.dtype == torch.float16 for each in _tensors(result))
         return result
 
     def _track(self, result: Any, arguments: object) -> Any:
