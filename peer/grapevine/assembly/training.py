@@ -54,6 +54,7 @@ def load_replica(
     replica = Replica.load(
         config.task, config.seed, None if private is None else private.order, device, config.task_options
     )
+    replica.is_alone = config.peers == 1 and not config.is_open
     on_built(replica)
     return replica.check(has_common_batch=config.partition != "own" or config.peers == 1)
 

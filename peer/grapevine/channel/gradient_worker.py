@@ -16,12 +16,14 @@ class ComputeGradient(NamedTuple):
         seed: The seed of the peer's `SampleStream`.
         position: The micro-batch's position in that stream.
         is_loaded: Whether the daemon wrote new parameters to the shared vector.
+        plain: The plain values of a state that the daemon has loaded (training/model/plain_state.py), or None.
     """
 
     indices: list[int]
     seed: int = 0
     position: int = 0
     is_loaded: bool = False
+    plain: str | None = None
 
 
 class GradientComputed(NamedTuple):
@@ -32,12 +34,14 @@ class GradientComputed(NamedTuple):
         is_finite: Whether all gradients and losses are finite.
         error: The task's error message, or "".
         loss_count: See `Chunk`.
+        plain: The plain values that the passes have changed.
     """
 
     loss_sum: float
     is_finite: bool
     error: str = ""
     loss_count: float | None = None
+    plain: str = ""
 
 
 class CheckSplit(NamedTuple):

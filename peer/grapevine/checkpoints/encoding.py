@@ -79,7 +79,9 @@ def decode(tree: Any, tensors: Sequence[Tensor], accelerator: torch.device) -> A
     if kind == "tensor":
         return stored(tensors, content).to(accelerator if extra else "cpu", copy=True)
     if kind == "scalar":
-        return numpy.dtype(extra).type(content)
+        if (dtype := numpy.dtype(extra)).kind not in "biufU":  # other types take a number as a size
+            raise ValueError(f"a scalar has the type {dtype}")
+        return dtype.type(content)
     if kind in ("bytes", "array"):
         data = stored(tensors, content).numpy().tobytes()
         return data if kind == "bytes" else numpy.frombuffer(data, extra[0]).reshape(extra[1]).copy()

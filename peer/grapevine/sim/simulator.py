@@ -289,7 +289,7 @@ class Simulation:
         def load() -> None:
             if saved:
                 self._task_events[target].restore(saved, saved["clock"], self._params[target])
-            self.replicas[target].load_state_dict(state, integers)
+            self.replicas[target].load_state_dict(state, integers, replaces=self.config.partition != "own")
 
         return load
 

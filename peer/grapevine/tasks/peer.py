@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 
@@ -329,19 +328,13 @@ class TaskPeer(Peer):
         """Deliver the last events of a complete run. Raises Fatal."""
         if self._events is None or not self._is_complete or self._fatal is not None or self._is_trainer_hung():
             return
-        evaluator, config = self.make_evaluator(), self.config
-        until = time.monotonic() + config.round_timeout
+        evaluator = None if self._steps is not None and self._steps.is_behind else self.make_evaluator()
         try:
-            is_behind = self._steps is not None and self._steps.is_behind
-            await self._events.finish(
-                None if is_behind else evaluator, lambda: time.monotonic() > until or self._stopped_at < math.inf
-            )
+            await self._events.finish(evaluator, lambda: self._stopped_at < math.inf, self.replica.end_training)
         except TaskError as error:
             if not isinstance(error.__cause__, Cancelled):
                 raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
-            message = (
-                "peer %d skips the hooks of the last epoch, because their validation takes longer than --round-timeout"
-            )
+            message = "peer %d was stopped in its last validation, so it has not called the hooks of the last epoch"
             log.warning(message, self.peer, extra=event("validation-skipped"))
 
     async def _execute(self, action: Action) -> object:
@@ -364,6 +357,7 @@ class TaskPeer(Peer):
     async def _after_training(self) -> None:
         if self._steps is not None:
             self.newer_peer = self._steps.newer_peer()
+        self.replica.is_trained = True
         with self.end.busy():
             if self.stop_reason and self._fatal is None:
                 await self._save_at_stop()

@@ -84,6 +84,7 @@ def make_gradient_worker(
             worker.part_samples = part_samples
             guard.allow_changes()
             replica.forget_data()
+            replica.is_alone = False
             first, seconds = first_chunk(config, peer, data), max(config.round_timeout, config.start_timeout)
             return GradientProcess(worker, model, first, num_cores(config, peer), seconds), "process"
         except OSError as error:

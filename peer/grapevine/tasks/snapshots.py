@@ -20,7 +20,8 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.stopping import detached
 from grapevine.tasks.parts import TaskParts
 from grapevine.tasks.task_events import TaskEvents
-from grapevine.training.model.replica import StateInUse
+from grapevine.training.model.plain_state import HOOK, Entry, selected_values
+from grapevine.training.model.replica import StateInUse, progress_of
 from grapevine.training.task import TaskError
 
 
@@ -72,16 +73,33 @@ class TaskSnapshots(Snapshots):
 
     def _load_trainer_state(self, state: Mapping[str, Any], integers: Mapping[str, Tensor]) -> None:
         try:
-            self._parts.replica.load_state_dict(state, integers)
+            self._parts.replica.load_state_dict(state, integers, replaces=self._config.partition != "own")
         except TaskError as error:
             raise BadSnapshot(f"can't be used: {error}".removesuffix(".")) from None
 
     def restore_private(self, snapshot: Snapshot, *, is_late: bool) -> None:
-        self._load_trainer_state({name: part for name, part in snapshot.task_state.items() if name != "module"}, {})
+        state = self._selected(snapshot, lambda each: not (is_late and (each.is_public or each.writer == HOOK)))
+        state["progress"] = max(progress_of(state), [*self._parts.replica.model.progress])
+        self._load_trainer_state({name: part for name, part in state.items() if name != "module"}, {})
+
+    def _selected(self, snapshot: Snapshot, keeps: Callable[[Entry], bool] = bool) -> dict[str, Any]:
+        """Return the task's state in a snapshot, with the plain values that apply to this run."""
+        old = snapshot.settings
+        is_own = is_same_task(old.get("task"), self._config.task)
+        has_same_hooks = old.get("task options", {}) == self._task_options and (
+            self.events is not None and self.events.events.has_same_hooks(old.get("events"))
+        )
+        try:
+            return selected_values(
+                snapshot.task_state, lambda each: is_own and (has_same_hooks or each.writer != HOOK) and keeps(each)
+            )
+        except ValueError as error:
+            raise BadSnapshot(f"can't be used: {error}") from None
 
     async def restore(self, snapshot: Snapshot) -> None:
         if await self._runner.off_loop(partial(count_nan, [snapshot.optimizer, snapshot.algorithm])):
             raise BadSnapshot("has NaN in the state of its optimizer or algorithm")
+        snapshot = replace(snapshot, task_state=self._selected(snapshot))
         await self._replay(snapshot)
         await super().restore(self._with_offsets(snapshot))
         old, self.lowest = snapshot.settings, None

@@ -10,6 +10,7 @@ import asyncio
 import json
 import logging
 import math
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -95,14 +96,24 @@ class TaskEvents:
             self.on_due()
         return True
 
-    async def finish(self, evaluator: Evaluator | None, cancelled: Callable[[], bool]) -> None:
-        """Deliver the end of the last epoch of a complete run. A peer that has missed steps has no evaluator. Raises TaskError."""
+    async def finish(
+        self, evaluator: Evaluator | None, cancelled: Callable[[], bool], free: Callable[[], None]
+    ) -> None:
+        """Deliver the end of the last epoch of a complete run, however long its validation takes. Raises TaskError.
+
+        Args:
+            evaluator: None if this peer has missed steps.
+            free: Takes the module from a thread that has kept it for the timeout.
+        """
 
         def finish(model: Tensor) -> None:
             evaluate = None if evaluator is None else partial(evaluator.evaluate, model, cancelled, may_interrupt=True)
             self.events.finish(self._runner.master.rounds, self._state.samples_clock, model, evaluate)
 
-        await self._with_model(finish, cancelled)
+        until = time.monotonic() + self._timeout
+        if not await self._with_model(finish, lambda: cancelled() or time.monotonic() > until) and not cancelled():
+            await self._runner.on_math_thread(free)
+            await self._with_model(finish, cancelled)
 
     async def restore(self, saved: object, clock: int) -> None:
         """See `Events.restore`."""

@@ -11,7 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
@@ -28,11 +28,12 @@ from grapevine.training.data.reading import EVALUATED_SAMPLES, batch_reader, fir
 from grapevine.training.data.sampling import Indices, generator, permutation
 from grapevine.training.devices import CPU, is_accelerator, is_out_of_memory, selected
 from grapevine.training.host_calls import accepting_host_inputs
+from grapevine.training.lost_changes import NUM_SAMPLES, EvaluateWatch, LostChange
 from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import SMALL, Rollback
 from grapevine.training.moving import moved, tensors_of
 from grapevine.training.seeding import preserved_generators, seeded
-from grapevine.training.task import Batch, Task, TaskError, num_samples, overrides, share_attribute
+from grapevine.training.task import Batch, Task, TaskError, num_samples, overrides
 
 #: The largest default batch size. It is small, because an evaluation can be cancelled only between two batches.
 BATCH = 128
@@ -63,10 +64,6 @@ class EvaluationResult:
         """Return all of them by name, as `Validation.values` does."""
         common = {"loss": self.loss} | ({} if self.accuracy is None else {"accuracy": self.accuracy})
         return {**common, **self.metrics, **common}
-
-
-class LostChange(TaskError):
-    """`Task.evaluate` has changed the training of one peer."""
 
 
 def _never() -> bool:
@@ -187,7 +184,7 @@ class Evaluator:
             return self._metrics(vector, cancelled, on_cpu=True)
         try:
             return self._metrics(vector, cancelled, on_cpu=False)
-        except Cancelled:
+        except (Cancelled, LostChange):
             raise
         except (
             Exception
@@ -196,7 +193,7 @@ class Evaluator:
         try:
             metrics = self._metrics(vector, cancelled, on_cpu=True)
         except Exception as error:
-            if isinstance(error, Cancelled) or _describe(error) == reason:
+            if isinstance(error, Cancelled | LostChange) or _describe(error) == reason:
                 raise
             raise TaskError(
                 f"evaluate() fails on {self._device} ({reason}) and on the CPU ({_describe(error)})."
@@ -207,8 +204,22 @@ class Evaluator:
         return metrics
 
     def _metrics(self, vector: Tensor, cancelled: Callable[[], bool], *, on_cpu: bool) -> dict[str, float]:
+        with self._turn(cancelled), self._replica.model.step_lock:
+            watch = None if self._replica.is_trained else EvaluateWatch(self._replica)
+            metrics = self._call_evaluate(vector, cancelled, watch, on_cpu=on_cpu)
+            if watch is not None:
+                watch.check(vector, self._few_samples)
+            return metrics
+
+    def _few_samples(self) -> Batch:
+        samples = _Samples(self._task, self._replica.test_data, "evaluate-test", self._seed, NUM_SAMPLES)
+        return samples.read(samples.indices, 0)
+
+    def _call_evaluate(
+        self, vector: Tensor, cancelled: Callable[[], bool], watch: EvaluateWatch | None, *, on_cpu: bool
+    ) -> dict[str, float]:
         replica, module = self._replica, self._replica.module
-        with self._turn(cancelled), selected(self._device), ExitStack() as stack:
+        with selected(self._device), ExitStack() as stack:
             # It may merge an adapter into frozen weights.
             watches = any(each.numel() > SMALL for each in replica.model.other_tensors().values())
             stack.enter_context(replica.lend(vector, on_cpu=on_cpu, watches=watches, keeps_task=True))
@@ -222,12 +233,11 @@ class Evaluator:
             # torch warns about a global hook in a compiled module.
             if self._may_interrupt and not any(hasattr(each, ORIGINAL_MODULE) for each in module.modules()):
                 stack.enter_context(_interruptible(cancelled))
-            before, metrics = _rates(replica), scalars_of(self._task.evaluate(module))
-            if not replica.is_trained and _rates(replica) != before:
-                raise LostChange(
-                    f"evaluate() of task {self._task.name!r} changes the learning rate, but only one peer evaluates; change it in a "
-                    "@grapevine.hook named on_validation_end, or return a ReduceLROnPlateau from optimizer()."
-                )
+            if watch is not None:
+                watch.begin()
+            metrics = scalars_of(self._task.evaluate(module))
+            if watch is not None:
+                watch.end()
             return metrics
 
     def evaluate(
@@ -326,18 +336,6 @@ class Evaluator:
         if math.isnan(mean) and all(each.isfinite().all() for each in tensors_of(outputs) if each.dim()):
             return None, accuracy
         return mean, accuracy
-
-
-def _rates(replica: Replica) -> list[object]:
-    """Return the settings of the optimizers that a schedule changes."""
-    groups = [group for each in replica.model.optimizers for group in getattr(each, "param_groups", ())]
-    rates: list[object] = [
-        repr(group.get(key)) for group in groups for key in ("lr", "momentum", "betas", "weight_decay")
-    ]
-    if share_attribute(replica.task, "evaluate", "learning_rate_factor"):
-        with suppress(Exception):
-            rates.append(replica.task.learning_rate_factor(1))
-    return rates
 
 
 def _describe(error: Exception) -> str:

@@ -257,8 +257,8 @@ class Task(ABC):
         """Compute additional metrics, which are shown beside loss and accuracy.
 
         One peer calls this method in each validation, and its training waits for it. What the method stores in the task is kept, except
-        in a rehearsal at the start, or if Grapevine interrupts a validation that is too slow. If the method fails on an accelerator,
-        Grapevine calls it again with the model on the CPU.
+        in a rehearsal at the start, or if Grapevine interrupts a validation that is too slow. A change of the training that not all peers
+        would get ends the run: make it in a `hook`. If the method fails on an accelerator, Grapevine calls it again on the CPU.
 
         Args:
             model: The model, on `--device` and in evaluation mode. Gradients are disabled. If you call it with tensors on the CPU, it

@@ -34,6 +34,7 @@ from tests.training.conformance.compare import (
     train,
 )
 from tests.training.conformance.global_model import GlobalModel
+from tests.training.conformance.test_plain_state import Counting
 from tests.training.model.test_fair_lock import SECONDS, wait_until
 from tests.virtual.trainer import in_virtual_time
 
@@ -96,6 +97,25 @@ async def test_a_joiner_gets_the_state(algorithm: str) -> None:
     for name in ("1.teacher.weight", "ema.0.weight"):
         assert not torch.equal(joined[name], untrained[name])
     assert_same(file_of(joiner), file_of(rig.peers[0]))
+
+
+@pytest.mark.parametrize("partition", ["iid", "own"])
+@in_virtual_time
+async def test_a_joiner_gets_the_counter_and_the_frozen_layers(partition: str) -> None:
+    options = {"closing": None, "max_rounds": 12, "chunk_seconds": 0.3, "min_peers": 2, "start_timeout": 2.0}
+    rig = Rig(virtual(Counting, 3, partition=partition, **options)).build()
+    joiner, seen = rig.peers[2], []
+    task: Any = joiner.replica.task
+
+    async def address_book(bound: BoundPorts) -> Mapping[int, str]:
+        return {i: rig.network.address(i) for i in range(3)}
+
+    joiner.on_start.append(lambda: seen.append((task.steps >= 3, task.net[0].bias.requires_grad, bool(task.norms))))
+    running = asyncio.gather(*(peer.run(address_book) for peer in rig.peers[:2]))
+    while rig.peers[0].runner.master.rounds < 4 and not running.done():
+        await asyncio.sleep(0.1)
+    await asyncio.gather(joiner.run(address_book), running)
+    assert seen == [(True, False, partition == "iid")]
 
 
 class FromSamples(idioms.Layers):

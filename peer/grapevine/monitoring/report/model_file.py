@@ -190,7 +190,11 @@ def restore_replica(
     if fingerprint and model.layout.fingerprint() != fingerprint:
         raise TaskError(f"the model of task {config.task} has changed since this run")
     if not overrides(task, "saved_state"):
-        state = {"module": state.get("module", {}), "tensors": state.get("tensors", [])}
+        state = {
+            "module": state.get("module", {}),
+            "tensors": state.get("tensors", []),
+            "plain": state.get("plain", ""),
+        }
     lacks = state.get("registered", {}).keys() - model.registry.objects.keys() or state.get("attributes")
     # `saved_state` may need what `optimizer()` creates, or the optimizer's own average of the weights.
     if overrides(task, "optimizer") and (lacks or (optimizer and share_attribute(task, "optimizer", "saved_state"))):

@@ -43,7 +43,8 @@ from grapevine.tasks.task_events import TaskEvents
 from grapevine.tasks.validation.best_model import RETRY_SECONDS, BestModel
 from grapevine.tasks.validation.evaluation import MIN_PAUSE, STOP_SECONDS, EvaluationThread, Pace, pause_after
 from grapevine.tasks.validation.good_model import GoodModel
-from grapevine.training.evaluate import Cancelled, Evaluator, LostChange
+from grapevine.training.evaluate import Cancelled, Evaluator
+from grapevine.training.lost_changes import LostChange
 from grapevine.training.model.replica import Replica
 from grapevine.training.rehearsal import rehearse_metrics
 from grapevine.training.step.schedulers import monitored

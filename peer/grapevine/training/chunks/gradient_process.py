@@ -16,6 +16,7 @@ import os
 import signal
 import stat
 import sys
+import time
 import traceback
 from contextlib import nullcontext, suppress
 from multiprocessing import Pipe, resource_tracker
@@ -34,6 +35,8 @@ from grapevine.system.user_errors import describe_error
 from grapevine.training.chunks.chunk import Chunk, LocalGradientWorker
 from grapevine.training.data.sampling import Indices
 from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.local_state import CHECK_FRACTION
+from grapevine.training.model.plain_state import Path, from_text, to_text
 
 log = logging.getLogger("grapevine.peer")
 
@@ -87,7 +90,9 @@ class GradientProcess:
         check_seconds: float | None = None,
     ) -> None:
         self._vector, self._gradient = model.vector, model.gradient
-        self.integers = gradient_worker.integers
+        self.integers, self._plain = gradient_worker.integers, model.plain
+        self._loaded_values: dict[Path, object] | None = None  # in the new process, as are the next two
+        self._changed_paths, self._scan_at = set[Path](), 0.0
         self._is_testing = True  # whether the next result belongs to the first request
         self._connection, theirs = Pipe()
         for stream in (sys.stdout, sys.stderr):
@@ -161,8 +166,9 @@ class GradientProcess:
         """Begin to compute a gradient. Call `result` before the next request."""
         is_loaded, self._is_loaded = self._is_loaded, False
         self._num_samples = len(indices)
+        plain, self._plain.to_send = self._plain.to_send, None
         with suppress(OSError):  # the process has ended; `result` notices it
-            send(self._connection, ComputeGradient(indices.tolist(), seed, position, is_loaded))
+            send(self._connection, ComputeGradient(indices.tolist(), seed, position, is_loaded, plain))
 
     def result(self) -> Chunk:
         """Wait for the requested gradient."""
@@ -170,6 +176,8 @@ class GradientProcess:
         result = self._receive()
         if result.error:
             raise GradientWorkerFailed(result.error)
+        if self._plain.to_send is None:
+            self._plain.reported = result.plain
         return Chunk(self._gradient, self._num_samples, result.loss_sum, result.is_finite, loss_count=result.loss_count)
 
     def _skip_test(self) -> None:
@@ -238,13 +246,26 @@ class GradientProcess:
         try:
             if request.is_loaded:
                 worker.load(self._vector)
+            if request.plain is not None:
+                self._plain.load(from_text(request.plain), replaces=True)
+                self._loaded_values = self._plain.scan().values
             is_test, self._is_testing = self._is_testing, False
             with worker.trial() if is_test else nullcontext():
                 chunk = worker.compute(np.array(request.indices, np.int64), request.seed, request.position)
             self._gradient.copy_(chunk.gradient)
+            plain = "" if is_test else self._changed_values()
         except BaseException as error:  # the task may also call sys.exit
             return GradientComputed(0.0, False, describe_error(error))
-        return GradientComputed(chunk.loss_sum, chunk.finite, loss_count=chunk.loss_count)
+        return GradientComputed(chunk.loss_sum, chunk.finite, loss_count=chunk.loss_count, plain=plain)
+
+    def _changed_values(self) -> str:
+        """Return the plain values that the passes have changed. Until there is one, the search takes at most CHECK_FRACTION of the time."""
+        if (began := time.perf_counter()) < self._scan_at and not self._changed_paths:
+            return ""
+        entries = self._plain.changes(self._loaded_values, self._changed_paths)
+        self._changed_paths = {each.path for each in entries}
+        self._scan_at = began + (time.perf_counter() - began) / CHECK_FRACTION
+        return to_text(entries)
 
 
 def shared_vector(length: int) -> Tensor:

@@ -16,10 +16,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import Dataset
 
 from grapevine.training.model.local_state import digest_tensor
-from grapevine.training.model.references import MAX_ITEMS, reachable
+from grapevine.training.model.references import MAX_ITEMS, attributes_of, reachable
 from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import SMALL, refill
 from grapevine.training.task import TaskError
@@ -145,14 +144,3 @@ def _length(data: Any) -> int:
     return (
         len(data) if hasattr(data, "__getitem__") and hasattr(data, "__len__") and not hasattr(data, "__iter__") else 0
     )
-
-
-def attributes_of(data: object) -> list[object]:
-    """Return the attributes of a dataset, and of those that it wraps."""
-    found: list[object] = [getattr(data, "__dict__", None)]
-    seen = {id(data)}
-    for attributes in found:
-        inner = [each for each in reachable([attributes]) if isinstance(each, Dataset) and id(each) not in seen]
-        seen.update(map(id, inner))
-        found += [getattr(each, "__dict__", None) for each in inner]
-    return found

@@ -16,10 +16,12 @@ from grapevine.members.validation_log import Entry, ValidationLog, decode, encod
 from grapevine.system.logs import event
 from grapevine.training.devices import selected
 from grapevine.training.evaluate import EvaluationResult
-from grapevine.training.events.changes import Originals, attributes_of, only_effective_changes
+from grapevine.training.events.changes import Originals, only_effective_changes
 from grapevine.training.events.order import Event, Order
 from grapevine.training.hooks import EPOCH_END, EPOCH_START, VALIDATION_END, Progress
 from grapevine.training.model.fair_lock import FairLock
+from grapevine.training.model.plain_state import HOOK, selected_values
+from grapevine.training.model.references import attributes_of
 from grapevine.training.model.replica import Replica
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.step.update_rules import OwnRule
@@ -68,6 +70,13 @@ class Events:
     def lock(self) -> FairLock:
         """The lock for which `deliver` may have to wait long. A caller that must be able to give up takes it first."""
         return self._replica.model.lock if self._hooks or self._must_start_again() else self._replica.model.step_lock
+
+    def has_same_hooks(self, saved: object) -> bool:
+        """Return whether the hooks of a snapshot had the arguments of their replay. Only `max_epochs` can differ."""
+        task, limit = self._replica.task, saved.get("limit") if isinstance(saved, Mapping) else None
+        return limit == str(self._length.sample_limit) or not any(
+            uses(task, each, "max_epochs") for each in self._hooks
+        )
 
     def warn_about_frozen(self) -> None:
         """Warn if a hook may unfreeze a parameter that is not in the vector. Trying the later epochs could leave traces."""
@@ -137,6 +146,7 @@ class Events:
             clock = int(limit)
         if self.saved["is_last"]:  # it has copied the state of a peer that has finished
             return
+        self._replica.is_trained = True
         self.log = ValidationLog(self.log.entries[: max(self._order.num_entries, self.log.count_until(clock))])
         if VALIDATION_END in self._hooks and evaluate is not None:
             self.validate_if_due(round, clock, evaluate)
@@ -175,6 +185,7 @@ class Events:
         return events
 
     def _save(self, log: ValidationLog, clock: int, epoch: int, *, is_last: bool) -> None:
+        self.saved["limit"] = str(self._limit)
         self.saved.update(clock=clock, epoch=epoch, log=encode(log.entries[: self._order.num_entries]), is_last=is_last)
 
     def _must_start_again(self) -> bool:
@@ -188,11 +199,12 @@ class Events:
         self._save(log, clock, epoch, is_last=is_last)
 
     def _start_again(self, replay: Callable[[], None]) -> None:
-        """Undo all events, and replay others. The state of the optimizer and the local state stay as they are."""
+        """Undo all events, and replay others. The optimizer keeps its state, and the task what no hook has set."""
         replica = self._replica
         with replica.model.lock, replica.model.step_lock:
-            state = replica.state_dict()
+            state = selected_values(replica.state_dict(), lambda each: each.writer != HOOK)
             self._originals.restore()
+            replica.model.plain.forget_hooks()
             self._order, self._head, self._due, self._limit = Order(), (), [], self._length.sample_limit
             if self._rule is None:
                 replay()
@@ -224,6 +236,7 @@ class Events:
         with model.lock, model.step_lock, model.registry.active(), selected(replica.device), ExitStack() as stack:
             model.run_deferred()
             stack.enter_context(model.keeping_vector(vector))
+            stack.enter_context(model.plain.in_hooks())
             stack.enter_context(self._originals.recording(roots, without=model.optimizers))
             stack.enter_context(only_effective_changes(replica))
             yield

@@ -34,6 +34,7 @@ from grapevine.training.model.checksums import Checksums
 from grapevine.training.model.entries import Entries
 from grapevine.training.model.fair_lock import FairLock
 from grapevine.training.model.mirrors import Mirror, NonFiniteMirror, WrittenMirror
+from grapevine.training.model.plain_state import PlainState, from_text
 from grapevine.training.model.rollback import Rollback, storage_of
 from grapevine.training.task import Task, TaskError
 
@@ -146,6 +147,7 @@ class FlatModel:
         progress: The numbers of optimizer steps and of passes that have formed the local state.
         optimizers: The task's own optimizers and schedulers.
         step_parameters: The views of the peer's model that the task gets in place of the module's parameters, with their names.
+        plain: The plain values of the module and of `task`.
         shared: See `Rollback`.
         mutable: The ids of the tensors that a forward pass writes to.
         has_float16: Whether the backward pass has float16 gradients, and so needs loss scaling.
@@ -163,6 +165,7 @@ class FlatModel:
         others: Iterable[Tensor] = (),
         registry: Registry | None = None,
         keeps_masters: bool = True,
+        task: Task | None = None,
     ) -> None:
         check_tensors(module)
         self.module, self._memory, self.registry = module, memory, registry or Registry()
@@ -218,6 +221,7 @@ class FlatModel:
         self._parked: Tensor | None = None  # see `_park`
         self._trial: Callable[[], Rollback | None] = lambda: None
         self._deferred: deque[Callable[[], None]] = deque(maxlen=1)
+        self.plain = PlainState(task, module, self.step_parameters, self.registry, self.optimizers, self.progress)
 
     # the working vector
 
@@ -322,6 +326,7 @@ class FlatModel:
         """
         with self.lock, self.step_lock, self.registry.active():
             self.run_deferred()
+            self.plain.apply(from_text(self.plain.reported))
             roots: list[object] = [self.module, self.optimizers, self.step_parameters, self.entries.aliases]
             roots += [] if task is None else [task, vars(self.registry)]
             mutable = {*self.mutable, *map(id, self.module.buffers())}

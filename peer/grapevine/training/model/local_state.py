@@ -5,7 +5,8 @@ It consists of the registered objects, and of whatever the training has changed 
 - the other entries of the module's `state_dict()`: frozen parameters, extra state, and buffers that appeared later,
 - the attributes of the task and of its layers that have a `state_dict()`, such as an EMA or a loss with buffers.
 
-Unchanged values are left out, because `model()` creates them again. So a frozen backbone is in no checkpoint.
+plain_state.py adds numbers, flags and `requires_grad`. Unchanged values are left out, because `model()` creates them again.
+So a frozen backbone is in no checkpoint.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ def reachable(roots: Iterable[object], *, without: Iterable[object] = ()) -> Ite
                 pending += dict.values(value) if isinstance(value, dict) else value
         elif isinstance(value, nn.Module) and isinstance(value, SCRIPT_MODULE):  # its attributes are in C++
             pending += [*value.children(), *value.parameters(recurse=False), *value.buffers(recurse=False)]
-        elif _has_state(kind) and hasattr(value, "__dict__"):  # type: ignore[arg-type]
+        elif has_state(kind) and hasattr(value, "__dict__"):  # type: ignore[arg-type]
             pending.append(vars(value))
 
 
@@ -61,7 +61,8 @@ def kept_in(task: Task, names: Iterable[str] | None = None) -> list[object]:
 
 
 @cache
-def _has_state(kind: type) -> bool:
+def has_state(kind: type) -> bool:
+    """Return whether a search enters the attributes of an object of this class."""
     if issubclass(kind, Task | nn.Parameter | SimpleNamespace | Namespace):
         return True
     if issubclass(kind, Dataset | type) or kind.__module__.startswith("datasets."):
@@ -120,3 +121,14 @@ def _graph(root: object) -> tuple[dict[int, object], dict[int, list[int]]]:
                 objects[id(target)] = target
                 pending.append(target)
     return objects, edges
+
+
+def attributes_of(data: object) -> list[object]:
+    """Return the attributes of a dataset, and of those that it wraps."""
+    found: list[object] = [getattr(data, "__dict__", None)]
+    seen = {id(data)}
+    for attributes in found:
+        inner = [each for each in reachable([attributes]) if isinstance(each, Dataset) and id(each) not in seen]
+        seen.update(map(id, inner))
+        found += [getattr(each, "__dict__", None) for each in inner]
+    return found

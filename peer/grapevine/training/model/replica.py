@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cached_property
 from itertools import chain
 from typing import Any, Final
@@ -35,6 +35,7 @@ from grapevine.training.loading import Setup, create_task
 from grapevine.training.model.fair_lock import FairLock
 from grapevine.training.model.flat import FlatModel, check_tensors
 from grapevine.training.model.local_state import LocalState, digest_frozen
+from grapevine.training.model.plain_state import Entry, from_text, to_text
 from grapevine.training.model.references import is_held, kept_in, tensors_in
 from grapevine.training.model.rollback import storage_of
 from grapevine.training.model.task_check import Findings, check_task, two_samples
@@ -54,7 +55,9 @@ from grapevine.training.task import (
 STATE_SECONDS: Final = 20.0
 #: After the training, a thread that keeps the module this long is assumed to hang.
 HUNG_SECONDS: Final = 2.0
-#: Both waits last at least this many times the longest pass, step or turn of an evaluation so far.
+#: A snapshot waits this long for a pass that may have changed a plain value only for a moment.
+PASS_SECONDS: Final = 5.0
+#: The first two waits last at least this many times the longest pass, step or turn of an evaluation so far.
 PATIENCE: Final = 3.0
 #: The trainable parameters of all replicas in this process, each with the key of its replica.
 _IN_USE: Final = WeakIdKeyDictionary()
@@ -80,6 +83,7 @@ class Replica:
         written: The trainable parameters that the forward pass may write to.
         evaluates_on_cpu: Whether `Task.evaluate` has failed on the accelerator.
         hooks: The task's methods that get events, by name.
+        is_alone: Whether all passes of the run use this task object.
         is_trained: Whether the training has ended.
         missing: The attributes and registered objects of a restored replica that lack their trained values.
     """
@@ -97,7 +101,8 @@ class Replica:
         self.findings, self.lr = Findings(), 0.0
         self.written: tuple[str, ...] = ()
         self.missing: tuple[str, ...] = ()
-        self.evaluates_on_cpu = False
+        self.evaluates_on_cpu, self.is_alone = False, True
+        self._plain_before_lend: list[Entry] | None = None
         self._flat: tuple[FlatModel, LocalState] | None = None
 
     def _build(self) -> None:
@@ -198,7 +203,8 @@ class Replica:
     @contextmanager
     def setting_up(self) -> Iterator[None]:
         """Run a further part of the task's setup, such as `optimizer()`."""
-        with self._randomness.resumed(), self._registry.active(), selected(self.device):
+        constants = nullcontext() if self._flat is None else self.model.plain.setting_up()
+        with constants, self._randomness.resumed(), self._registry.active(), selected(self.device):
             yield
         if self._flat is not None:
             self.local_state.note_attributes()
@@ -257,6 +263,7 @@ class Replica:
             others=others,
             registry=self._registry,
             keeps_masters=keeps_masters,
+            task=self.task,
         )
         model.is_held = self._is_held or self.findings.keeps_module or bool(model.entries.aliases)
         model.mutable, model.has_float16 = self.findings.mutable, self.findings.has_float16
@@ -291,7 +298,7 @@ class Replica:
         """Run a forward pass and keep all that it writes, for a model that initializes itself from its first batch, as ActNorm does."""
         model, device = self.model, self.device
         with preserved_generators(), seeded(seed, device), selected(device), self._registry.active():
-            with explained(f"task {self.task.name!r} fails on its first batch"):
+            with explained(f"task {self.task.name!r} fails on its first batch"), model.plain.setting_up():
                 self.task.loss_and_outputs(self.module, first_batch().to(device))
             model.store()
         self.note_integers()
@@ -320,7 +327,7 @@ class Replica:
             keeps_task: Whether changes to the task's attributes and registered objects remain.
         """
         model = self.model
-        with model.trial(None if keeps_task else self.task, watches=watches):
+        with model.trial(None if keeps_task else self.task, watches=watches), self._plain_set_aside():
             model.show(vector, on_cpu=on_cpu)
             if on_cpu and is_accelerator(self.device):
                 self.module.to(CPU)
@@ -329,6 +336,15 @@ class Replica:
             yield
             if keeps_task and is_accelerator(self.device):
                 self._copy_kept_weights()
+
+    @contextmanager
+    def _plain_set_aside(self) -> Iterator[None]:
+        """Let a snapshot get the plain values of the training while an evaluation changes them."""
+        self._plain_before_lend = self.model.plain.save()
+        try:
+            yield
+        finally:
+            self._plain_before_lend = None
 
     def _copy_kept_weights(self) -> None:
         """Give the views of the lent model that the task has stored, as with `self.best = model.state_dict()`, their own memory."""
@@ -360,6 +376,7 @@ class Replica:
         writes of an evaluation are temporary, so it raises StateInUse if one does not pause within `seconds`, or else PATIENCE turns.
         """
         local, state = self.local_state, dict[str, Any]()
+        plain = [each for each in self._plain_values(may_wait=bool(seconds)) if each.is_public or not only_module]
         lock, seconds = local.lock, seconds and _patience(local.lock, seconds)
         if (is_locked := lock.acquire(0)) or local.is_exclusive or local.save(only_module=only_module):
             if not (is_locked or lock.acquire(seconds)):
@@ -370,13 +387,41 @@ class Replica:
                 self.note_integers()
             finally:
                 lock.release()
+        if plain:
+            state["plain"] = to_text(plain)
         if self.written:
             state["written"] = [*self.written]
         return state and state | {"progress": [*self.model.progress]}
 
-    def load_state_dict(self, state: Mapping[str, Any], integers: Mapping[str, Tensor]) -> None:
-        """Load a result of `state_dict` and integer buffers: now, or when a running pass or evaluation has ended. Raises TaskError."""
+    def _plain_values(self, *, may_wait: bool) -> list[Entry]:
+        """Return the plain values between two passes, because a pass may switch a flag off and on again."""
+        plain, lock = self.model.plain, self.model.lock
+        is_locked = lock.acquire(0)
+        try:
+            entries = plain.save()
+            if entries and not is_locked and self._plain_before_lend is None:
+                if not may_wait:
+                    raise StateInUse("a pass uses the task's state.")
+                is_locked = lock.acquire(PASS_SECONDS, cancelled=lambda: self._plain_before_lend is not None)
+                entries = plain.save()
+            if not is_locked and (before := self._plain_before_lend) is not None:
+                entries = before
+            return entries + from_text(plain.reported)
+        finally:
+            if is_locked:
+                lock.release()
+
+    def load_state_dict(
+        self, state: Mapping[str, Any], integers: Mapping[str, Tensor], *, replaces: bool = False
+    ) -> None:
+        """Load a result of `state_dict` and integer buffers: now, or when a running pass or evaluation has ended. Raises TaskError.
+
+        Args:
+            replaces: Whether to reset the plain values that the training has changed here, but not in `state`.
+        """
         model = self.model
+        with explained("the saved state of the task is invalid"):
+            plain = from_text(state.get("plain", ""))
 
         def load() -> None:
             if state:
@@ -384,6 +429,9 @@ class Replica:
                 with model.step_lock, model.keeping_vector():
                     self.local_state.load(state)
                 model.progress[:] = progress_of(state)
+            if plain or replaces:
+                with model.step_lock:
+                    model.plain.load(plain, replaces=replaces)
             for name in integers.keys() & model.integers.keys():
                 with explained(f"the saved buffer {name!r} can't be loaded"):
                     model.integers[name].copy_(integers[name])

@@ -54,6 +54,7 @@ class Rollback:
         shared: The `storage_of` vectors whose values other threads change. They are not restored.
         mutable: The ids of large tensors that the block may change in place.
         watches: Whether to find such tensors by watching all operators. That is slow, and disables `torch.compile`.
+        without: Objects to leave alone.
 
     Attributes:
         has_changed: After the block, whether it has changed a value that existed before.
@@ -66,6 +67,7 @@ class Rollback:
         shared: Collection[int] = (),
         mutable: Collection[int] = (),
         watches: bool = False,
+        without: Iterable[object] = (),
     ) -> None:
         self.has_changed = False
         self._watches, self._exit = watches, ExitStack()
@@ -74,7 +76,7 @@ class Rollback:
         self._views: defaultdict[int, list[Tensor]] = defaultdict(list)  # by storage
         self._values: dict[int, Tensor] = {}  # by the id of a view
         self._written: set[int] = set()  # storages
-        for value in reachable(roots):
+        for value in reachable(roots, without=without):
             if not isinstance(value, Tensor):
                 self._record(value)
             elif (storage := storage_of(value)) and not value.is_inference():

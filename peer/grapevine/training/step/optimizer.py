@@ -136,9 +136,13 @@ class MasterOptimizer:
         view, named = self._view, self._view.parameters
         view.attach(gradient, unused)
         given = {name: param.grad for name, param in named.items()}
+        flags = [] if view.uses_module else [param.requires_grad for param in named.values()]
         with explained(f"before_optimizer_step() of task {self._task.name!r} failed"), self.rule.making_room():
             self._task.before_optimizer_step(dict(named))
         view.keep_assignments()
+        for (name, param), flag in zip(named.items(), flags, strict=False):
+            if param.requires_grad != flag and self._model is not None:
+                self._model.named_parameters[name].requires_grad_(param.requires_grad)
         unused = {name for name, param in named.items() if param.grad is None}
         for name, param in named.items():
             if param.grad is not given[name]:

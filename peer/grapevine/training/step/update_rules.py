@@ -285,6 +285,10 @@ class OwnRule(_TorchRule):
 
     def _build(self, lr: float, *, is_lr_given: bool = True) -> OwnOptimizers:
         self._num_steps = self._schedule.num_steps
+        with nullcontext() if self._model is None else self._model.plain.setting_up():
+            return self._build_now(lr, is_lr_given=is_lr_given)
+
+    def _build_now(self, lr: float, *, is_lr_given: bool) -> OwnOptimizers:
         made = self._build_for(lr, self._num_steps, self._schedule.clock.monitors, is_lr_given=is_lr_given)
         if self._schedule.steps_in_ticks and not made.returned:
             raise TaskError(
