@@ -25,6 +25,7 @@ x-options: &all-options
   GRAPEVINE_BATCH_SIZE:
   GRAPEVINE_BUDGET:
   GRAPEVINE_CERTIFICATES:
+  GRAPEVINE_CHECK_BATCH_NORM:
   GRAPEVINE_CHECKPOINT:
   GRAPEVINE_CHECKPOINT_EVERY:
   GRAPEVINE_CHUNKS:
@@ -109,11 +110,13 @@ x-peer: &peer
   entrypoint: [tini, --, python, -P, -m, grapevine_docker.task, peer, "7000", --config, /etc/grapevine/cluster.toml, --metrics-port, "9100"]
   command: []
   pull_policy: build # so that a change of PACKAGES or of the code takes effect
-  env_file: [.env] # for other variables, such as HF_TOKEN. A misspelled option in this file is an error
+  env_file: [.env] # for other variables. A misspelled option in this file is an error
   environment: &options
     <<: *all-options
     GRAPEVINE_DATA: &data-path ${GRAPEVINE_DATA:+/data}
     XDG_CACHE_HOME: /cache
+    HF_TOKEN: # tokens come from the shell, because git tracks .env
+    WANDB_API_KEY:
     PEER_RESTART: &restart ${PEER_RESTART:-unless-stopped}
     METRICS_PORTS: &pages "${METRICS_PORTS:-9100-9163}"
   volumes:
@@ -154,6 +157,8 @@ x-script: &script
   environment: &script-options
     <<: *all-options # only for a warning, because the options of a script are in SCRIPT
     SCRIPT:
+    HF_TOKEN:
+    WANDB_API_KEY:
     GRAPEVINE_PEERS: ${GRAPEVINE_PEERS:-4}
     GRAPEVINE_DATA: *data-path
     PEER_RESTART: &script-restart ${PEER_RESTART:-no}

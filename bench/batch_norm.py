@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD, Adam
 
-from grapevine.scripts.gossip.hooks.feature_shift import WARM_UP, FeatureShift, is_safe_to_freeze
+from grapevine.training.feature_shift import WARM_UP, FeatureShift, is_safe_to_freeze
 
 FOLDER = Path("/usr/share/datasets/fashion-mnist")
 BATCH, NUM_TRAIN, NUM_SEEDS = 32, 8000, 3

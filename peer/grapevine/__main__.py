@@ -11,10 +11,10 @@ if __name__ == "__main__" and not sys.flags.safe_path:
 import signal
 
 from grapevine.system import own_process
-from grapevine.system.hash_seed import restart_with_hash_seed
 from grapevine.system.quick_imports import quick_imports
+from grapevine.system.restart import restart
 
-restart_with_hash_seed()
+restart()
 own_process.repair_streams()
 
 # The imports take a second or more. If the user presses Ctrl-C during that time, this ends the process without a traceback. `main` restores

@@ -219,7 +219,8 @@ def test_the_options_that_must_be_equal_on_all_peers() -> None:
 
 
 FROZEN = """
-addresses algorithm algorithm_options alpha backup_workers base_k batch_size budget certificates checkpoint checkpoint_every chunk_seconds
+addresses algorithm algorithm_options alpha backup_workers base_k batch_size budget certificates check_batch_norm
+checkpoint checkpoint_every chunk_seconds
 chunks clipped_gossip closing compress compress_ratio consensus_step correct_drift degree device early_stopping_patience
 early_stopping_threshold eval_every eval_samples eval_steps head head_computes in_flight listen local_steps log_format log_level lr
 matchings max_epochs max_rounds max_samples max_seconds max_staleness metrics_eval_every metrics_port min_peers mix_gradients mix_moments

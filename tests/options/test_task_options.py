@@ -8,10 +8,12 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from grapevine.assembly.parts import handshake_options, plug_in_options, reported_task_options
+from grapevine.cli.export import Mean
 from grapevine.cli.fit_process import _config_of
 from grapevine.cli.join import _for_this_host
 from grapevine.cli.options import load_config
@@ -20,6 +22,7 @@ from grapevine.options.config import Config, validated
 from grapevine.options.plug_in_options import option_values
 from grapevine.system.exit_codes import ConfigError, Fatal
 from grapevine.tasks.launch.fit_files import Request
+from grapevine.training.loading import task_option_values
 from grapevine_topology.declared_option import option
 from tests.conftest import Grapevine
 
@@ -96,13 +99,13 @@ def test_a_text_survives_every_way_in_and_every_copy(monkeypatch: pytest.MonkeyP
 
 def test_spaces_around_other_values_and_around_the_equals_sign_are_dropped() -> None:
     values = reported_task_options(loaded(task_options="mode=b ; hidden= 5 ; prompt = hello \n"))
-    assert values == {"prompt": "hello", "hidden": 5, "mode": "b", "data": "here"}
+    assert values == {"prompt": "hello", "hidden": 5, "mode": "b"}
 
 
 def test_peers_do_not_compare_a_per_host_option() -> None:
     ours, theirs = loaded(), loaded(task_options=["data=/there"])
     assert handshake_options(ours) == handshake_options(theirs)
-    assert reported_task_options(theirs)["data"] == "/there"
+    assert "data" not in reported_task_options(theirs)
 
 
 @pytest.mark.parametrize(("typed", "data"), [([], "here"), (["data=/own"], "/own")])
@@ -110,7 +113,12 @@ def test_a_host_that_joins_has_its_own_value_and_the_defaults_for_a_host(typed: 
     write_task("defaults = {'trainer': 'thread', 'lr': 0.5}")
     run = validated({"task": TASK, "task_options": "data=/inviter;hidden=7", "lr": 0.2})
     config = _for_this_host(run, load_config({"task_options": typed}, None, selects=False, joined_task="texts.py"))
-    assert reported_task_options(config) == {"prompt": "", "hidden": 7, "mode": "a", "data": data}
+    assert task_option_values(config.task, config.task_options) == {
+        "prompt": "",
+        "hidden": 7,
+        "mode": "a",
+        "data": data,
+    }
     assert (config.trainer, config.lr) == ("thread", 0.2)
 
 
@@ -124,7 +132,7 @@ def test_a_plug_in_can_not_have_a_per_host_option() -> None:
 def test_export_and_resume_accept_another_path(grapevine: Grapevine) -> None:
     up = ("up", "--task", TASK, "--peers", "1", "--checkpoint", "saved", "--prompt", "a ")
     assert grapevine(*up, "--max-rounds", "4", "--data", "first").code == 0
-    for words, seen in (((), "a |first"), (("--task-option", "data=second"), "a |second")):
+    for words, seen in (((), "a |here"), (("--task-option", "data=second"), "a |second")):
         assert grapevine("export", "saved", "--task", TASK, *words).code == 0
         assert Path("seen").read_text() == seen
     assert "leave out hidden=1" in grapevine("export", "saved", "--task", TASK, "--task-option", "hidden=1").err
@@ -215,3 +223,10 @@ def test_the_usual_names_of_loss_and_accuracy_need_no_mode() -> None:
         assert {validated({"monitor": name}).monitor_mode for name in names.split()} == {mode}
     with pytest.raises(ConfigError, match="add --monitor-mode"):
         validated({"monitor": "val_f1"})
+
+
+def test_export_uses_the_host_options_in_a_checkpoint_of_an_earlier_release() -> None:
+    old = Mock(settings={"task options": {"hidden": "7"}, "host options": {"data": '"/first"'}})
+    for typed, data in (((), "/first"), (("data=/second",), "/second")):
+        values = task_option_values(TASK, Mean(TASK, typed)._task_options(TASK, old))
+        assert (values["hidden"], values["data"]) == (7, data)

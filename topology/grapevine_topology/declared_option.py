@@ -48,8 +48,8 @@ def option(
         gt: An exclusive lower bound.
         le: An inclusive upper bound.
         lt: An exclusive upper bound.
-        per_host: Whether each host has its own value, such as the path of the data. Peers do not compare it, and a host that joins does
-            not get it from the run. Only for tasks.
+        per_host: Whether each host has its own value, such as the path of the data. It is in no message, checkpoint or report, so
+            `join` and `export` need it again. Only for tasks.
 
     Returns:
         A declaration, as in ``period: int = option(4, ge=1)``. Methods read the value from ``self.period``, or in a topology from

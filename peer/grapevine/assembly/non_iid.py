@@ -13,6 +13,7 @@ from grapevine.options.plan import TrainingPlan
 from grapevine.options.request import MIXING_GRADIENTS
 from grapevine.system.logs import event
 from grapevine.system.own_process import print_notice
+from grapevine.training.feature_shift import is_measurable
 from grapevine.training.torch_internals import BatchNorm
 
 log = logging.getLogger("grapevine.peer")
@@ -26,10 +27,14 @@ BATCH_NORM: Final = (
 
 
 def warn_about_batch_norm(config: Config, peer: int, module: nn.Module) -> None:
-    """Log a warning if the data are non-IID, and a layer trains with batch statistics. The peers of `up` print only one."""
+    """Log a warning if the data are non-IID, and a layer trains with batch statistics. The peers of `up` print only one.
+
+    Any partition but `own` is an experiment that the user chose. Private sites measure their layers instead (training/feature_shift.py).
+    """
     if config.partition in ("iid", "iid-fixed") or config.peers == 1 or (peer and not config.addresses):
         return
-    if any(isinstance(layer, BatchNorm) and layer.training for layer in module.modules()):
+    layers = [layer for layer in module.modules() if isinstance(layer, BatchNorm) and layer.training]
+    if layers and not (config.partition == "own" and all(map(is_measurable, layers))):
         log.warning(BATCH_NORM, extra=event("batch-norm-non-iid"))
 
 

@@ -65,7 +65,7 @@ from grapevine.training.data.sampling import (
     with_sampler,
 )
 from grapevine.training.devices import CPU, free_bytes
-from grapevine.training.loading import per_host_options, task_option_values
+from grapevine.training.loading import per_host_options, shared_options, task_option_values
 from grapevine.training.memory_wait import MemoryWait
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.step.optimizer import MasterOptimizer
@@ -287,7 +287,7 @@ def handshake_options(config: Config) -> dict[str, object]:
 def plug_in_options(config: Config, choice: str) -> dict[str, str]:
     """Return the options of the "task", "algorithm" or "topology", including defaults, in one spelling. This imports its class.
 
-    The result lacks a task's `host_options`."""
+    The result lacks a task's options with `per_host`."""
     if choice == "task":
         values, own = task_option_values(config.task, config.task_options), per_host_options(config.task)
         return canonical({name: value for name, value in values.items() if name not in own})
@@ -299,15 +299,16 @@ def plug_in_options(config: Config, choice: str) -> dict[str, str]:
     return canonical(option_values("--topology-option", config.topology, plug_in, config.topology_options))
 
 
-def host_options(config: Config) -> dict[str, str]:
-    """Return the options of the task that may differ between hosts, as `plug_in_options` returns the others."""
-    values = task_option_values(config.task, config.task_options)
-    return canonical({name: values[name] for name in sorted(per_host_options(config.task))})
+def without_host_options(config: Config) -> Config:
+    """Return the config for a message or a file. It lacks the task's options with `per_host`, which may be private."""
+    if not config.task_options:
+        return config
+    return config.model_copy(update={"task_options": tuple(shared_options(config.task, config.task_options))})
 
 
 def reported_task_options(config: Config) -> dict[str, object]:
-    """Return the values of all options of the task, including defaults, for a report."""
-    return {name: json.loads(text) for name, text in (plug_in_options(config, "task") | host_options(config)).items()}
+    """Return the values of the options that all peers of the task share, including defaults, for a report."""
+    return {name: json.loads(text) for name, text in plug_in_options(config, "task").items()}
 
 
 def steps_locally(config: Config) -> bool:

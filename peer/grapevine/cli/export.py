@@ -45,7 +45,7 @@ class Mean:
 
     Args:
         task: The task whose code the user allows to run on this host (--task).
-        options: Per-host options of the task, as NAME=VALUE. They replace the values in the snapshots.
+        options: Per-host options of the task, as NAME=VALUE. Snapshots do not contain them.
     """
 
     def __init__(self, task: str | None, options: Sequence[str] = ()) -> None:
@@ -102,6 +102,7 @@ class Mean:
         typed = validated({"task": task, "task_options": self._options}).task_options
         for word in shared_options(task, typed):
             raise ConfigError(f"--task-option: export takes only options with per_host=True; leave out {word}")
+        # Only the checkpoints of earlier releases have the options of their host.
         saved = snapshot.settings.get("task options", {}) | snapshot.settings.get("host options", {})
         return (*(f"{name}={saved[name]}" for name in declared_options(task) if name in saved), *typed)
 

@@ -57,6 +57,7 @@ def _stop_without(caller: int, is_orphan: threading.Event) -> None:
 
 def _train(request: Request, folder: Path, outcome: Outcome) -> None:
     config = _config_of(request)
+    outcome.task_options = config.task_options
     from grapevine.tasks.launch.fit_results import FitResults
 
     run_cluster(config, make_results=partial(FitResults, folder=folder, outcome=outcome))

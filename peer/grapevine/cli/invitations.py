@@ -14,6 +14,7 @@ from grapevine.options.task_names import file_of
 from grapevine.security.keyring import Keyring, find_keyring, is_local, keyrings_for, keyrings_of_runs
 from grapevine.security.secret import InvalidSecret, check_secret
 from grapevine.system.exit_codes import ConfigError
+from grapevine.system.restart import as_typed
 
 #: What a chat or a sentence adds around an invitation.
 PUNCTUATION: Final = " \t\r\n'\"`<>.,\u2018\u2019\u201c\u201d"
@@ -21,7 +22,7 @@ PUNCTUATION: Final = " \t\r\n'\"`<>.,\u2018\u2019\u201c\u201d"
 
 def read_invitation(text: str, secret_file: Path | None, certificates: Path | None) -> tuple[str, Keyring | None]:
     """Return the address in an invitation or a plain address, and the keys that the user has set. No error contains the secret."""
-    address, _, secret = text.strip(PUNCTUATION).partition("/")
+    address, _, secret = as_typed(text).strip(PUNCTUATION).partition("/")
     check_address(address)
     if not secret:
         return address, find_keyring(certificates, secret_file, os.environ)

@@ -16,7 +16,7 @@ from grapevine.cli.hosting import check_growth, follow_members, print_invitation
 from grapevine.cli.peer_results import conclude, follow_run
 from grapevine.cli.rescue import rescue
 from grapevine.daemon.base_peer import BoundPorts
-from grapevine.launch.addresses import page_address
+from grapevine.launch.addresses import page_address, page_listen
 from grapevine.launch.slots.graph_of_run import with_graph_of_run
 from grapevine.launch.slots.open_run import OpenRun, opens_run
 from grapevine.launch.slots.process import open_peer
@@ -185,7 +185,8 @@ async def _run(
 def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
     config, port = slot.config, bound.metrics_port
     metrics = f", metrics on port {port}" if port > 0 else ""
-    page = page_address(config.listen, port, slot.keyring, config.page) if port > 0 else None
+    listen = page_listen(config.listen, config.metrics_port)
+    page = page_address(listen, port, slot.keyring, config.page) if port > 0 else None
     waiting = "; waiting for the other peers" if config.peers > 1 else ""
     reporter.emit(
         f"peer {slot.number} listens on {bound.address}{metrics}{waiting}",

@@ -26,6 +26,7 @@ from grapevine.assembly.parts import (
     make_stragglers,
     make_topology,
     make_wire,
+    without_host_options,
 )
 from grapevine.compare.baseline import baseline_options, train_alone
 from grapevine.compare.cells import ALONE, UNWEIGHTED, Cell, CellResult, load, save
@@ -41,6 +42,7 @@ from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import CHUNK_SECONDS
 from grapevine.system import own_process
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.training.loading import shared_options
 from grapevine_topology import TopologyError
 
 #: Options that the comparison itself sets for each run, so it ignores the values of the user.
@@ -287,7 +289,7 @@ def open_folder(
         ConfigError: If the folder can't be written, or has results and `resume` is false. Also if the options, a scenario, the topology
             or the user's code changed since these results.
     """
-    settings = {**base.model_dump(mode="json", exclude=_IRRELEVANT), "simulated": simulated}
+    settings = {**without_host_options(base).model_dump(mode="json", exclude=_IRRELEVANT), "simulated": simulated}
     files = {name: _fingerprint(name, base) for name in scenarios}
     configs = {cell: config_of(cell, base) for cell in cells}
     fingerprints = make_fingerprints(configs, base.task)
@@ -303,6 +305,8 @@ def open_folder(
             raise ConfigError(
                 f"--resume: can't read {path}, which has the options of the earlier runs; choose another --out"
             ) from None
+        if before.get("task_options"):  # earlier releases stored those of the host too
+            before["task_options"] = shared_options(base.task, before["task_options"])
         for name, value in settings.items():
             if before.get(name, value if name not in base.model_dump(exclude_unset=True) else None) != value:
                 difference = f"the runs in {folder} have {flag(name)} {before.get(name)}, not {value}"

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Self
 from torch import Tensor
 
 from grapevine.assembly.elasticity import growth_obstacle
-from grapevine.assembly.parts import parameter_server_of
+from grapevine.assembly.parts import parameter_server_of, without_host_options
 from grapevine.balancing.gossip_advice import edge_advice
 from grapevine.daemon.control_links import Change, ControlLinks, Progress
 from grapevine.daemon.healing import keep_healing
@@ -399,7 +399,7 @@ class BasePeer(ABC):
         else:
             owned = {*coordination.members.held, *self.joining.rules.former}
             preferred = self._offers.for_task(empty, new, owned, client, now)
-        options = options_of_run(self.config.model_dump(mode="json", exclude_unset=True))
+        options = options_of_run(without_host_options(self.config).model_dump(mode="json", exclude_unset=True))
         if self.config.resume != "auto":  # the new peer's old checkpoints must not undo a new start or a rollback
             options["resume"] = "never"
         return Invitation(

@@ -27,7 +27,7 @@ from typing import Any, ClassVar, Final, TypeVar, cast
 import torch
 from torch import Tensor
 
-from grapevine.assembly.parts import has_replicas, has_sites, host_options, plug_in_options
+from grapevine.assembly.parts import has_replicas, has_sites, plug_in_options
 from grapevine.checkpoints.compact_moments import compact, expand
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader
 from grapevine.daemon.checkpointing import Checkpointing
@@ -105,7 +105,6 @@ class Snapshots(ABC):
         self._sent, self._taking = SentCopies(), asyncio.Lock()
         self._config, self._checkpoints, self._fetch_optimizer = config, checkpoints, fetch_optimizer
         self._task_options = plug_in_options(config, "task")
-        self._host_options = host_options(config)
         self._peer = control.peer
         self._parts = parts
         self._control = control
@@ -257,8 +256,6 @@ class Snapshots(ABC):
         settings = {name: getattr(self._config, name) for name in SETTINGS} | self._more_settings()
         if self._task_options:
             settings["task options"] = self._task_options
-        if self._host_options:
-            settings["host options"] = self._host_options
         if tokens := self._parts.identity.run_id.tokens:
             settings["run id"] = sorted(tokens)
         if self._control.coordination.members.own.is_quarantined:

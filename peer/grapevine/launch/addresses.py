@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from grapevine.security.keyring import Keyring, is_local, is_loopback
-from grapevine.system.address import Address
+from grapevine.system.address import Address, host_of
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
 LAST_PORT: Final = 65535
@@ -144,10 +144,16 @@ def address_here(listen: str, port: int | None = None) -> str:
     return str(Address({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port or own_port))
 
 
+def page_listen(listen: str, metrics_port: int) -> str:
+    """Return the HOST:PORT at which a peer serves its page. It is plain HTTP, so only a port that the user chose is open to other hosts."""
+    return str(Address(host_of(listen) if metrics_port > 0 or is_local(listen) else "127.0.0.1", max(metrics_port, 0)))
+
+
 def page_address(listen: str, port: int, keyring: Keyring, page: str | None = None) -> str:
     """Return the URL of the web page of a peer on the local host. If the page is protected, it contains the token for the browser.
 
     Args:
+        listen: The result of `page_listen`.
         page: The base URL, if it differs from the one derived from the port.
     """
     url = page or f"http://{address_here(listen, port)}/"

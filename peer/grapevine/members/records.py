@@ -179,6 +179,7 @@ class Member(NamedTuple):
     outcome: Outcome = NO_OUTCOME
     gives_from: int = 0
     site_samples: int = 0
+    has_shift: bool = False
     progress: int = 0
     validation: Validation | None = None
     best: Best | None = None

@@ -38,6 +38,7 @@ from grapevine.options.default_graph import default_graph
 from grapevine.options.interfaces import (
     COMPARE,
     JOIN,
+    NOT_SIMULATED,
     ONLY_RUN,
     ONLY_SCRIPTS,
     OWN_VALUE,
@@ -250,6 +251,11 @@ class Config(BaseModel):
         "iid-fixed: each peer keeps its random shard; sorted, shards, dirichlet: non-IID, "
         "by class label; own: federated training, in which each peer has its own dataset and never sends it. Scripts have iid and own",
     )
+    check_batch_norm: Annotated[bool, NOT_SIMULATED] = Field(
+        True,
+        description="With --partition own, a site stops early if its BatchNorm statistics are far from those of the other sites. "
+        "--no-check-batch-norm trains on, and accepts a less accurate model",
+    )
     trainer: Real[OfTask[Literal["auto", "thread", "process"]]] = Field(
         "auto",
         description="Where a peer computes gradients. thread: in a thread of its own process; process: in a second process, if the "
@@ -382,7 +388,7 @@ class Config(BaseModel):
         ge=-1,
         le=65535,
         description="Port of the web page and of /metrics. If a command starts several peers, the first has this port, and the others"
-        " have the next ones. 0: any free port; -1: none",
+        " have the next ones. 0: any free port, closed to other hosts; -1: none",
     )
     page: OfPeer[OfTask[str | None]] = Field(
         None,

@@ -156,6 +156,12 @@ class ClusterRequest(NamedTuple):
         return self.freeze_batch_norm is None and self.has_own_data and self.sums_gradients
 
     @property
+    def checks_batch_norm(self) -> bool:
+        """Whether a site stops if its BatchNorm statistics are far from the common ones, and it does not freeze them."""
+        is_wanted = bool(self.options.get("check_batch_norm", True))
+        return is_wanted and self.has_own_data and self.freeze_batch_norm is None
+
+    @property
     def splits_loader(self) -> bool:
         return self.is_gossip or self.whole_batches or self.split == "loader"
 

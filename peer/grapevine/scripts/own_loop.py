@@ -81,7 +81,7 @@ def join(
         min_peers: Start training when this many peers are connected. The default engine waits at most two minutes.
         secret_file: File with the secret of the cluster, from `grapevine secret`. Peers on different hosts need a secret or certificates.
         certificates: Folder with `ca.crt`, `tls.crt` and `tls.key`, which replace the secret.
-        metrics_port: Port of the web page and of `/metrics`. The default is any free port; -1 disables both.
+        metrics_port: Port of the web page and of `/metrics`. The default is any free port, closed to other hosts; -1 disables both.
         preset: Network timeouts: `"local"`, `"lan"` or `"wan"`. The default is `"local"` for loopback addresses, else `"lan"`.
         listen: Local `HOST:PORT` to bind, if a router or a container maps the public address to it.
         whole_batches: Give each peer a full batch, as DDP does, instead of a shard.

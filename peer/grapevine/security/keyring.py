@@ -5,7 +5,7 @@ user has set none of them, and all peers run on the local host, Grapevine keeps 
 started with `grapevine peer` share one permanent file. Each run of `grapevine up`, `join` or `run --hosts` and each open run has its own
 file, and deletes it at its end. With these files, the commands `status`, `top` and `evict` of the same user can connect to the peers.
 
-There is no option for the secret itself, because other users of the host can read command lines. Only an invitation has it there.
+There is no option for the secret itself, because other users of the host can read command lines. An invitation is hidden at the start.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from pathlib import Path
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -15,6 +16,8 @@ from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.output import OutputFile
 from grapevine.system.version import __version__
+
+COUNTER: Final = "num_batches_tracked"
 
 
 def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -> None:
@@ -27,6 +30,10 @@ def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -
             values = mean.model[start : start + math.prod(shape) * (1 + dtype.is_complex)]
             values = values.clone().view(torch.complex64) if dtype.is_complex else values
             weights[name] = values.view(shape).to(dtype)
+        for name in places.keys() - weights.keys():
+            # Each site counts its own batches, so the vector lacks this buffer of BatchNorm.
+            if name.endswith(COUNTER) and name.removesuffix(COUNTER) + "running_mean" in weights:
+                weights[name] = torch.tensor(mean.position)
     except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
         raise ConfigError("export: the state of the script is damaged") from None
     remark = f". They are the mean of {num_peers} peers" if num_peers > 1 and "sums" not in mean.optimizer else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
@@ -24,6 +25,7 @@ from grapevine.assembly.parts import (
     make_shares,
     make_stragglers,
     nominal_chunk_seconds,
+    num_train_samples,
 )
 from grapevine.assembly.private_seeds import private_seeds
 from grapevine.assembly.splitting import check_split, make_planner, min_shard, refuse_split, with_chunks
@@ -37,6 +39,7 @@ from grapevine.system.allocator import keep_free_memory, release_free_memory
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
 from grapevine.tasks.device_choice import on_first_usable, warn_about_unused_device
+from grapevine.tasks.norm_watch import NormWatch
 from grapevine.tasks.placement import (
     first_chunk,
     is_heavy,
@@ -80,6 +83,7 @@ class TaskParts(Parts):
         memory: The estimated memory of the peer.
         events: None if the task gets none.
         rule: The task's own optimizer, if it has one.
+        norms: None unless the peer is a private site that checks its BatchNorm statistics.
     """
 
     trainer: Trainer
@@ -92,6 +96,7 @@ class TaskParts(Parts):
     memory: MemoryNeed
     events: Events | None
     rule: OwnRule | None
+    norms: NormWatch | None
 
 
 def assemble(
@@ -154,12 +159,17 @@ def _assemble(
         check_events(config, replica, rule, events, epoch)
         slowness = make_stragglers(config, scenario, peer + 1)[peer]
         chunk_seconds = nominal_chunk_seconds(config, scenario)
+        norms = None
+        if config.partition == "own" and config.check_batch_norm:
+            local_batch = 0 if accumulator.local_optimizer is None else config.batch_size
+            norms = NormWatch(module, layout, num_train_samples(config, replica.epoch_data) or math.inf, local_batch)
         trainer = Trainer(
             *(worker, order(), accumulator, slowness, chunk_seconds, notify),
             planner=make_planner(config, is_emulated=bool(chunk_seconds or slowness.trace or slowness.draws)),
             num_threads=num_cores(config, peer) if trainer_kind == "thread" and is_heavy(replica) else 1,
             make_room=(lambda: False) if master is None else master.rule.make_room,
             release_spare=algorithm.state.spare.release,
+            on_chunk=(lambda chunk: None) if norms is None else norms.add_chunk,
         )
         if lacks_second_gradient(algorithm.state.params) and not algorithm.shares_batches:  # a shard is one pass
             trainer.use_one_gradient()
@@ -185,6 +195,7 @@ def _assemble(
             shard_samples=max(min_samples, 1 if algorithm.state.different_data else min_shard(config, module)),
             events=events,
             rule=rule,
+            norms=norms,
         )
     except BaseException:
         worker.close()

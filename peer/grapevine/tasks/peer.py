@@ -348,6 +348,31 @@ class TaskPeer(Peer):
         self.validator.round_ended()
         if self._steps is not None:
             await self._steps.round_ended()
+        await self._check_batch_norm()
+
+    async def _check_batch_norm(self) -> None:
+        """Raise Fatal if the data of this private site are too different for BatchNorm."""
+        if (norms := self.parts.norms) is None:
+            return
+        master = self.runner.master
+
+        def end_round() -> str:
+            with master.lock:
+                return norms.end_round(master.params)
+
+        norms.set_company(self.num_ready() > 1)
+        if norms.is_open and (problem := await self.runner.off_loop(end_round)):
+            self.control.announce(self.control.coordination.members.own.state, has_shift=True)
+            raise Fatal(ExitCode.CONFIG, f"peer {self.peer}: {problem}")
+        self._follow_shifted_site()
+
+    def _follow_shifted_site(self) -> None:
+        """Stop with a site that has found a shift, because the model would lack its data."""
+        if (norms := self.parts.norms) is None or self.state != "training" or self.stop_reason:
+            return
+        records = self.control.coordination.members.held.values()
+        if (problem := norms.confirm()) and any(each.member.has_shift for each in records):
+            self._fail(Fatal(ExitCode.CONFIG, f"peer {self.peer}: {problem}"))
 
     async def _between_rounds(self, *, is_last: bool) -> None:
         self._position = self.parts.trainer.position
@@ -513,6 +538,7 @@ class TaskPeer(Peer):
         super().on_membership()
         self.code.check()
         self._quorum.see()
+        self._follow_shifted_site()
         self.end.changed.set()
         self.validator.on_membership()
         if self._events is not None:

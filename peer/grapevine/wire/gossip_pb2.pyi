@@ -1310,6 +1310,7 @@ class Member(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     GIVES_FROM_FIELD_NUMBER: _builtins.int
     SITE_SAMPLES_FIELD_NUMBER: _builtins.int
+    HAS_SHIFT_FIELD_NUMBER: _builtins.int
     VALIDATION_FIELD_NUMBER: _builtins.int
     BEST_FIELD_NUMBER: _builtins.int
     IS_VALIDATING_FIELD_NUMBER: _builtins.int
@@ -1356,6 +1357,8 @@ class Member(_message.Message):
     """
     site_samples: _builtins.int
     """The size of the member's private training set, if any member has --max-epochs."""
+    has_shift: _builtins.bool
+    """Whether the member stops because its BatchNorm statistics are far from the common ones."""
     is_validating: _builtins.bool
     """With shared batches: whether the member is making a validation, which lets it look idle."""
     is_unfit: _builtins.bool
@@ -1475,6 +1478,7 @@ class Member(_message.Message):
         outcome: Global___Outcome | None = ...,
         gives_from: _builtins.int = ...,
         site_samples: _builtins.int = ...,
+        has_shift: _builtins.bool = ...,
         validation: Global___Validation | None = ...,
         best: Global___Best | None = ...,
         is_validating: _builtins.bool = ...,
@@ -1486,7 +1490,7 @@ class Member(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "token", b"token", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "has_shift", b"has_shift", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "token", b"token", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,8 +13,8 @@ from torch.optim.swa_utils import update_bn
 
 from grapevine.options.scripts import read_options
 from grapevine.scripts.gossip.hooks.batch_norm import BatchNormFreezer
-from grapevine.scripts.gossip.hooks.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.system.exit_codes import ConfigError
+from grapevine.training.feature_shift import FeatureShift, is_safe_to_freeze
 from tests.ports import free_address
 from tests.scripts.gossip.runs import printed, run_local
 from tests.scripts.gossip.test_phases import OWN, RARE, start, write
@@ -141,6 +141,15 @@ def test_unequal_sites_with_other_data_freeze_by_default_and_after_a_resume(mach
 def test_similar_data_or_the_option_prevent_freezing(offset: int, option: str, machine: Start, tmp_path: Path) -> None:
     outputs = run_local(machine, tmp_path, 2, f"{OWN} {option}", "6", write(tmp_path, MODEL + UNEQUAL.format(offset)))
     assert [printed("batches", each) for each in outputs] == [120, 60]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("option", ["--algorithm dpsgd", pytest.param("", marks=pytest.mark.nightly)])
+def test_sites_that_can_not_freeze_stop_with_the_remedy(option: str, machine: Start, tmp_path: Path) -> None:
+    deep = "model[1] = nn.Sequential(norm, *(nn.BatchNorm1d(16) for _ in range(3)))"
+    script = write(tmp_path, MODEL + deep + UNEQUAL.format(2))
+    run = machine("run", "--local", "2", *f"{OWN} {option}".split(), script, "site={peer}", "50")
+    assert "--no-check-batch-norm" in run.finish(2)
 
 
 @pytest.mark.nightly

@@ -203,3 +203,29 @@ def test_a_site_under_grapevine_run_is_refused(machine: Start, tmp_path: Path) -
     )
     output = machine("grapevine", "run", "--local", "1", "site.py").finish(ExitCode.CONFIG)
     assert "start it with python or torchrun" in output
+
+
+def _site_with_batch_norm(number: int, address: str, offset: float) -> str:
+    """Return the error that has ended the training, or ""."""
+    model = nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 6))
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    options: dict[str, Any] = {"peers": 2, "partition": "own", "closing": "barrier", "metrics_port": -1}
+    try:
+        with Gossip(model, optimizer, address, **options) as gossip:
+            for step in gossip.steps(220):
+                rows = random_rows(gossip.seed, step, 16)
+                optimizer.zero_grad()
+                torch.autograd.backward(nn.functional.cross_entropy(model(X[rows] + offset * number), Y[rows]))
+                optimizer.step()
+    except ClusterError as error:
+        return f"{ExitCode(error.code).name}: {error}"
+    return ""
+
+
+@pytest.mark.parametrize("offset", [5.0, pytest.param(0.0, marks=pytest.mark.nightly)])
+def test_batch_norm_stops_private_sites_only_if_their_data_differ(offset: float, group: StartGroup) -> None:
+    address = free_address()
+    sites = [group(1, _site_with_batch_norm, number, address, offset) for number in range(2)]
+    errors = [each for site in sites for each in site.results()]
+    assert [each.startswith("CONFIG") and "GroupNorm" in each for each in errors] == [bool(offset)] * 2, errors
+    assert offset or not any(errors)

@@ -6,7 +6,7 @@ import webbrowser
 
 import pytest
 
-from grapevine.launch.addresses import page_address
+from grapevine.launch.addresses import page_address, page_listen
 from grapevine.security.keyring import new_keyring
 from grapevine.tasks.launch.up import open_in_browser
 
@@ -24,6 +24,19 @@ from grapevine.tasks.launch.up import open_in_browser
 def test_the_address_of_a_page_has_a_read_token_unless_it_is_on_loopback(listen: str, address: str) -> None:
     keyring = new_keyring()
     assert page_address(listen, 9100, keyring) == address.replace("TOKEN", keyring.read_tokens()[0])
+
+
+@pytest.mark.parametrize(
+    ("listen", "port", "address"),
+    [
+        ("0.0.0.0:7000", 0, "127.0.0.1:0"),
+        ("203.0.113.5:7000", 0, "127.0.0.1:0"),
+        ("[::1]:7000", 0, "[::1]:0"),
+        ("0.0.0.0:7000", 9100, "0.0.0.0:9100"),
+    ],
+)
+def test_only_a_chosen_port_opens_the_page_to_other_hosts(listen: str, port: int, address: str) -> None:
+    assert page_listen(listen, port) == address
 
 
 @pytest.mark.parametrize("command", ["w3m", "/no/such/browser"])

@@ -17,6 +17,7 @@ import torch
 from grapevine.assembly.parts import BAD_INPUT
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.peer import Peer
+from grapevine.launch.addresses import page_listen
 from grapevine.launch.slots.start import Slot
 from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import Config
@@ -109,7 +110,7 @@ async def open_peer(
             if crash.peer == peer:
                 events = asyncio.get_running_loop()
                 local_peer.on_start.append(partial(events.call_later, crash.at, os.kill, os.getpid(), kill))
-        async with serving_web(config, local_peer, slot.keyring):
+        async with serving_web(config, local_peer, slot.keyring, slot.page_port):
             yield local_peer
 
 
@@ -138,15 +139,19 @@ def _slow_network(scenario: Scenario, seed: int) -> SlowNetwork | None:
 
 
 @asynccontextmanager
-async def serving_web(config: Config, peer: BasePeer, keyring: Keyring) -> AsyncIterator[None]:
-    """Serve the web page and the metrics of a peer inside a `with` block, if it has a port for them. Raises Fatal if that is in use."""
+async def serving_web(config: Config, peer: BasePeer, keyring: Keyring, port: int = 0) -> AsyncIterator[None]:
+    """Serve the web page and the metrics of a peer inside a `with` block, if it has a port for them. Raises Fatal if that is in use.
+
+    Args:
+        port: See `Slot.page_port`.
+    """
     if config.metrics_port < 0:
         yield
         return
     from grapevine.monitoring.web.server import WebServer, listen  # aiohttp is slow to import
 
-    address = Address(host_of(config.listen), config.metrics_port)
-    tokens = () if is_local(config.listen) else keyring.read_tokens()
+    address = Address(host_of(page_listen(config.listen, config.metrics_port)), port or config.metrics_port)
+    tokens = () if is_local(str(address)) else keyring.read_tokens()
     try:
         listener = listen(*address)
     except OSError:

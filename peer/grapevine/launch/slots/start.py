@@ -82,6 +82,7 @@ class Slot(NamedTuple):
         addresses: The known addresses of the peers, by id.
         begins: Whether the peer may begin the training together with others; otherwise it waits for peers that already train.
         forwarders: The addresses from the command at which the peer registers, so that others can reach it.
+        page_port: The port that the page had in an earlier phase, or 0.
     """
 
     number: int
@@ -90,6 +91,7 @@ class Slot(NamedTuple):
     addresses: Mapping[int, str]
     begins: bool = True
     forwarders: Sequence[str] = ()
+    page_port: int = 0
 
     def address(self, bound: str) -> str:
         """Return the address at which others reach the peer.

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from grapevine.assembly.parts import parameter_server_of, reported_task_options
+from grapevine.assembly.parts import parameter_server_of, reported_task_options, without_host_options
 from grapevine.gossip.algorithms import traits_of
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.observation import (
@@ -137,7 +137,9 @@ def make_report(run: Run, evaluator: Evaluates | None) -> dict[str, Any]:
         "validations": [seen.as_dict() for seen in run.validations],
         "curve_alone": [asdict(seen) for seen in run.alone],
         "peers": peers,
-        "config": run.config.model_dump(mode="json", exclude={"report", "save", "addresses", "peer", "listen"}),
+        "config": without_host_options(run.config).model_dump(
+            mode="json", exclude={"report", "save", "addresses", "peer", "listen"}
+        ),
         "task_options": reported_task_options(run.config),
         "plan": None if run.plan is None else run.plan.as_dict(),
         "machine": _machine(),

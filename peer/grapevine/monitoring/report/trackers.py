@@ -20,6 +20,7 @@ from itertools import chain, count
 from types import MappingProxyType
 from typing import Final, NamedTuple, TypeVar
 
+from grapevine.assembly.parts import without_host_options
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
@@ -131,7 +132,11 @@ def tensorboard(name: str, options: dict[str, str]) -> Adapter:
 def wandb(name: str, options: dict[str, str]) -> Adapter:
     # wandb prefers arguments to its own environment variables
     project, name = os.environ.get("WANDB_PROJECT") or "grapevine", os.environ.get("WANDB_NAME") or name
-    run = import_module("wandb").init(project=project, name=name, config=options)
+    arguments, sys.argv = sys.argv, sys.argv[:1]  # wandb uploads them, and they can have a host's private options
+    try:
+        run = import_module("wandb").init(project=project, name=name, config=options)
+    finally:
+        sys.argv = arguments
     latest = 0
 
     def add(values: dict[str, float], step: int) -> None:
@@ -253,7 +258,8 @@ def open_tracker(config: Config, peer: int | None = None) -> Tracker | None:
     """
     if config.track is None:
         return None
-    options = {name: str(value) for name, value in config.model_dump(mode="json", exclude_unset=True).items()}
+    given = without_host_options(config).model_dump(mode="json", exclude_unset=True)
+    options = {name: str(value) for name, value in given.items()}
     try:
         adapter = ADAPTERS[config.track](config.run if peer is None else f"{config.run}-peer-{peer}", options)
     except ModuleNotFoundError as error:

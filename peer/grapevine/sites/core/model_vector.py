@@ -9,7 +9,7 @@ from itertools import accumulate
 from typing import Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.channel.shared_memory import make_vector_file, map_vector
@@ -19,6 +19,7 @@ from grapevine.sites.core.device_copies import Pair, pairs_of
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.transfers import Transfers
 from grapevine.sites.torch_internals import NormBase
+from grapevine.training.torch_internals import BatchNorm
 
 #: A buffer with a value of this magnitude is not averaged.
 LARGEST: Final = 1e30
@@ -100,6 +101,11 @@ class ModelVector:
     def fits(self) -> bool:
         """Whether all tensors still have their shapes."""
         return [each.shape for each in self.tensors()] == self._shapes
+
+    @property
+    def batch_norms(self) -> list[nn.Module]:
+        """The BatchNorm layers whose running statistics are in the vector."""
+        return [*dict.fromkeys(each for each in self._modules if isinstance(each, BatchNorm))]
 
     def read(self) -> None:
         """Copy the model into the vector."""

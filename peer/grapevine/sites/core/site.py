@@ -35,13 +35,15 @@ from grapevine.sites.channel.gossip import (
 )
 from grapevine.sites.channel.messages import SaveState, StateWritten
 from grapevine.sites.core.base_settings import SettingsHistory
-from grapevine.sites.core.daemon_connection import DaemonConnection
+from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection
 from grapevine.sites.core.model_vector import ModelVector
 from grapevine.sites.core.saved_state import write_state
 from grapevine.sites.core.shared_model import SharedModel
 from grapevine.sites.core.step_settings import rate_of
 from grapevine.sites.core.step_times import StepTimes
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
+from grapevine.training.feature_shift import LayerCheck
 
 #: The interval between reports while a loop skips steps, in seconds.
 REPORT_SECONDS: Final = 1.0
@@ -112,6 +114,7 @@ class Site:
         self.has_update = self.awaits_reply = self._is_pausing = False
         self._daemon, self._request, self._times, self._loop = daemon, request, times, loop
         self._model, self._moments = shared.model, shared.moments
+        self._norms = LayerCheck(shared.model.batch_norms if request.checks_batch_norm else ())
         self._rates: dict[int, float] = {}  # by the number of the optimizer within its step
         self._base_rates: dict[int, float] = {}
         self._histories, self._numbers = WeakKeyDictionary[Optimizer, SettingsHistory](), count()
@@ -157,6 +160,7 @@ class Site:
         self.finish_request()
         has_update, self.has_update, since = self.has_update, False, time.monotonic()
         if has_update:
+            self._norms.before_average()
             self._model.read_change()
         if has_update and self._moments is not None:
             fields["gradient_norm"] = self._moments.write(self._loop.shareable_optimizers(), self._loop.steps)
@@ -166,6 +170,8 @@ class Site:
             self._report_seconds = min(self._report_seconds or math.inf, now - since)
         self._report_at = now + (REPORT_SECONDS if self._loop.skips else self._report_seconds / REPORTING)
         self._times.print_news(self.reply, self._loop.plan)
+        if problem := self._norms.after_average():
+            raise ClusterError(problem, ExitCode.CONFIG)
 
     def get_mean(self, seconds: float) -> Tensor | None:
         """Return the mean [d] of all replicas, or None if it takes longer than `seconds`. The shared vector then holds the replica."""

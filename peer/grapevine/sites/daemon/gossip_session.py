@@ -268,6 +268,7 @@ class GossipSession(Session):
 def _next_slot(slot: Slot, peer: GossipPeer) -> Slot:
     """Return the slot for the phase after that of this peer, with the same ports."""
     listen = f"{slot.config.listen.rpartition(':')[0]}:{peer.bound.address.rpartition(':')[2]}"
-    own = {"run": next_run(slot.config.run), "listen": listen, "metrics_port": peer.bound.metrics_port}
+    own = {"run": next_run(slot.config.run), "listen": listen}
     addresses = {**peer.control.neighbors.addresses}
-    return slot._replace(config=slot.config.model_copy(update=own), addresses=addresses, begins=False)
+    config, port = slot.config.model_copy(update=own), max(peer.bound.metrics_port, 0)
+    return slot._replace(config=config, addresses=addresses, begins=False, page_port=port)

@@ -16,7 +16,7 @@ from typing import Final
 from grapevine.channel.variables import CLUSTER
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.step_driver import FINAL_SECONDS
-from grapevine.launch.addresses import page_address
+from grapevine.launch.addresses import page_address, page_listen
 from grapevine.launch.slots import known_peers
 from grapevine.launch.slots.start import Slot, SlotSearch
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
@@ -124,7 +124,8 @@ class Session(ABC):
         self.joined.add(number)
         self._arrived[number].set()
         port = peer.bound.metrics_port
-        page = page_address(slot.config.listen, port, slot.keyring) if port > 0 else ""
+        listen = page_listen(slot.config.listen, slot.config.metrics_port)
+        page = page_address(listen, port, slot.keyring) if port > 0 else ""
         first = self._request.addresses[0]
         address, entry = slot.address(peer.bound.address), first if first in slot.forwarders else ""
         return Joined(seed_of(slot.config.run), slot.number, peer.num_ready() - 1, address, page, entry=entry)

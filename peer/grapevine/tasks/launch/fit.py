@@ -101,7 +101,8 @@ def fit(task: type[Task] | str | os.PathLike[str], **options: Any) -> FitResult:
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
             raise FitError(f"the run has ended without a model ({how})", max(code, ExitCode.BUG), outcome.report)
         try:
-            model = trained_model(task if inspect.isclass(task) else None, outcome.report["config"], outcome.model_file)
+            config = outcome.report["config"] | {"task_options": outcome.task_options}
+            model = trained_model(task if inspect.isclass(task) else None, config, outcome.model_file)
         except TaskError as error:
             kept = "" if outcome.model_file.is_relative_to(folder) else f" The weights are in {outcome.model_file}."
             raise FitError(f"{error}{kept}", ExitCode.TASK, outcome.report) from error.__cause__

@@ -35,11 +35,13 @@ class Outcome:
     Attributes:
         model_file: A safetensors file with the `state_dict()` of the final model.
         error: The message of the error that has ended the run.
+        task_options: All options of the task. The report lacks those with `per_host`.
     """
 
     report: dict[str, Any] | None = None
     model_file: Path | None = None
     error: str | None = None
+    task_options: tuple[str, ...] = ()
 
     def write(self, folder: Path) -> None:
         write_atomically(folder / "outcome", _encoded(vars(self)))

@@ -27,7 +27,7 @@ def trained_model(kind: type[Task] | None, config: Mapping[str, Any], file: Path
 
     Args:
         kind: The class of the task, or None to import it.
-        config: The options in the report of the run.
+        config: The options of the run, including those of this host.
     """
     spec, seed = config["task"], config["seed"]
     with torch.random.fork_rng(range(torch.cuda.device_count())):

@@ -31,7 +31,7 @@ from grapevine.assembly.parts import (
 from grapevine.assembly.planning import plan_of
 from grapevine.daemon.base_peer import STOP_REQUESTED
 from grapevine.daemon.checkpointing import check_checkpoints
-from grapevine.launch.addresses import address_here, check_page_ports, page_address
+from grapevine.launch.addresses import address_here, check_page_ports, page_address, page_listen
 from grapevine.launch.slots.process import check_open_files
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.observation import Observation, consensus_distance, model_of, root_mean_square
@@ -291,7 +291,7 @@ class LocalRun:
         port = self.launcher.children[0].metrics_port
         if port <= 0:
             return
-        url = page_address(self.config.listen, port, self.launcher.keyring)
+        url = page_address(page_listen(self.config.listen, self.config.metrics_port), port, self.launcher.keyring)
         self.view.note(f"page of peer 0: {url}")
         if self._open_page:
             why = "no browser could be opened; open the page yourself"

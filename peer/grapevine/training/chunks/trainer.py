@@ -159,6 +159,7 @@ class Trainer:
         num_threads: How many cores the thread's operators use.
         make_room: Moves the optimizer to the host after a pass has run out of memory, and returns whether it has.
         release_spare: Likewise for the algorithm's `SpareMemory`.
+        on_chunk: Sees each gradient on the trainer's thread, before it is added to the sum.
     """
 
     def __init__(
@@ -174,6 +175,7 @@ class Trainer:
         num_threads: int = 1,
         make_room: Callable[[], bool] = lambda: False,
         release_spare: Callable[[], bool] = lambda: False,
+        on_chunk: Callable[[Chunk], None] = lambda chunk: None,
     ) -> None:
         self._planner = planner or PassPlanner()
         self._pass_chunks = self._planner.chunks
@@ -182,7 +184,7 @@ class Trainer:
         self._accumulator = accumulator
         self._slowness = slowness
         self._chunk_seconds = chunk_seconds
-        self._notify = notify
+        self._notify, self._on_chunk = notify, on_chunk
         self._clock = clock or Clock()
         self._condition = threading.Condition()
         local = accumulator.local_optimizer
@@ -442,6 +444,7 @@ class Trainer:
         trainer was stopped meanwhile."""
         try:
             chunk = self._compute(work.indices, work.seed, work.position)
+            self._on_chunk(chunk)
             return self._finish(work, chunk, self._seconds_of(work, self._clock.now()))
         except NoRoomForSecondGradient:
             self.use_one_gradient()

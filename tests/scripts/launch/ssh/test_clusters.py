@@ -373,7 +373,9 @@ def test_an_error_in_the_first_line_appears_once_and_no_host_starts_again(
 @pytest.mark.nightly
 def test_the_loss_of_the_first_host_causes_a_line_and_another_page(lab: Lab, expected: Expected) -> None:
     lab.start_sshd()
-    run = lab.start(f"{RUN} --min-peers 3 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go")
+    run = lab.start(
+        f"{RUN} --min-peers 3 --metrics-port 9100 --log-dir ../logs train.py --epochs 3 --until {lab.folder}/go"
+    )
     wait_for_step(lab, 9, *NAMES[1:])
     lab.start(f"ip link set {slow_links.INTERFACE} down", on="alice").finish()
     run.wait_for(r"(?s)alice has not answered.*(bob|carol): web page of this peer: \S+\n")

@@ -3,7 +3,7 @@
 In training mode, each site normalizes with the statistics of its own batches, but the model is evaluated with those of all sites. A frozen
 layer uses the common statistics in training too (Zhong et al. 2023, arXiv 2303.06530). Its weight and bias are still trained.
 
-A frozen layer no longer stabilizes a high learning rate, so without the option, feature_shift.py decides."""
+A frozen layer no longer stabilizes a high learning rate, so without the option, training/feature_shift.py decides."""
 
 from __future__ import annotations
 

@@ -9,14 +9,16 @@ from torch.optim import Optimizer
 
 from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribution
 from grapevine.checkpoints.state_files import StateWriter
-from grapevine.scripts.gossip.hooks.feature_shift import FeatureShift, is_safe_to_freeze
 from grapevine.scripts.gossip.hooks.gradient_slots import GradientSlots
 from grapevine.scripts.gossip.hooks.life_cycle import WITH_MEAN
 from grapevine.scripts.gossip.hooks.participant import Participant
 from grapevine.scripts.gossip.hooks.saved_state import state_apart
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.sites.channel.gossip import GradientReady, MixedModel
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.sites.core.step_settings import rate_of
+from grapevine.system.exit_codes import ExitCode
+from grapevine.training.feature_shift import FeatureShift, LayerCheck, is_safe_to_freeze
 
 DRIFTED: Final = (
     "this peer's weights differed from the global model, so they were overwritten with it; load or change weights, "
@@ -50,6 +52,7 @@ class CommonSteps(Participant):
         layers = self.model.batch_norms
         self.may_freeze = self._request.freezes_automatically and is_safe_to_freeze(layers)
         self._shift = FeatureShift(layers if self.may_freeze else ())
+        self._norms = LayerCheck(layers if self._request.checks_batch_norm and not self.may_freeze else ())
 
     @property
     def _has_steps_to_replay(self) -> bool:
@@ -73,6 +76,7 @@ class CommonSteps(Participant):
         if count.key[1]:  # a GAN relies on separate statistics for real and generated batches
             self._shift = FeatureShift(())
         self._shift.before_average(count.key[0], rate_of(optimizer.param_groups))
+        self._norms.before_average()
         while not self.skips:
             self._catch_up()
             weight, self._is_outdated = 0.0 if self._is_outdated or is_dropped else own.weight, False
@@ -89,6 +93,8 @@ class CommonSteps(Participant):
                 if total.weight:
                     total = total._replace(present=slots.read(gradient))
                     self._shift.after_average()
+                    if problem := self._norms.after_average():
+                        raise ClusterError(problem, ExitCode.CONFIG)
                 for name in history.overridden(settings, total.settings, count.plan.stride):
                     self.site.say_once(OVERRIDDEN.format(name))
                 return total

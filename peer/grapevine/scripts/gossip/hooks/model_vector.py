@@ -17,7 +17,6 @@ from grapevine.sites.core.device_copies import Pair, copy_from_host, copy_to_hos
 from grapevine.sites.core.model_vector import ModelVector, mixed_buffers, mixed_parameters
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.transfers import Transfers, as_real
-from grapevine.training.torch_internals import BatchNorm
 
 #: A sample of the model has about this many elements from each of this many parameters.
 NUM_SAMPLED: Final = 8
@@ -44,11 +43,6 @@ class ScriptVector(ModelVector):
         parameters = [*found.values()]
         buffers = mixed_buffers(ModelBuffers().of(parameters, parameters), parameters, has_own_data=has_own_data)
         super().__init__(parameters, buffers, named_weights(parameters), Transfers())
-
-    @property
-    def batch_norms(self) -> list[nn.Module]:
-        """The BatchNorm layers whose running statistics are in the vector."""
-        return [*dict.fromkeys(each for each in self._modules if isinstance(each, BatchNorm))]
 
     def lacks(self, optimizers: Sequence[Optimizer]) -> bool:
         """Return whether these optimizers are about to train parameters outside the vector.

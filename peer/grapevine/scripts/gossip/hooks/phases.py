@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from grapevine.channel.events import Event
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.hooks.batch_norm import BatchNormFreezer
-from grapevine.scripts.gossip.hooks.feature_shift import WARM_UP
 from grapevine.scripts.gossip.hooks.frozen_weights import FrozenSearch
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
 from grapevine.scripts.runtime.engine_connection import EngineConnection
@@ -22,6 +21,7 @@ from grapevine.sites.core.ending import leave
 from grapevine.sites.core.frozen_weights import OWN_BUFFERS, FrozenWeights, checksum_of
 from grapevine.sites.core.transfers import Transfers
 from grapevine.system.own_process import print_notice, print_warning
+from grapevine.training.feature_shift import WARM_UP
 from grapevine.training.torch_internals import BatchNorm
 
 BATCH_NORM: Final = (
