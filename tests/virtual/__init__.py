@@ -22,4 +22,5 @@ Then the faults end, and the test checks the following:
 
 accidents.py instead runs a task to its end, with one accident, and checks the saved files.
 sleepers.py lets a peer of an ended run meet the next one.
+resumes.py resumes a task on hosts with checkpoints of different ages.
 """

@@ -8,7 +8,7 @@ import sys
 import time
 
 from tests.scripts.forward_protocol import schedule as calls
-from tests.virtual import accidents, sleepers
+from tests.virtual import accidents, resumes, sleepers
 from tests.virtual.cluster import simulate
 from tests.virtual.gossip import schedule as gossip
 from tests.virtual.schedule import ALGORITHMS, draw
@@ -27,11 +27,16 @@ def main() -> int:
     parser.add_argument("--scripts", action="store_true", help="simulate scripts that share calls instead of tasks")
     parser.add_argument("--gossip-scripts", action="store_true", help="simulate gossip scripts instead of tasks")
     parser.add_argument("--accidents", action="store_true", help="run tasks to their end, with one accident each")
+    parser.add_argument("--resumes", action="store_true", help="resume tasks from checkpoints of different ages")
     parser.add_argument("--sleepers", action="store_true", help="let peers of an ended run meet the next one")
     given = parser.parse_args()
     if given.seed is not None and given.sleepers:
         _print(str(sleepers.draw(given.seed, given.algorithm)))
         sleepers.check(sleepers.draw(given.seed, given.algorithm), log=_print)
+        return 0
+    if given.seed is not None and given.resumes:
+        _print(str(resumes.draw(given.seed, given.algorithm)))
+        resumes.check(resumes.draw(given.seed, given.algorithm), log=_print)
         return 0
     if given.seed is not None and given.accidents:
         _print(str(accidents.draw(given.seed, given.algorithm)))
@@ -57,6 +62,8 @@ def main() -> int:
                 accidents.check(accidents.draw(seed, given.algorithm))
             elif given.sleepers:
                 sleepers.check(sleepers.draw(seed, given.algorithm))
+            elif given.resumes:
+                resumes.check(resumes.draw(seed, given.algorithm))
             elif given.gossip_scripts:
                 gossip.check(gossip.draw(seed))
             elif given.scripts:
@@ -68,6 +75,7 @@ def main() -> int:
             which = " --scripts" if given.scripts else f" --algorithm {given.algorithm}" if given.algorithm else ""
             which += " --gossip-scripts" * given.gossip_scripts + " --accidents" * given.accidents
             which += " --sleepers" * given.sleepers
+            which += " --resumes" * given.resumes
             _print(f"{type(error).__name__}: {error}\n  to repeat it: python -m tests.virtual --seed {seed}{which}")
             if not given.keep_going:
                 break

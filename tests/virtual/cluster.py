@@ -136,16 +136,11 @@ class VirtualCluster:
         self.daemons.append(daemon)
         return daemon
 
-    def _ending(self, i: int) -> Ending | None:
-        return None
+    def _make_peer(self, i: int, make_transport: Callable[[TaskPeer], Transport]) -> TaskPeer:
+        return TaskPeer(self.schedule.config, i, make_transport)
 
     def _make(self, i: int, process: Process) -> Daemon:
-        peer = TaskPeer(
-            self.schedule.config,
-            i,
-            lambda peer: Transport(self.network, peer.parts.identity, service=peer),
-            ending=self._ending(i),
-        )
+        peer = self._make_peer(i, lambda peer: Transport(self.network, peer.parts.identity, service=peer))
         transport = peer.transport
         assert isinstance(transport, Transport)
         transport.process = process

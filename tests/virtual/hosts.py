@@ -22,14 +22,16 @@ from grapevine import Task, option
 from grapevine.checkpoints.notes import Ending
 from grapevine.cli.peer_results import conclude, follow_run
 from grapevine.cli.rescue import rescue
+from grapevine.daemon.joining import NewerState, Restart
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.event_loop import Background, IsCancelled
 from grapevine.system.exit_codes import Fatal
+from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.results import Results
 from tests.daemon.rig import config
-from tests.virtual.cluster import Daemon, VirtualCluster
+from tests.virtual.cluster import Daemon, Transport, VirtualCluster
 from tests.virtual.loop import VirtualLoop, current_process
 from tests.virtual.schedule import Schedule
 
@@ -93,6 +95,7 @@ class Ended:
     report: Mapping[str, Any]
     output: str
     folder: Path
+    at: float = 0.0
 
     def tensors(self, kind: str = "") -> dict[str, Tensor]:
         """Return the content of the model file, or with ".best" that of the best model. It is empty if there is no file."""
@@ -129,6 +132,8 @@ class Hosts(VirtualCluster):
         )
         self.ended: dict[int, Ended] = {}
         self._root = root
+        self._own: dict[int, Mapping[str, object]] = {}
+        self._restarts: dict[int, Restart] = {}  # of the hosts that start again with a newer state
 
     def start(self, i: int, **own: object) -> Daemon:
         (folder := self._root / f"host{i}").mkdir(parents=True, exist_ok=True)
@@ -137,10 +142,13 @@ class Hosts(VirtualCluster):
             options["checkpoint"] = folder / "saved"
         self.schedule = replace(self.schedule, config=config(**options))
         self.ended.pop(i, None)
+        self._own[i] = own
         return super().start(i)
 
-    def _ending(self, i: int) -> Ending | None:
-        return Restarts(self.schedule.config, i).ending
+    def _make_peer(self, i: int, make_transport: Callable[[TaskPeer], Transport]) -> TaskPeer:
+        options, restart = self.schedule.config, self._restarts.pop(i, None)
+        ending = Restarts(options, i).ending
+        return TaskPeer(options, i, make_transport, ending=ending, can_restart=True, restart=restart)
 
     async def _live(self, daemon: Daemon) -> PeerSummary:
         peer, output = daemon.peer, io.StringIO()
@@ -151,6 +159,12 @@ class Hosts(VirtualCluster):
             peer.validator.listeners.append(results.add_validation)
             try:
                 summary = await peer.run(self._addresses)
+            except NewerState as newer:
+                results.close()
+                await peer.close()
+                self._restarts[peer.peer] = newer.restart
+                self.start(peer.peer, **self._own[peer.peer])
+                return peer.summary()
             except Fatal as fatal:
                 results.fatal, summary = fatal, peer.summary()
             report = await conclude(peer, summary, results, restarts, reporter)
@@ -162,7 +176,8 @@ class Hosts(VirtualCluster):
         except Fatal as fatal:
             code = fatal.code
             output.write(fatal.message)
-        self.ended[peer.peer] = Ended(code, report, output.getvalue(), self._root / f"host{peer.peer}")
+        folder = self._root / f"host{peer.peer}"
+        self.ended[peer.peer] = Ended(code, report, output.getvalue(), folder, self.loop.time())
         return summary
 
     async def until_round(self, round: int, peer: int = 0) -> None:
@@ -176,6 +191,8 @@ class Hosts(VirtualCluster):
         """Wait until these hosts have exited, by default all that were not removed from `current`."""
         ids = sorted(self.current if ids is None else ids)
         async with asyncio.timeout(seconds):
+            while left := [running for i in ids if (running := self.current[i].running) and not running.done()]:
+                await asyncio.gather(*left)  # a newer state makes a host start again
             await asyncio.gather(*(running for i in ids if (running := self.current[i].running)))
         return [self.ended[i] for i in ids]
 
@@ -185,10 +202,8 @@ async def _without_thread(background: Background, function: Callable[[IsCancelle
 
 
 @asynccontextmanager
-async def hosts(
-    root: Path, own: Mapping[int, Mapping[str, object]] | None = None, *, seed: int = 0, **options: object
-) -> AsyncIterator[Hosts]:
-    """Start all peers. `own` has further options for some of them. With `checkpoint`, each has its own folder for that."""
+async def idle_hosts(root: Path, seed: int, options: Mapping[str, object]) -> AsyncIterator[Hosts]:
+    """Yield hosts that have not started yet."""
     cluster = Hosts(root, seed, options)
     with (
         mock.patch.object(Background, "run", _without_thread),
@@ -197,9 +212,18 @@ async def hosts(
         mock.patch.dict(Blobs.loss_scales),
     ):
         try:
-            for i in range(cluster.num_peers):
-                cluster.start(i, **(own or {}).get(i, {}))
             yield cluster
             assert not cluster.loop.errors
         finally:
             await cluster.clean_up()
+
+
+@asynccontextmanager
+async def hosts(
+    root: Path, own: Mapping[int, Mapping[str, object]] | None = None, *, seed: int = 0, **options: object
+) -> AsyncIterator[Hosts]:
+    """Start all peers. `own` has further options for some of them. With `checkpoint`, each has its own folder for that."""
+    async with idle_hosts(root, seed, options) as cluster:
+        for i in range(cluster.num_peers):
+            cluster.start(i, **(own or {}).get(i, {}))
+        yield cluster

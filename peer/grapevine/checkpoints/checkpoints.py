@@ -11,7 +11,7 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -83,18 +83,23 @@ def find_checkpoints(
     return found
 
 
-def check_any_usable(folder: Path, num_peers: int) -> None:
-    """Raise ConfigError if a folder has checkpoints of the peers of this run, but all of them are damaged."""
+def why_unusable(folder: Path, peers: Iterable[int]) -> str:
+    """Return what is wrong with the last checkpoint of these peers if all their checkpoints are damaged, and otherwise ""."""
     why = ""
-    for file in (file for peer in range(num_peers) for file in files_of(folder, peer)):
+    for file in (file for peer in peers for file in files_of(folder, peer)):
         try:
             examine(file)
-            return
+            return ""
         except NewerSnapshot:
-            return  # `find_checkpoints` reports it
+            return ""  # `find_checkpoints` reports it
         except BadSnapshot as error:
             why = f"{file} {error}"
-    if why:
+    return why
+
+
+def check_any_usable(folder: Path, num_peers: int) -> None:
+    """Raise ConfigError if a folder has checkpoints of the peers of this run, but all of them are damaged."""
+    if why := why_unusable(folder, range(num_peers)):
         raise ConfigError(
             f"--resume: no checkpoint in {folder} can be used: {why}; choose another folder, or start with a new model: --resume never"
         )

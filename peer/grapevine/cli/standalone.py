@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 import signal
 from collections.abc import Callable, Mapping
@@ -16,6 +17,7 @@ from grapevine.cli.hosting import check_growth, follow_members, print_invitation
 from grapevine.cli.peer_results import conclude, follow_run
 from grapevine.cli.rescue import rescue
 from grapevine.daemon.base_peer import BoundPorts
+from grapevine.daemon.joining import NewerState, Restart
 from grapevine.launch.addresses import page_address, page_listen
 from grapevine.launch.slots.graph_of_run import with_graph_of_run
 from grapevine.launch.slots.open_run import OpenRun, opens_run
@@ -93,10 +95,17 @@ async def run_peer(
         if hosted is not None:
             hosted.forget()
         return
-    with Results(with_default_device(restarts.config()), reporter) as results:
-        report, has_resumed = await _run(
-            slot._replace(config=results.peer_config), reporter, results, restarts, on_listening, hosted
-        )
+    config, restart = with_default_device(restarts.config()), None
+    while True:
+        try:
+            with Results(config, reporter) as results:
+                slot = slot._replace(config=results.peer_config)
+                report, has_resumed = await _run(slot, reporter, results, restarts, on_listening, hosted, restart)
+            break
+        except NewerState as newer:
+            reporter.emit(f"{newer.message}; continuing from it", "newer-state", style="yellow")
+            slot, restart = slot._replace(addresses={**slot.addresses, **newer.restart.addresses}), newer.restart
+        gc.collect()  # the earlier model must free the device
     if hosted is not None and (report["model"] == "final" or (restarts.ending and results.fatal is None)):
         hosted.forget()
     results.announce_best()
@@ -127,6 +136,7 @@ async def _run(
     restarts: Restarts,
     on_listening: OnListening,
     hosted: OpenRun | None,
+    restart: Restart | None,
 ) -> tuple[dict[str, Any], bool]:
     """Run the peer until it stops, and write its results. Return the report, and whether the peer has continued an existing run."""
 
@@ -145,6 +155,8 @@ async def _run(
             TaskPeer,
             former=slot.addresses.keys() - {0} if hosted and not was_alone else (),
             ending=restarts.ending,
+            can_restart=True,
+            restart=restart,
             on_replica=lambda seen: results.track_validation(seen, "replica/"),
         )
         async with open_peer(slot, make, TaskPeer.prepare) as peer:
@@ -172,7 +184,7 @@ async def _run(
             try:
                 summary = await peer.run(announce)
             except Fatal as fatal:
-                if not peer.seconds():
+                if not peer.seconds() or isinstance(fatal, NewerState):
                     raise
                 results.fatal, summary = fatal, peer.summary()
             finally:

@@ -21,13 +21,19 @@ from typing import Final, TypeAlias
 
 from torch import Tensor
 
-from grapevine.checkpoints.checkpoints import CheckpointFolder, check_any_usable, files_of, find_checkpoints
+from grapevine.checkpoints.checkpoints import (
+    CheckpointFolder,
+    check_any_usable,
+    files_of,
+    find_checkpoints,
+    why_unusable,
+)
 from grapevine.checkpoints.notes import ROLLBACK, forget_ends, write_note
 from grapevine.checkpoints.old_folders import MODEL
 from grapevine.checkpoints.snapshot import BadSnapshot, Selection, Snapshot, read, read_facts
 from grapevine.checkpoints.spool import SMALL_BYTES, Spool
 from grapevine.members.health import CheckpointHealth
-from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint
+from grapevine.members.records import MAX_CHECKPOINTS, UNREADABLE, Checkpoint
 from grapevine.members.run_id import NO_ID
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
@@ -108,6 +114,7 @@ class Checkpointing:
         are_used: Whether the run continues from checkpoints, if there are any.
         found: The newest checkpoints from which this peer can resume.
         run_id: The id of their run. `--resume PATH` begins a new run, so it takes no id.
+        damage: Why a checkpoint can't be used. The run must not begin anew in its place.
         last_round: The round of the last checkpoint that this process began to write.
         stop_by: The time of the event loop after which `finish` waits no longer.
     """
@@ -118,6 +125,7 @@ class Checkpointing:
         files = [] if source is None else find_checkpoints(source, peer, fingerprint, None if by_folder else run)
         self.are_used = source is not None
         self.found = tuple(Checkpoint(file.round, file.samples_clock) for file in files[-MAX_CHECKPOINTS:])
+        self.damage = "" if source is None or files else why_unusable(source, [peer])
         self._paths = {file.round: file.path for file in files}
         self.run_id = NO_ID
         if files and config.resume == "auto" and not files[-1].path.with_name(ROLLBACK).exists():
@@ -130,6 +138,16 @@ class Checkpointing:
         self._stops = None if "checkpoint_every" in config.model_fields_set else StopBudget()
         self.stop_by = self._write_by = math.inf
         self._failure = ""  # the reason why the last checkpoint was not written
+
+    @property
+    def offer(self) -> tuple[Checkpoint, ...]:
+        """The checkpoints for this peer's record."""
+        return self.found or (UNREADABLE,) * bool(self.damage)
+
+    @property
+    def how_to_discard(self) -> str:
+        """What the user can do to train without the checkpoints of this peer."""
+        return "choose another --checkpoint folder" + " or add --resume never" * (not self._by_folder)
 
     async def read(
         self, round: int, on_progress: Callable[[], object] = lambda: None, select: Selection | None = None
@@ -157,6 +175,7 @@ class Checkpointing:
     def discard(self, round: int, error: BadSnapshot) -> None:
         """Remove a checkpoint from `found`, because it turned out to be damaged."""
         self.found, path = tuple(each for each in self.found if each.round != round), self._paths[round]
+        self.damage = f"{path} {error}"
         log.warning("%s %s; it is not used", path, error, extra=event("checkpoint-damaged", path=str(path)))
 
     def begin(self, samples_clock: int, *, is_late: bool) -> None:

@@ -3,6 +3,8 @@
 If the other peers train already, the peer copies the state of one of them. Otherwise all start together, with a new model or from their
 checkpoints (`choose_start`), as soon as enough peers are ready with the same state.
 
+A late peer with a clearly newer checkpoint copies nothing: the others start again with its state (gossip/core/newest.py).
+
 A peer that was started by hand is patient: its `--start-timeout` begins anew when enough peers are present, which may be hours later.
 
 A copy takes minutes on a slow link. The replicas of gossip differ anyway, so such a peer can use its own checkpoint if that is recent."""
@@ -12,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import fields, replace
 from functools import partial
@@ -28,8 +30,9 @@ from grapevine.daemon.parts import Parts
 from grapevine.daemon.snapshots import Snapshots
 from grapevine.daemon.waiting import Waiting
 from grapevine.gossip.core.catching_up import FAR_SECONDS, far_rounds
+from grapevine.gossip.core.newest import Newest
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
-from grapevine.members.records import MAX_CHECKPOINTS, Checkpoint, Member, StartState, State, choose_start
+from grapevine.members.records import MAX_CHECKPOINTS, UNREADABLE, Checkpoint, Member, StartState, State, choose_start
 from grapevine.members.run_id import OTHER_RUN
 from grapevine.options.config import Config
 from grapevine.options.scripts import has_open_size
@@ -69,6 +72,25 @@ FORMER_SECONDS: Final = 20.0
 TEMPORARY: Final = ("secret", "duplicate", "revoked", "evicted", "peer", "data")
 
 
+class Restart(NamedTuple):
+    """What a peer keeps when it leaves its training for the newer state of a late peer.
+
+    Attributes:
+        addresses: Those of the other peers that it could reach.
+    """
+
+    state: Checkpoint
+    addresses: Mapping[int, str]
+
+
+class NewerState(Fatal):
+    """A peer has left its run without a result. It can start again at once, with `restart`."""
+
+    def __init__(self, message: str, restart: Restart) -> None:
+        super().__init__(ExitCode.INCOMPLETE, message)
+        self.restart = restart
+
+
 class StartRules(NamedTuple):
     """How a peer finds and begins its run.
 
@@ -84,6 +106,8 @@ class StartRules(NamedTuple):
         copy_frozen: Copies the frozen weights of a neighbour, if they can differ between peers.
         former: The ids that have joined an earlier process of this peer. They keep their slots, and may still have the model.
         has_ended: Whether the run has ended, and only its final model is missing. After `--start-timeout`, any peers are then enough.
+        can_restart: Whether the peers of this run can start again with the newer state of a late peer. Otherwise that peer stops.
+        awaited: Such a state, if this peer has just left its training for it. It then begins with no older one.
     """
 
     begins: bool = True
@@ -95,6 +119,8 @@ class StartRules(NamedTuple):
     copy_frozen: Callable[[int], Awaitable[None]] | None = None
     former: Collection[int] = ()
     has_ended: bool = False
+    can_restart: bool = False
+    awaited: Checkpoint | None = None
 
 
 class Joining:
@@ -162,6 +188,8 @@ class Joining:
             if coordination.members.rival is not None:
                 self._check_time()
                 return False
+        if await self._awaits_restart():
+            return False
         if coordination.is_late:
             if own.state is State.READY:
                 # The others must not wait for this peer until it has their state.
@@ -411,6 +439,10 @@ class Joining:
 
     # the state
 
+    async def _awaits_restart(self) -> bool:
+        """Return whether this peer must not join the peers that train, because their state is outdated. Raises Fatal."""
+        return False
+
     async def _agree(self) -> None:
         """Publish that this peer is ready to start together with the others."""
         if self._coordination.members.own.state is not State.READY:
@@ -443,9 +475,84 @@ class JoiningWithState(Joining):
         self._own_state = Checkpoint(0, 0)  # identifies the current state of this peer
         self._copied: tuple[Checkpoint, ...] = ()  # the same, if it is the checkpoint of another peer
         self._outdated: set[Checkpoint] = set()
-        self._damage = ""  # why a chosen checkpoint could not be loaded; the run must not start anew in its place
+        has_server = parameter_server_of(config) is not None
+        self.newest = Newest(control.coordination, config.local_steps, has_server=has_server)
+        self._quarantined: set[Checkpoint] = set()
+        self._claimed: Checkpoint | None = None
+        self._outranks_since = math.inf
         self._has_named_absent = False
         self._most_frames = 0  # of any copy that broke off
+
+    @property
+    def is_run_outdated(self) -> bool:
+        """Whether this peer or another waiting one has a newer state than the peers that train."""
+        trainers = self.newest.trainers()
+        has_agreed = any(self._is_ready_at(each.start_clock) for each in trainers)
+        return bool(trainers and not has_agreed and (self._newer_checkpoint() or self.newest.claimant()))
+
+    def _newer_checkpoint(self) -> Checkpoint | None:
+        """Return the newest checkpoint that may outrank the run. Any may, until the run has published its samples."""
+        samples = self.newest.samples() or 0
+        usable = (each for each in reversed(self._checkpoints.found) if each not in self._quarantined)
+        return next((each for each in usable if self.newest.is_newer(each, samples)), None)
+
+    async def _awaits_restart(self) -> bool:
+        now = self._loop.time()
+        if not self.is_run_outdated:
+            self._outranks_since, self._claimed = math.inf, None
+            return False
+        self._outranks_since, self._started_at, self._too_few_at = min(self._outranks_since, now), now, None
+        is_overdue = now >= self._outranks_since + max(self.timeout, self._config.round_timeout)
+        own, samples = self._newer_checkpoint(), self.newest.samples()
+        if own is None or samples is None:
+            return not is_overdue
+        if own != self._claimed:
+            await self._claim(own)
+            self._outranks_since = math.inf  # the time for loading does not count
+        elif is_overdue or not self.rules.can_restart:
+            raise Fatal(
+                ExitCode.CONFIG,
+                f"peer {self._peer}: its checkpoint has {own.samples_clock:,} samples, but the other peers train an older state with "
+                f"{samples:,}; to continue from this checkpoint, stop them, and start all hosts together. To join them instead, "
+                f"{self._checkpoints.how_to_discard}",
+            )
+        return True
+
+    def _is_ready_at(self, start_clock: int) -> bool:
+        own = self._coordination.members.own
+        return own.state is State.READY and own.start_clock == start_clock
+
+    async def _claim(self, own: Checkpoint) -> None:
+        """Load a checkpoint that is newer than the run, and publish it, unless it is damaged or from a quarantine."""
+        self._control.announce(State.STARTING, start_clock=self.first_model)
+        with suppress(BadSnapshot):  # `_resume` reports it
+            if (await self._checkpoints.read_facts(own.round)).is_quarantined:
+                self._quarantined.add(own)
+                return
+        if own == self._own_state or await self._resume(StartState(*own, self._peer)):
+            self._claimed = own
+            self._control.announce(State.STARTING, start_clock=own.samples_clock, checkpoints=(own,))
+
+    def _check_awaited(self, samples: int) -> None:
+        """Raise Fatal if a state with these samples is older than the one for which this peer has left its training."""
+        if (awaited := self.rules.awaited) is not None and self.newest.is_newer(awaited, samples):
+            raise Fatal(
+                ExitCode.LOST,
+                f"peer {self._peer}: the peer with the newest state of the run, from round {awaited.round}, has left before it sent "
+                "that state; start it again, and then this one",
+            )
+
+    def _check_new_model(self) -> None:
+        """Raise Fatal if the run must not begin with a new model, because it has had a trained one."""
+        records = (held.member for held in self._coordination.members.held.values())
+        damaged = [each.slot for each in records if UNREADABLE in each.checkpoints]
+        if self._checkpoints.damage or damaged:
+            why = self._checkpoints.damage or f"the checkpoints of peer {damaged[0]} are damaged"
+            raise Fatal(
+                ExitCode.CONFIG,
+                f"peer {self._peer}: {why}, and no other peer has the state of the run; restore a checkpoint, or start a host that has "
+                f"one. To begin with a new model, {self._checkpoints.how_to_discard}",
+            )
 
     async def _agree(self) -> None:
         """Get the state with which all peers start, and publish that this peer is ready.
@@ -462,13 +569,14 @@ class JoiningWithState(Joining):
         offers = {j: record.checkpoints for j, record in records.items() if record is not None}
         is_exact = self._algorithm.has_rounds and self._config.closing == "barrier"
         start = choose_start(offers, common=is_exact, parameter_server=parameter_server_of(self._config))
-        if self._damage and not start.samples_clock:
-            raise Fatal(ExitCode.CONFIG, f"peer {self._peer}: {self._damage}")
+        self._check_awaited(start.samples_clock)
+        if not start.samples_clock:
+            self._check_new_model()
         first = max((records[j] or own for j in present), key=lambda each: each.loop.resumed_at)
         start_clock = start.samples_clock or (first.start_clock if self.first_model else 0)
         if not await self._get_frozen(first):
             return
-        if coordination.members.own.state is State.READY and own.start_clock == start_clock:
+        if self._is_ready_at(start_clock):
             return
         if not start.samples_clock and start_clock != self.first_model and not await self._copy_first_model(first):
             return
@@ -489,9 +597,8 @@ class JoiningWithState(Joining):
                 snapshot = await self._read(start.round)
                 await self._snapshots.restore(snapshot)
             except BadSnapshot as error:
-                self._damage = f"the checkpoint of round {start.round} {error}"
                 self._checkpoints.discard(start.round, error)
-                self._control.announce(State.STARTING, checkpoints=self._checkpoints.found)
+                self._control.announce(State.STARTING, checkpoints=self._checkpoints.offer)
                 return False  # the peers choose again
         elif own := await self._recent(lambda own: own.seconds * start.samples_clock / max(own.samples_clock, 1)):
             snapshot, source = own, f"{source} of round {own.round}"
@@ -652,11 +759,12 @@ class JoiningWithState(Joining):
                 continue
             if loaded is None:
                 continue
+            self._check_awaited(max(loaded.samples_clock, self.newest.samples() or 0))
             is_newest = all(each.samples_clock <= loaded.samples_clock for each in self._checkpoints.found)
             if is_newest and not is_own:
                 with suppress(BadSnapshot):  # it can join without its history
                     await self._restore_site(is_late=True)
-            self._control.announce(State.READY, start_clock=record.start_clock)
+            self._control.announce(State.READY, start_clock=record.start_clock, checkpoints=())
             self.is_late = True
             if is_own:
                 self.resumed = f"round {loaded.round}, from its own checkpoint"

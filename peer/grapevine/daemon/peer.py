@@ -30,6 +30,7 @@ from grapevine.daemon.time_left import TimeLeft
 from grapevine.daemon.watches.partition_watch import PartitionWatch
 from grapevine.gossip.actions import Action, CatchUp, Stopped
 from grapevine.gossip.core.algorithm import RoundBroken
+from grapevine.gossip.core.newest import RUN_SAMPLES
 from grapevine.gossip.core.outliers import CORRUPT, OUTLIER
 from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.core.run_length import RunLength
@@ -431,6 +432,8 @@ class Peer(BasePeer):
     def _digest(self) -> Digest:
         digest = super()._digest()
         further = {**digest.further, RUN_SECONDS: self.snapshots.clock.seconds()}
+        if self._started_at < math.inf:
+            further[RUN_SAMPLES] = float(self.parts.algorithm.state.samples_clock)
         return digest._replace(further=further, **self.runner.awaited_peers())
 
     def _work(self) -> tuple[Samples, float, float]:

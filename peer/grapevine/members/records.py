@@ -37,6 +37,8 @@ MAX_VERSION: Final = 1 << 62
 MAX_INCARNATION_STEP: Final = 1 << 32
 #: The maximum number of checkpoints in one record.
 MAX_CHECKPOINTS: Final = 8
+#: A worker's checkpoint replaces that of the parameter server only if it has this many times the samples. Periodic ones differ by less.
+SERVER_LAG: Final = 2
 #: The epoch of a valid proposal (gossip/allreduce/views.py) is smaller than this. A new epoch begins when the set of members changes.
 MAX_EPOCH: Final = 1 << 20
 #: The epoch may also increase by at most this number at once. This limit applies after this peer has made its first proposal.
@@ -96,6 +98,10 @@ class Checkpoint(NamedTuple):
 
     round: int
     samples_clock: int
+
+
+#: Stands for the checkpoints of a peer that can't read any of them.
+UNREADABLE: Final = Checkpoint(0, 0)
 
 
 class Proposal(NamedTuple):
@@ -518,7 +524,7 @@ def choose_start(
         offers: The checkpoints of each peer.
         common: Prefer the newest round for which all peers have a checkpoint. With `barrier`, the result then equals that of an
             uninterrupted run.
-        parameter_server: If it has checkpoints, one of them is used, because only this peer has the state of the optimizer.
+        parameter_server: If it has checkpoints, one of them is used, because only this peer has the state of the optimizer. See SERVER_LAG.
     """
     if common:
         rounds = set.intersection(*({own.round for own in offers[peer]} for peer in offers))
@@ -526,9 +532,9 @@ def choose_start(
             newest = max(rounds)
             clocks = (own.samples_clock for peer in offers for own in offers[peer] if own.round == newest)
             return StartState(newest, max(clocks), None)
-    owners = [parameter_server] if parameter_server is not None and offers.get(parameter_server) else sorted(offers)
-    found = [(own.samples_clock, -owner, own.round) for owner in owners for own in offers[owner]]
+    found = [(own.samples_clock, -owner, own.round) for owner in offers for own in offers[owner]]
     if not found:
         return StartState(0, 0, None)
-    clock, owner, round = max(found)
+    of_server = [each for each in found if -each[1] == parameter_server and SERVER_LAG * each[0] >= max(found)[0]]
+    clock, owner, round = max(of_server or found)
     return StartState(round, clock, -owner)

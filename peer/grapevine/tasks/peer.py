@@ -16,7 +16,7 @@ from grapevine.assembly.splitting import warn_about_split
 from grapevine.checkpoints.notes import Ending
 from grapevine.daemon.base_peer import AddressBook
 from grapevine.daemon.control_links import Progress
-from grapevine.daemon.joining import StartRules
+from grapevine.daemon.joining import NewerState, Restart, StartRules
 from grapevine.daemon.peer import LAST_ROUND_SECONDS, TRAINER_SECONDS, Peer
 from grapevine.daemon.run_clock import RunClock
 from grapevine.gossip.actions import Action, Stopped
@@ -79,6 +79,8 @@ class TaskPeer(Peer):
         begins: See `StartRules`.
         former: See `StartRules`.
         ending: How the training of an earlier process has ended. This one then only gets the final model.
+        can_restart: Whether the caller starts a new peer after `run` has raised NewerState. Otherwise a late, newer peer stops.
+        restart: That of the exception, for the new peer.
         shares_log: Whether all peers write to one log, so that only one of them warns about the task or a faulty peer.
         on_replica: Gets each validation of this peer's own replica, with `--metrics-eval-every`.
 
@@ -106,6 +108,8 @@ class TaskPeer(Peer):
         begins: bool = True,
         former: Collection[int] = (),
         ending: Ending | None = None,
+        can_restart: bool = False,
+        restart: Restart | None = None,
         shares_log: bool = False,
         on_replica: Callable[[Validation], object] = lambda seen: None,
     ) -> None:
@@ -116,6 +120,8 @@ class TaskPeer(Peer):
         self.newer_peer: int | None = None
         self.split: Split | None = None
         self._shares_log, self._on_replica = shares_log, on_replica
+        self._newer_state: Fatal | None = None
+        self._gives_way = can_restart and config.resume == "auto"  # a new start or a rollback must stay
         self._had_extra_round = self._was_overtaken = False
         self._num_passes = 0  # only the trainer's thread writes it
         self._stopped_at = math.inf
@@ -130,6 +136,9 @@ class TaskPeer(Peer):
         self.replica = parts.replica
         is_patient = "start_timeout" not in config.model_fields_set
         rules = StartRules(begins, is_patient=is_patient, former=former, has_ended=ending is not None)
+        rules = rules._replace(can_restart=can_restart)
+        if restart is not None:
+            rules = rules._replace(awaited=restart.state, former={*former, *restart.addresses})
         super().__init__(config, parts, make_transport, rules)
 
     def _make_snapshots(self) -> TaskSnapshots:
@@ -155,6 +164,7 @@ class TaskPeer(Peer):
             stop=self._end_with_run,
             drain=self._checkpoints.drain,
             is_behind=lambda: self._steps is not None and self._steps.is_behind,
+            is_outdated=lambda: self.joining.is_run_outdated,
             before_final=lambda source, model: self.validator.before_final(source, model),
         )
         good_model = GoodModel(
@@ -236,6 +246,8 @@ class TaskPeer(Peer):
                 self.transport.advance(ExchangeKey(AFTER_ALL_ROUNDS, 0))
                 self.control.announce(State.FINISHED, is_complete=self._is_complete)
                 await linger()
+        if self._newer_state is not None:
+            raise self._newer_state
         return self.summary()
 
     async def _join_run(self, address_book: AddressBook) -> None:
@@ -244,7 +256,7 @@ class TaskPeer(Peer):
         size = num_train_samples(config, self.replica.epoch_data) if has_sites(config) else 0
         counts_epochs = needs_epochs(config, self.parts.rule, self.parts.events)
         fields = {"site_samples": size if config.max_epochs or counts_epochs else 0, "sources": self.code.sources}
-        await self._join(address_book, self._checkpoints.found, self.limits.own, **fields)
+        await self._join(address_book, self._checkpoints.offer, self.limits.own, **fields)
         members = self.control.coordination.members
         if self.stop_reason or not (
             has_sites(config)
@@ -462,6 +474,8 @@ class TaskPeer(Peer):
     # a request to stop
 
     def request_stop(self, reason: str, *, is_complete: bool = False, has_failed: bool = False) -> None:
+        if self._newer_state is not None:  # it must not start again
+            self._newer_state = Fatal(ExitCode.INCOMPLETE, f"{self._newer_state.message}; repeat the command to get it")
         if not is_complete:
             self._stopped_at = at = min(self._stopped_at, self._loop.time())
             self._checkpoints.stop_by = at + stopping.CHECKPOINT_SECONDS + self._checkpoint_seconds
@@ -536,6 +550,7 @@ class TaskPeer(Peer):
 
     def on_membership(self) -> None:
         super().on_membership()
+        self._give_way()
         self.code.check()
         self._quorum.see()
         self._follow_shifted_site()
@@ -543,6 +558,20 @@ class TaskPeer(Peer):
         self.validator.on_membership()
         if self._events is not None:
             self._events.on_membership()
+
+    def _give_way(self) -> None:
+        """Leave the run without a result if a late peer has a newer state. `run` then raises NewerState."""
+        if not self._gives_way or self.state not in ("training", "finished") or self._stop_requested.is_set():
+            return
+        samples = self.parts.algorithm.state.samples_clock
+        if (newer := self.joining.newest.claimant(samples)) is not None:
+            self.request_stop(f"peer {newer.slot} has a newer state")
+            self._is_complete = False
+            addresses, connected = self.control.neighbors.addresses, self.control.coordination.connected()
+            self._newer_state = NewerState(
+                f"peer {self.peer}: peer {newer.slot} has a newer state of the run, with {newer.start_clock:,} samples instead of {samples:,}",
+                Restart(newer.checkpoints[0], {j: addresses[j] for j in connected if j in addresses}),
+            )
 
     def uses_link(self, peer: int) -> bool:
         return self.end.means.uses(peer)

@@ -77,6 +77,7 @@ class TaskEnd(FinalModel):
         stop: Ends the training of this peer with a reason, because the run is complete.
         drain: Waits until a checkpoint has freed its copy of the state, so that the mean does not add to that memory.
         is_behind: Returns whether this peer lacks steps of the common model.
+        is_outdated: Returns whether a joining peer has a newer state than the peers that are ending the run.
         before_final: Gets the source of the final model, and the model unless this peer has just evaluated it. Returns
             `Outcome.has_collapsed`.
 
@@ -100,11 +101,12 @@ class TaskEnd(FinalModel):
         stop: Callable[[str], None],
         drain: Callable[[], Awaitable[None]],
         is_behind: Callable[[], bool],
+        is_outdated: Callable[[], bool],
         before_final: Callable[[int | None, Tensor | None], Awaitable[bool]],
     ) -> None:
         self._config, self._parts, self._stop, self._drain = config, parts, stop, drain
         self._is_behind, self._before_final, self._is_busy, self._limits = is_behind, before_final, False, limits
-        self._quorum, self._has_collapsed = quorum, False
+        self._quorum, self._has_collapsed, self._is_outdated = quorum, False, is_outdated
         self._size, self._server = len(runner.master.params), parameter_server_of(config)
         one = not has_replicas(config) or isinstance(parts.algorithm, RingAlgorithm)
         ending = TaskEnding(max(config.round_timeout, MIN_PATIENCE_SECONDS), self._server, has_one_model=one)
@@ -210,7 +212,8 @@ class TaskEnd(FinalModel):
             if ended:
                 self._has_begun.set()
             if own.state < State.TRAINING:  # with other limits, this process extends the run
-                if self._members.rival is None and any(each.limits == own.limits for each in ended):
+                is_same_end = any(each.limits == own.limits for each in ended)
+                if self._members.rival is None and is_same_end and not self._is_outdated():
                     self._is_missed.set()
             elif outcomes := [each.outcome for each in ended if each.loop.mean]:
                 self._stop(self._reason(outcomes))

@@ -211,7 +211,7 @@ class GossipPeer(ScriptPeer, Peer):
         following = asyncio.create_task(self._follow_script())
         try:
             async with self._running():
-                await self._join(address_book, self._checkpoints.found)
+                await self._join(address_book, self._checkpoints.offer)
                 if not self.stop_reason:
                     await self._train()
             return self.summary()
