@@ -29,6 +29,7 @@ from grapevine.members.records import Checkpoint, StartState, choose_start
         ({0: [Checkpoint(8, 80)], 1: [Checkpoint(8, 80)], 2: []}, True, None, StartState(8, 80, 0)),
         ({0: [Checkpoint(8, 80)], 1: [Checkpoint(8, 90)]}, False, None, StartState(8, 90, 1)),
         ({0: [Checkpoint(8, 80)], 1: [Checkpoint(8, 90)]}, False, 0, StartState(8, 80, 0)),
+        ({0: [Checkpoint(8, 80)], 1: [Checkpoint(90, 900)]}, False, 0, StartState(90, 900, 1)),
     ],
 )
 def test_all_members_choose_the_right_checkpoint(

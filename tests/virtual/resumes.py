@@ -1,12 +1,13 @@
 """Resumes a run in virtual time, on hosts with checkpoints of different ages that start in any order. A seed determines the run.
 
 One host has the newest checkpoints. Each other one has older ones, damaged ones or none. Hosts arrive before the others begin, while they
-train, during their end or after it. The run ends at a limit or by a stop, and one host may be killed. Then the test checks the following:
+train, during their end or after it. The newest one may instead wake from a suspension. The run ends at a limit or by a stop, and one host
+may be killed. Then the test checks the following:
 
 - A host that exits with 0 has a model with at least the samples of any state that has joined the run, less `tolerance`. A host's own state
   always counts. That of another host counts if it has started NOTICE_SECONDS before the exit or the stop, and has not been killed.
 - The newest checkpoint of each host, or one with more samples, is still on its disk.
-- A host fails only with a remedy: after damage, after a kill, or if it or a newer host stops just as that one arrives.
+- A host fails only with a remedy: after damage, after a kill, after sleeping through the end, or if it or a newer host stops just as that one arrives.
 
 The tolerance is the lead that a healthy peer can have in gossip: 32 steps, at the state's mean number of samples per step.
 """
@@ -26,9 +27,10 @@ from grapevine.checkpoints.snapshot import read_facts
 from grapevine.gossip.core.catching_up import FAR_STEPS
 from grapevine.members.records import Checkpoint
 from grapevine.system.exit_codes import ExitCode
-from tests.virtual.cluster import InvariantViolated, logging_to
+from tests.virtual.cluster import KEEPALIVE_SECONDS, InvariantViolated, logging_to
 from tests.virtual.hosts import Hosts, hosts, idle_hosts
 from tests.virtual.loop import VirtualLoop
+from tests.virtual.schedule import Fault
 from tests.virtual.trainer import run_peers
 
 ALGORITHMS = ("shared-batch", "shared-batch", "dpsgd", "dpsgd", "matcha", "ad-psgd", "ring-all-reduce")
@@ -50,6 +52,7 @@ class Resume:
         starts: When each host starts.
         stop: When all hosts are stopped, unless `max_rounds` has ended them.
         kill: A host and the time of its end, if any.
+        sleeper: A host that has begun alone before all others, and wakes from a suspension at its time in `starts`.
     """
 
     seed: int
@@ -59,12 +62,14 @@ class Resume:
     max_rounds: int = NEWEST + 6
     stop: float = 120.0
     kill: tuple[int, float] | None = None
+    sleeper: int | None = None
 
 
 def draw(seed: int, algorithm: str | None = None) -> Resume:
     """Return the run that belongs to a seed. algorithm: None for a random one."""
     rng = random.Random(seed)
     algorithm, peers = algorithm or rng.choice(ALGORITHMS), rng.choice([2, MAX_HOSTS, MAX_HOSTS])
+    peers = MAX_HOSTS if algorithm == "ad-psgd" else peers  # its checkpoints have a count for each peer
     ages = [NEWEST, *rng.choices([OLD, OLD, OLD, MIDDLE, MIDDLE, NEWEST, NONE, DAMAGED], k=peers - 1)]
     starts = [rng.uniform(0, 9), *(rng.choice([0.0, 0.0, rng.uniform(0, 9)]) for _ in ages[1:])]
     order, last = rng.sample(range(peers), peers), max(starts)
@@ -72,8 +77,9 @@ def draw(seed: int, algorithm: str | None = None) -> Resume:
     low = OLD + max(round((last - START_TIMEOUT) / ROUND_SECONDS) + rng.randint(-1, 3), 1)
     kill = (rng.randrange(peers), last + rng.uniform(0, 3)) if rng.random() < 0.2 else None
     limit, stop = rng.choice([(NEWEST + 6, 20.0), (low, 120.0), (1000, rng.uniform(0.1, 8))])
+    sleeper = order.index(0) if limit > NEWEST and rng.random() < 0.3 else None
     by_host = tuple(ages[i] for i in order), tuple(starts[i] for i in order)
-    return Resume(seed, algorithm, *by_host, limit, last + stop, kill)
+    return Resume(seed, algorithm, *by_host, limit, last + stop, kill, sleeper)
 
 
 def tolerance(state: Checkpoint) -> float:
@@ -138,7 +144,7 @@ async def play(resume: Resume, cluster: Hosts) -> None:
             cluster.current[i].peer.request_stop("the day is over")
 
     loop = cluster.loop
-    timers = [loop.call_later(at, cluster.start, i) for i, at in enumerate(resume.starts)]
+    timers = [loop.call_later(at, cluster.start, i) for i, at in enumerate(resume.starts) if i != resume.sleeper]
     timers.append(loop.call_later(resume.stop, stop))
     if resume.kill is not None:
         timers.append(loop.call_later(resume.kill[1], kill, resume.kill[0]))
@@ -157,6 +163,12 @@ def check(resume: Resume, log: Callable[[str], object] = lambda line: None) -> N
     async def main(loop: VirtualLoop) -> None:
         with logging_to(log, loop):
             async with idle_hosts(root, 0, options) as cluster:
+                if (i := resume.sleeper) is not None:
+                    cluster.start(i)
+                    await asyncio.sleep(START_TIMEOUT + 2 * ROUND_SECONDS)
+                    asleep = Fault(0, "pause", i, KEEPALIVE_SECONDS + 0.1 + resume.starts[i])
+                    waking = asyncio.create_task(cluster.inject(asleep))  # noqa: F841, RUF006
+                    await asyncio.sleep(KEEPALIVE_SECONDS + 0.1)
                 began = loop.time()
                 await play(resume, cluster)
                 for i, each in cluster.ended.items():
@@ -179,7 +191,8 @@ def _check_host(resume: Resume, cluster: Hosts, i: int, states: Mapping[int, Che
         is_expected = {
             ExitCode.CONFIG: DAMAGED in resume.ages and "no other peer has the state" in ended.output,
             ExitCode.LOST: resume.kill is not None or (resume.stop <= exit_at and "has left before" in ended.output),
-            ExitCode.INCOMPLETE: exit_at == resume.stop and "repeat the command" in ended.output,
+            ExitCode.INCOMPLETE: (exit_at == resume.stop and "repeat the command" in ended.output)
+            or (i == resume.sleeper and "look for the final model" in ended.output),
         }
         if not is_expected.get(ExitCode(ended.code)):
             raise InvariantViolated(f"host {i} exits with {ended.code}: {ended.output}")

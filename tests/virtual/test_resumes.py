@@ -16,7 +16,8 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.tasks.peer import TaskPeer
 from tests.nightly import nightly_except
 from tests.virtual import resumes
-from tests.virtual.hosts import Ended, idle_hosts
+from tests.virtual.cluster import VirtualCluster
+from tests.virtual.hosts import Ended, Hosts, idle_hosts
 from tests.virtual.loop import VirtualLoop
 from tests.virtual.resumes import DAMAGED, NEWEST, NONE, OLD, Resume
 from tests.virtual.trainer import run_peers
@@ -60,6 +61,10 @@ def test_a_late_host_gives_the_same_model_as_a_punctual_one(tmp_path: Path) -> N
         torch.testing.assert_close(model, models[0])
 
 
+def test_a_host_that_wakes_with_a_newer_model_keeps_it_although_the_others_have_made_more_steps_since() -> None:
+    resumes.check(Resume(0, "shared-batch", (OLD, NEWEST), (0.0, 9.0), max_rounds=1000, stop=14.0, sleeper=1))
+
+
 @pytest.mark.parametrize(
     "spoil",
     [
@@ -76,6 +81,17 @@ def test_a_state_that_does_not_win(spoil: Callable[[Snapshot], Snapshot], tmp_pa
     assert len(peers) == 2, "no host starts again"
     assert [(each.code, each.metadata["rounds"]) for each in ended.values()] == [(0, "24")] * 2
     assert content in checkpoints_in(tmp_path).values()
+
+
+def test_peers_that_can_not_restart_keep_a_newer_host_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Scripts and `grapevine.Gossip` have these rules."""
+    monkeypatch.setattr(Hosts, "_make_peer", VirtualCluster._make_peer)
+    resumes.prepare(tmp_path, "dpsgd", (OLD, NEWEST))
+    before = checkpoints_in(tmp_path)
+    ended, _ = play(tmp_path, Resume(0, "dpsgd", (OLD, NEWEST), LATE, max_rounds=24))
+    assert (ended[0].code, ended[1].code, ended[1].tensors()) == (0, ExitCode.CONFIG, {})
+    assert "start all hosts together" in ended[1].output
+    assert all(file.read_bytes() == content for file, content in before.items() if "host1" in file.parts)
 
 
 def test_a_host_that_has_missed_a_rollback_stops_and_changes_no_file(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `is_copying` | extends their wait for the start | only while frames arrive, of a state of bounded size |
 | `token` | becomes a part of the run's id | a majority of the first peers, and only while the run has no id |
 | `checkpoints`, `start_clock` | the newest one starts the run | same run and model. If it does not load, the next one is used |
-| `checkpoints`, `start_clock` | a late, newer one restarts the run | loaded, finite, no quarantine; they keep their checkpoints (gossip/core/newest.py) |
+| `checkpoints`, `start_clock` | a late, newer one restarts them | loaded, finite, no quarantine; they save first (gossip/core/newest.py) |
 | `site_samples` | its share of an epoch | only its own summand, fixed at the start |
 | `has_shift` | stops sites with BatchNorm | only those that have measured a shift of their own |
 | `reading` | which samples they skip, and where an added peer begins | one share of one order, until its claim ends |

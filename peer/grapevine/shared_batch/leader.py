@@ -110,7 +110,7 @@ class Leader:
         self.planner = Planner(rules, self.roster, self.history)
         self.is_away = False
         self._deadlines = Deadlines(slot, rules, self.roster, self.history, self.planner)
-        self._start = Start(min_peers, can_donate) if origin.step <= 0 or self._is_checkpoint(origin) else None
+        self._start = Start(min_peers, can_donate) if origin.step <= 0 or origin.leader < 0 else None
         self._open = OpenStep(now)
         self._paused_until: float | None = None
         self._elected_at = now

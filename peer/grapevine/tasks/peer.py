@@ -569,7 +569,7 @@ class TaskPeer(Peer):
             self._is_complete = False
             addresses, connected = self.control.neighbors.addresses, self.control.coordination.connected()
             self._newer_state = NewerState(
-                f"peer {self.peer}: peer {newer.slot} has a newer state of the run, with {newer.start_clock:,} samples instead of {samples:,}",
+                f"peer {self.peer}: peer {newer.slot} has a newer state, with {newer.start_clock:,} samples instead of {samples:,}",
                 Restart(newer.checkpoints[0], {j: addresses[j] for j in connected if j in addresses}),
             )
 

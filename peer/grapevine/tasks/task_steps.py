@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
 
 from torch import Tensor
 
@@ -34,9 +33,6 @@ from grapevine.shared_batch.steps import Steps
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.parts import TaskParts
 from grapevine.training.devices import host_vector
-
-#: The state of all peers that begin the training together. They have the same model, so none of them has to copy it.
-START: Final = Origin()
 
 
 class TaskSteps:
@@ -98,7 +94,8 @@ class TaskSteps:
             is_late: Whether the others train already.
         """
         self._steps.start_with(num_peers)
-        self._driver.begin("", None if is_late else START)
+        # Peers that begin together have the same model. The steps count on after a resume, because two groups compare them if they meet.
+        self._driver.begin("", None if is_late else Origin(self._runner.master.rounds))
         while not self._has_begun:
             await self._wait()
             if self._state is not None:

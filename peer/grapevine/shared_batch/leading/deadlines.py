@@ -67,7 +67,7 @@ class Deadlines:
             return max(roster.holds.until.values())
         if step.backups.claims:
             return step.backups.until + self.grace() + max(map(roster.speeds.delay, step.backups.claims))
-        if history.origin.step < FIRST_STEPS:
+        if history.steps_since_start < FIRST_STEPS:
             since = step.first_at if step.half_at is None else step.half_at
             return since + max(FIRST_SECONDS, FIRST_FACTOR * max(each.seconds for each in step.gradients.values()))
         # Reassigning a straggler's samples discards its own gradient. So first wait as long as recomputing them would take.
@@ -88,6 +88,6 @@ class Deadlines:
         if self._slot in missing and not self._rules.is_hung():
             return None
         usual = SITE_SILENT_SECONDS if self._rules.stragglers == "sites" else NO_HEARTBEAT_SECONDS
-        seconds = saving + (FIRST_SECONDS if history.origin.step < FIRST_STEPS else usual)
+        seconds = saving + (FIRST_SECONDS if history.steps_since_start < FIRST_STEPS else usual)
         times = [max(roster.peers[i].heard_at, step.opened_at) + roster.speeds.delay(i) + seconds for i in missing]
         return max([*times, *roster.holds.until.values()], default=step.opened_at)

@@ -40,6 +40,12 @@ class History:
         self.num_steps = self.num_unseen = 0
         self.is_in_step = False
         self._id = leader_id(slot, now)
+        self._resumed_at = origin.step if origin.leader < 0 else 0
+
+    @property
+    def steps_since_start(self) -> int:
+        """The steps of the run, without those of the checkpoint with which this leader has begun."""
+        return self.origin.step - self._resumed_at
 
     @property
     def usual_seconds(self) -> float:
