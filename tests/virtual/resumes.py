@@ -7,7 +7,8 @@ may be killed. Then the test checks the following:
 - A host that exits with 0 has a model with at least the samples of any state that has joined the run, less `tolerance`. A host's own state
   always counts. That of another host counts if it has started NOTICE_SECONDS before the exit or the stop, and has not been killed.
 - The newest checkpoint of each host, or one with more samples, is still on its disk.
-- A host fails only with a remedy: after damage, after a kill, after sleeping through the end, or if it or a newer host stops just as that one arrives.
+- A host fails only with a remedy: after damage, after a kill, after sleeping through the end, or if it or a newer host
+  stops just as that one arrives.
 
 The tolerance is the lead that a healthy peer can have in gossip: 32 steps, at the state's mean number of samples per step.
 """
