@@ -136,7 +136,7 @@ async def _run(
     restarts: Restarts,
     on_listening: OnListening,
     hosted: OpenRun | None,
-    restart: Restart | None,
+    restart: Restart | None = None,
 ) -> tuple[dict[str, Any], bool]:
     """Run the peer until it stops, and write its results. Return the report, and whether the peer has continued an existing run."""
 
