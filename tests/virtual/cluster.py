@@ -16,7 +16,6 @@ import networkx
 import torch
 from torch import Tensor
 
-from grapevine.checkpoints.notes import Ending
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.gossip.algorithms import ALGORITHMS
 from grapevine.gossip.allreduce.ring import RingAlgorithm

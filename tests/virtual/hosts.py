@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from grapevine import Task, option
-from grapevine.checkpoints.notes import Ending
 from grapevine.cli.peer_results import conclude, follow_run
 from grapevine.cli.rescue import rescue
 from grapevine.daemon.joining import NewerState, Restart

@@ -72,6 +72,8 @@ def draw(seed: int, algorithm: str | None = None) -> Resume:
     algorithm, peers = algorithm or rng.choice(ALGORITHMS), rng.choice([2, MAX_HOSTS, MAX_HOSTS])
     peers = MAX_HOSTS if algorithm == "ad-psgd" else peers  # its checkpoints have a count for each peer
     ages = [NEWEST, *rng.choices([OLD, OLD, OLD, MIDDLE, MIDDLE, NEWEST, NONE, DAMAGED], k=peers - 1)]
+    if NONE in ages and ages.count(NONE) + ages.count(DAMAGED) > 1:  # such a majority begins another run (sleepers.py)
+        ages[1] = OLD
     starts = [rng.uniform(0, 9), *(rng.choice([0.0, 0.0, rng.uniform(0, 9)]) for _ in ages[1:])]
     order, last = rng.sample(range(peers), peers), max(starts)
     # The older state reaches the low limit at about the time when the last host arrives.

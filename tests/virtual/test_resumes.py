@@ -61,8 +61,13 @@ def test_a_late_host_gives_the_same_model_as_a_punctual_one(tmp_path: Path) -> N
         torch.testing.assert_close(model, models[0])
 
 
-def test_a_host_that_wakes_with_a_newer_model_keeps_it_although_the_others_have_made_more_steps_since() -> None:
-    resumes.check(Resume(0, "shared-batch", (OLD, NEWEST), (0.0, 9.0), max_rounds=1000, stop=14.0, sleeper=1))
+@pytest.mark.parametrize("algorithm", ["shared-batch", "dpsgd"])
+def test_a_host_that_wakes_with_a_newer_state_wins_although_the_others_have_made_more_steps(algorithm: str) -> None:
+    resumes.check(Resume(0, algorithm, (OLD, NEWEST), (0.0, 9.0), max_rounds=1000, stop=14.0, sleeper=1))
+
+
+def test_a_restarted_host_does_not_copy_the_older_state_of_a_slower_one() -> None:
+    resumes.check(Resume(41, "dpsgd", (OLD, NEWEST, OLD), (5.201451, 8.224501, 0.0)))
 
 
 @pytest.mark.parametrize(

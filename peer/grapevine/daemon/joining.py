@@ -488,7 +488,11 @@ class JoiningWithState(Joining):
         """Whether this peer or another waiting one has a newer state than the peers that train."""
         trainers = self.newest.trainers()
         has_agreed = any(self._is_ready_at(each.start_clock) for each in trainers)
-        return bool(trainers and not has_agreed and (self._newer_checkpoint() or self.newest.claimant()))
+        if not trainers or has_agreed:
+            return False
+        if (awaited := self.rules.awaited) is not None and self.newest.is_newer(awaited, self.newest.samples() or 0):
+            return True  # this peer may not have a link to its holder yet
+        return bool(self._newer_checkpoint() or self.newest.claimant())
 
     def _newer_checkpoint(self) -> Checkpoint | None:
         """Return the newest checkpoint that may outrank the run. Any may, until the run has published its samples."""

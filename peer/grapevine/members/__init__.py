@@ -16,6 +16,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 |---|---|---|
 | `limits` | the end and the schedules | the majority (limits.py), or the parameter server. None for a target, see below |
 | `digest` | its clock sets theirs forward | two peers must be that far, unless there is only one (daemon/run_clock.py) |
+| `digest` | its samples restart the peers of an older start | no quarantine; they save first, and check its state |
 | `digest` | its `problems` pass its duties to the next peer | only about itself |
 | `round` | they skip to it; if it is far, they are behind | none, see below |
 | `gives_from` | its model has no weight | only about itself |

@@ -563,15 +563,20 @@ class TaskPeer(Peer):
         """Leave the run without a result if a late peer has a newer state. `run` then raises NewerState."""
         if not self._gives_way or self.state not in ("training", "finished") or self._stop_requested.is_set():
             return
-        samples = self.parts.algorithm.state.samples_clock
-        if (newer := self.joining.newest.claimant(samples)) is not None:
-            self.request_stop(f"peer {newer.slot} has a newer state")
-            self._is_complete = False
-            addresses, connected = self.control.neighbors.addresses, self.control.coordination.connected()
-            self._newer_state = NewerState(
-                f"peer {self.peer}: peer {newer.slot} has a newer state, with {newer.start_clock:,} samples instead of {samples:,}",
-                Restart(newer.checkpoints[0], {j: addresses[j] for j in connected if j in addresses}),
-            )
+        samples, newest = self.parts.algorithm.state.samples_clock, self.joining.newest
+        if (claimant := newest.claimant(samples)) is not None:
+            holder, state = claimant.slot, claimant.checkpoints[0]
+        elif not self.end.has_one_model and (rival := newest.rival(samples)) is not None:
+            holder, state = rival
+        else:
+            return
+        self.request_stop(f"peer {holder} has a newer state")
+        self._is_complete = False
+        addresses, connected = self.control.neighbors.addresses, self.control.coordination.connected()
+        self._newer_state = NewerState(
+            f"peer {self.peer}: peer {holder} has a newer state, with {state.samples_clock:,} samples instead of {samples:,}",
+            Restart(state, {j: addresses[j] for j in connected if j in addresses}),
+        )
 
     def uses_link(self, peer: int) -> bool:
         return self.end.means.uses(peer)

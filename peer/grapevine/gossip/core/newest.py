@@ -5,6 +5,9 @@
 3. The other peers write a checkpoint, leave without saving a model, and start again. The usual start then chooses the newest state.
 
 So no algorithm has to replace its state in mid-run, and schedules, limits and events follow as after any resume.
+
+A host that wakes may already train a newer state, which has another start. Gossip would pass on its model, but not its sample clock.
+So the others start again too, and copy its state.
 """
 
 from __future__ import annotations
@@ -51,6 +54,17 @@ class Newest:
         """Return whether a state leads a sample clock by more than a healthy peer can, which is `far_rounds` of its own rounds."""
         lead = self._far * state.samples_clock / max(state.round, 1)
         return state.samples_clock > max(samples + lead, samples * SERVER_LAG * self._has_server)
+
+    def rival(self, own_samples: int) -> tuple[int, Checkpoint] | None:
+        """Return a healthy peer that trains a newer state from another start than this peer, and that state."""
+        members = self._coordination.members
+        for each, _ in members.held.values():
+            if each.state is State.TRAINING and each.start_clock != members.own.start_clock and not each.is_quarantined:
+                samples = each.digest.further.get(RUN_SAMPLES, 0)
+                state = Checkpoint(each.round, int(samples) if 0 <= samples <= MAX_COUNT else 0)
+                if self.is_newer(state, own_samples) and each.slot in self._coordination.connected():
+                    return each.slot, state
+        return None
 
     def claimant(self, own_samples: int = 0) -> Member | None:
         """Return a reachable peer that has loaded a newer state than both the run and `own_samples`, and waits for the others."""
