@@ -267,7 +267,9 @@ def test_a_run_is_exported_and_resumed_with_the_other_spelling(
 
     words = ("peer", "--peer", "0", "--address", free_address(), "--task", "job:Job", *common, "--max-rounds", "16")
     assert "hidden=3" in grapevine(*words).err
-    resumed = grapevine(*words, "--hidden", "3", "--fails", "never", "--save", "resumed")
+    changed = (*words, "--hidden", "3", "--fails", "never", "--save", "resumed")
+    assert 'has --task-option fails="" instead of "never"' in grapevine(*changed).err
+    resumed = grapevine(*changed, "--resume-changed")
     assert 'other options of the task: fails="never" (was "")' in resumed.err
     assert grapevine(*words, "--hidden", "3", "--checkpoint", "new", "--save", "whole").code == 0
     torch.testing.assert_close(load_file("resumed"), load_file("whole"))  # so it has kept Adam's state

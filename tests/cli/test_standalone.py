@@ -72,7 +72,6 @@ class Host:
         self.on_ending: list[object] = []
         self.identity = SimpleNamespace(run_id=RunId())
         self.fault_watch = SimpleNamespace(summary=list, shortened=str)
-        self.code = SimpleNamespace(summary=list)
         self.limits = SimpleNamespace(applied=None)
         self.health = SimpleNamespace(watch=lambda name, work: None)
         final = Validation(1, 0, "mean", 40, 320, 1.0, 0.25, None, (("F1", 0.5),))

@@ -19,6 +19,7 @@ from torch.utils.data import Subset, TensorDataset
 from grapevine.compare.baseline import train_alone
 from grapevine.launch.slots.start import local_slot
 from grapevine.options.config import validated
+from grapevine.options.problem import difference
 from grapevine.tasks.device_choice import warn_about_unused_device
 from grapevine.tasks.launch.single_machine import SingleMachine
 from grapevine.training.chunks.chunk import LocalGradientWorker
@@ -28,6 +29,7 @@ from grapevine.training.model import flat
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.replica import Replica
 from grapevine.training.moving import moved, tensors_of
+from grapevine.training.probe import with_behaviour
 from grapevine.training.problem import describe_problem
 from grapevine.training.task import Batch, build_model
 from grapevine.training.usage import Marks
@@ -137,18 +139,23 @@ class OnDevice(Masked):
 
 def check_a_dataset_on_the_device_and_an_output_object() -> None:
     results = []
+    problems = []
     for device in (fake.HOST, DEVICE):
         replica = Replica(task := OnDevice(), device=device).check()
+        problem, batch = describe_problem(replica.train_data, replica.module)
+        problems.append(with_behaviour(problem, replica, batch))
         worker, before = LocalGradientWorker(task, replica.model, replica.train_data), fake.counts["syncs"]
         chunk = worker.compute(np.arange(8))
         assert device == fake.HOST or fake.counts["syncs"] == before + 1
         results.append((chunk.gradient.cpu(), Evaluator(replica).test(replica.model.vector.cpu())))
     torch.testing.assert_close(results[0], results[1], rtol=1e-4, atol=1e-4)
+    assert [len(each.behaviour) for each in problems] == [2, 2]
+    assert difference(*problems) is None
     with accepting_host_inputs(replica.module, DEVICE):
         assert replica.module(Frozen(torch.ones(3))).x.is_cpu
     data = task.train_data()
-    problem = describe_problem(data, replica.module, is_private=False)
-    assert problem == describe_problem(TensorDataset(*moved(data.tensors, fake.HOST)), replica.module, is_private=False)
+    problem = describe_problem(data, replica.module)[0]
+    assert problem == describe_problem(TensorDataset(*moved(data.tensors, fake.HOST)), replica.module)[0]
     assert problem.labels
     for each in (data, Subset(data, range(16)), SimpleNamespace(targets=data.tensors[1])):
         assert task.targets(each).tolist() == [0, 1] * 8  # type: ignore[arg-type]

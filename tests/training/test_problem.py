@@ -16,11 +16,18 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset
 
 from grapevine.options.config import validated
-from grapevine.options.problem import Problem
+from grapevine.options.problem import Problem, Sketch
 from grapevine.tasks.parts import assemble
-from grapevine.training import problem
-from grapevine.training.problem import describe_problem
-from grapevine.transport.handshake import Identity, check_hello, encode_hello, identity_in, parse_control
+from grapevine.training import problem, task_code
+from grapevine.training.problem import describe_problem, describe_site
+from grapevine.transport.handshake import (
+    MAX_CONTROL_BYTES,
+    Identity,
+    check_hello,
+    encode_hello,
+    identity_in,
+    parse_control,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -48,12 +55,12 @@ class Stream(IterableDataset[Any]):
 
 
 def of_data(dataset: Dataset[Any]) -> Problem:
-    return describe_problem(dataset, nn.Identity(), is_private=False)
+    return describe_problem(dataset, nn.Identity())[0]
 
 
 def of_weights(**tensors: Tensor) -> Problem:
     module = nn.ParameterDict({name: nn.Parameter(each, requires_grad=False) for name, each in tensors.items()})
-    return describe_problem(Stream([]), module, is_private=False)
+    return describe_problem(Stream([]), module)[0]
 
 
 def refusals(*problems: Problem) -> list[str]:
@@ -111,8 +118,8 @@ def seeded_by_host(host: int, index: int) -> tuple[float, int]:
         lambda host, i: (0.0, random.SystemRandom().random() < 0.5),
         lambda host, i: (0.0, random.SystemRandom().random() < 0.01),
         seeded_by_host,
-        lambda host, i: (float(host), i, f"/{host}/a.png"),
-        lambda host, i: (float(host), np.str_(host)),
+        lambda host, i: (1 + 0.01 * host, i, f"/{host}/a.png"),
+        lambda host, i: (random.random() + host, np.str_(host)),
         lambda host, i: {"answer": i, "source": f"/{host}", "image_id": host},
         lambda host, i: (0.0, torch.tensor(math.sin(i)).to(torch.bfloat16 if host else torch.float32)),
         lambda host, i: (0.0, np.arange(5000) < 2000 + 3 * host),
@@ -159,6 +166,10 @@ def test_frozen_weights_may_differ_only_by_rounding() -> None:
 def test_a_huge_model_fits_into_the_hello() -> None:
     huge = of_weights(**{f"{'layer' * 20}{i}": torch.ones(1).expand(10**6, 10**6) for i in range(1500)})
     assert len(huge.frozen) == problem.MAX_TENSORS
+    code = (Sketch(2**32 - 1, (1.0,) * (1 + task_code.MAX_STRINGS), 0.0),) * (task_code.MAX_DEFINITIONS + 1)
+    fields = (Sketch(2**32 - 1, (1.0,) * problem.SAMPLES, 1.0),) * problem.MAX_FIELDS
+    huge = huge._replace(labels=fields, inputs=fields, samples=2 * fields, code=code, loading=code)
+    assert len(encode_hello(Identity("run", 0, 2, "", {}, problem=huge), 0)) < MAX_CONTROL_BYTES - 4096
     assert not refusals(huge, huge)
 
 
@@ -167,9 +178,15 @@ def test_unreadable_tensors_are_left_out() -> None:
     assert [each.name for each in found.frozen] == ["c"]
 
 
-def test_private_data_is_not_read() -> None:
-    data, module = Samples(lambda i: pytest.fail("read")), nn.Linear(2, 2).requires_grad_(False)
-    assert describe_problem(data, module, is_private=True) == Problem()
+def test_a_private_site_hashes_only_frozen_weights_that_nobody_can_guess() -> None:
+    def site(**tensors: Tensor) -> Problem:
+        return describe_site(nn.ParameterDict({n: nn.Parameter(t, requires_grad=False) for n, t in tensors.items()}))
+
+    a = torch.randn(300, 200, generator=torch.Generator().manual_seed(0))
+    assert site(mean=torch.tensor([0.3, 0.4, 0.5]), counts=torch.eye(100)[0] * 17) == Problem()
+    assert not refusals(site(a=a), site(a=a.bfloat16()))
+    assert not refusals(site(a=a), site(a=a * (1 + 1e-7)))
+    assert len(refusals(site(a=a), site(a=a * 1.01))) == 2
 
 
 def test_the_generators_do_not_change() -> None:

@@ -84,7 +84,7 @@ async def conclude(
     if results.fatal is None:
         _advise(peer, report, reporter)
     absences = [each.message(has_ended=True) for each in missing if peer.end.is_allowed(each)]
-    for message in (*peer.fault_watch.summary(), *peer.code.summary(), *absences):
+    for message in (*peer.fault_watch.summary(), *absences):
         reporter.emit(message, "said", style="red")
     await asyncio.to_thread(results.write_report, report)
     result.publish(peer, results.error)

@@ -32,10 +32,12 @@ from grapevine.checkpoints.notes import ROLLBACK, forget_ends, write_note
 from grapevine.checkpoints.old_folders import MODEL
 from grapevine.checkpoints.snapshot import BadSnapshot, Selection, Snapshot, read, read_facts
 from grapevine.checkpoints.spool import SMALL_BYTES, Spool
+from grapevine.daemon.changed_task import check_unchanged
 from grapevine.members.health import CheckpointHealth
 from grapevine.members.records import MAX_CHECKPOINTS, UNREADABLE, Checkpoint
 from grapevine.members.run_id import NO_ID
 from grapevine.options.config import Config
+from grapevine.options.problem import Problem
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 from grapevine.system.logs import event
 from grapevine.system.stopping import SLOW_DISK_BYTES, detached
@@ -108,6 +110,7 @@ class Checkpointing:
     """Finds, reads and writes the checkpoints of one peer. The constructor raises ConfigError.
 
     Args:
+        problem: That of a task, which the newest checkpoint must have too.
         by_folder: Whether the folder alone selects the checkpoints. The name of the run is then ignored, and no advice names `--resume`.
 
     Attributes:
@@ -119,10 +122,14 @@ class Checkpointing:
         stop_by: The time of the event loop after which `finish` waits no longer.
     """
 
-    def __init__(self, config: Config, peer: int, fingerprint: str, *, by_folder: bool = False) -> None:
+    def __init__(
+        self, config: Config, peer: int, fingerprint: str, *, problem: Problem | None = None, by_folder: bool = False
+    ) -> None:
         self._config, self._peer, self._by_folder = config, peer, by_folder
         source, run = _source(config)
         files = [] if source is None else find_checkpoints(source, peer, fingerprint, None if by_folder else run)
+        if files and problem is not None:
+            check_unchanged(config, peer, problem, files[-1].path)
         self.are_used = source is not None
         self.found = tuple(Checkpoint(file.round, file.samples_clock) for file in files[-MAX_CHECKPOINTS:])
         self.damage = "" if source is None or files else why_unusable(source, [peer])

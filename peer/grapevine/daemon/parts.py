@@ -14,6 +14,7 @@ from grapevine.gossip.core.algorithm import Algorithm, Optimizer
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.gossip.round_closing.policies import ClosingPolicy
 from grapevine.options.config import Config, flag
+from grapevine.options.problem import Problem
 from grapevine.options.scenario import Scenario
 from grapevine.training.chunks.accumulator import Samples
 from grapevine.transport.base import Identity
@@ -84,6 +85,7 @@ class Parts:
         trainer_kind: Whether a thread or a process computes the gradients.
         model_bytes: The size of all parameters that this process holds, including frozen ones.
         step_lock: The lock for which an optimizer step may wait long, if there is one.
+        problem: What the checkpoints of a task record. Unlike that of `identity`, it also covers private data.
     """
 
     schedule: Schedule
@@ -95,6 +97,7 @@ class Parts:
     identity: Identity
     model_bytes: int = 0
     step_lock: StepLock | None = None
+    problem: Problem | None = None
 
 
 def identity(config: Config, peer: int, schedule: Schedule, fingerprint: str, **more: str) -> Identity:

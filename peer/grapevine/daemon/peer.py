@@ -90,7 +90,7 @@ class Peer(BasePeer):
         with ExitStack() as after_error:  # the caller can't clean up if the constructor fails
             after_error.callback(parts.trainer.stop, TRAINER_SECONDS)
             self._checkpoints = Checkpointing(
-                config, peer, parts.identity.fingerprint, by_folder=self.resumes_by_folder
+                config, peer, parts.identity.fingerprint, problem=parts.problem, by_folder=self.resumes_by_folder
             )
             after_error.callback(self._checkpoints.close)
             self._spans = open_tracing(config, peer)

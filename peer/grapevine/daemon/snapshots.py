@@ -30,6 +30,7 @@ from torch import Tensor
 from grapevine.assembly.parts import has_replicas, has_sites, plug_in_options
 from grapevine.checkpoints.compact_moments import compact, expand
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader
+from grapevine.daemon.changed_task import PROBLEM
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
@@ -105,6 +106,7 @@ class Snapshots(ABC):
         self._sent, self._taking = SentCopies(), asyncio.Lock()
         self._config, self._checkpoints, self._fetch_optimizer = config, checkpoints, fetch_optimizer
         self._task_options = plug_in_options(config, "task")
+        self._problem = parts.problem and parts.problem.to_json()
         self._peer = control.peer
         self._parts = parts
         self._control = control
@@ -254,6 +256,8 @@ class Snapshots(ABC):
         algorithm = self._parts.algorithm
         fetched = None if self._fetch_optimizer is None else await self._fetch_optimizer(with_edges)
         settings = {name: getattr(self._config, name) for name in SETTINGS} | self._more_settings()
+        if with_edges and self._problem:  # it describes private data, so other peers do not get it
+            settings[PROBLEM] = self._problem
         if self._task_options:
             settings["task options"] = self._task_options
         if tokens := self._parts.identity.run_id.tokens:

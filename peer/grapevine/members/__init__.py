@@ -46,7 +46,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `address`, `hostname` | where they connect | only its own slot; the handshake checks the peer |
 | `slot`, `process`, `incarnation`, `version`, `revision` | which record is newer | MAX_INCARNATION_STEP; only the operator evicts |
 | `watch`, `checksums` | they send more records | a token bucket (budget.py), and the size of the table |
-| `screened`, `sources`, `age_seconds` | only what they show | |
+| `screened`, `age_seconds` | only what they show | |
 
 | message | effect on the others | bound or quorum |
 |---|---|---|

@@ -46,8 +46,6 @@ MAX_EPOCH_STEP: Final = 1 << 18
 #: Seconds for which a lost member keeps its slot. After that, a new peer can take the slot, if it gets no other.
 SLOT_KEPT_SECONDS: Final = 30.0
 MAX_ADDRESS: Final = 255
-#: The maximum number of hashes of source files in one record.
-MAX_SOURCES: Final = 16
 #: The value of `gives_from` while a member is behind.
 NEVER: Final = 1 << 62
 #: A table has this many checksums. Each covers the slots with the same remainder.
@@ -193,7 +191,6 @@ class Member(NamedTuple):
     is_validating: bool = False
     is_unfit: bool = False
     log_head: tuple[float, ...] = ()
-    sources: tuple[int, ...] = ()
     reading: tuple[int, ...] = ()
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
@@ -296,7 +293,6 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "kept": member.kept is None or member.kept.is_valid(num_slots),
         "log_head": len(member.log_head) in (0, 2) and all(each >= 0 for each in member.log_head),
         "reading": len(member.reading) in (0, 4) and all(0 <= each <= MAX_COUNT for each in member.reading),
-        "sources": len(member.sources) <= MAX_SOURCES,
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),
         "age_seconds": 0 <= member.age_seconds <= MAX_AGE_SECONDS,
     }

@@ -665,7 +665,7 @@ SECTIONS["Neighbours and membership"] = [
             "field": "run, num_peers, secret, protocol, fingerprint, peer, certificate, revoked, evicted, duplicate, hello, data, "
             "problem, forwarding, other, or the name of an option. "
             "Run, num_peers, secret, protocol, options: the peers have different values. Fingerprint: they have different models. "
-            "Problem: they have different training data or frozen weights. "
+            "Problem: they have different code, data or frozen weights. "
             "Peer, certificate: the id is wrong. Duplicate: another process has this id. "
             "Hello, data: the other peer sent invalid data. Forwarding: this peer refused a request to forward a connection"
         },

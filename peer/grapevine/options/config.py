@@ -360,6 +360,9 @@ class Config(BaseModel):
         description="Model with which the run starts. auto: the newest checkpoints in --checkpoint, if there are any; never: a new "
         "model; or the path of another run's checkpoints",
     )
+    resume_changed: Real[bool] = Field(
+        False, description="Resume from a checkpoint even if the code, its arguments or a task's data changed"
+    )
 
     # the network
     peer: Addressed[int | None] = Field(None, ge=0, lt=MAX_PEERS, description="Id of this peer: 0, 1, 2 and so on")

@@ -57,6 +57,7 @@ class ClusterRequest(NamedTuple):
     listen: str | None = None
     run: str | None = None
     whole_batches: bool = False
+    resume_changed: bool = False
     mix_gradients: bool | None = None
     seed: int | None = None
     short_seconds: float = 0.0
@@ -101,7 +102,6 @@ class ClusterRequest(NamedTuple):
         "All-reduce gradients between hosts with torch.distributed (NCCL or gloo). It is faster, but has no encryption or authentication",
         NO_ALL_REDUCE,
     ] = False
-    resume_changed: Annotated[bool, "Resume from a checkpoint even if the script or its arguments changed"] = False
     reload_data: Annotated[
         bool,
         "Make each peer load every batch, even while it catches up (fast-forwards). For datasets with side effects or hidden state",

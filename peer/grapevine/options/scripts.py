@@ -46,7 +46,7 @@ _OF_GOSSIP: Final = (
     *("quarantine", "algorithm_options", "topology_options"),
 )
 #: The options that are fields of a request, and not in its `options`. With gossip, a peer would refuse --whole-batches.
-_FIELDS: Final = (*OF_REQUEST, "whole_batches", "mix_gradients", "listen", "run")
+_FIELDS: Final = (*OF_REQUEST, "whole_batches", "mix_gradients", "listen", "run", "resume_changed")
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
 _OWN_STEP: Final = "applies the gradients itself, but a script has its own optimizer; use dpsgd"
@@ -189,7 +189,9 @@ def _checked(given: dict[str, Any], unchanged: set[str], typed: Collection[str])
             if given.get(name, False) is not False:
                 raise ConfigError(f"{flag(name)}: this option needs --checkpoint FOLDER")
     config = validated({"peers": MAX_PEERS, **_NO_TASK, **implied, **_of_config(given)})
-    own = validated({name: given[name] for name in ("whole_batches", "listen", "run") if name in given})
+    own = validated(
+        {name: given[name] for name in ("whole_batches", "listen", "run", "resume_changed") if name in given}
+    )
     values = config.model_dump(mode="json") | own.model_dump(mode="json", exclude_unset=True)
     given |= {name: values[name] for name in given if name in values and name != "mix_gradients"}
     if "checkpoint" in given:

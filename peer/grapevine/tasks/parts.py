@@ -35,6 +35,7 @@ from grapevine.daemon.parts import Parts, identity
 from grapevine.gossip.core.run_length import Elapsed, no_time_limit
 from grapevine.options.config import AUTO, Config
 from grapevine.options.memory import MemoryNeed
+from grapevine.options.problem import Problem
 from grapevine.system.allocator import keep_free_memory, release_free_memory
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
@@ -59,10 +60,12 @@ from grapevine.training.events.delivery import Events
 from grapevine.training.loading import load_task_class
 from grapevine.training.model.flat import Layout
 from grapevine.training.model.replica import Replica
-from grapevine.training.problem import describe_problem
+from grapevine.training.probe import with_behaviour
+from grapevine.training.problem import describe_problem, describe_site
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.step.update_rules import OwnRule
 from grapevine.training.task import explained
+from grapevine.training.task_code import code_sketches
 from grapevine.training.torch_internals import BatchNorm
 from grapevine.training.vector_pool import VectorPool
 from grapevine.transport.base import Identity
@@ -131,7 +134,7 @@ def _assemble(
         config, task, replica.train_data, shares, peer, can_grow=not growth_obstacle(config, schedule)
     )
     order = partial(make_order, config, shares, peer, ledger, private)
-    problem = describe_problem(data, module, is_private=config.partition == "own")
+    problem, site, batch = _describe(config, replica, data)
     # This may fork a process, so it comes before the large vectors of the peer. Otherwise the new process would keep a copy of them.
     worker, trainer_kind = make_gradient_worker(config, peer, replica, data, order(is_forecast=True))
     try:
@@ -144,6 +147,7 @@ def _assemble(
         if config.device == AUTO and is_accelerator(device) and isinstance(worker, LocalGradientWorker):
             with explained(f"a backward pass of task {task.name!r} fails"):
                 worker.warm_up(own_data(data, peer), min_samples)
+        problem = with_behaviour(problem, replica, batch)
         release_free_memory()  # that of the module's own parameters
         pool, place = _places(config, peer, replica, worker, own_data(data, peer), min_samples)
         vector = replica.model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
@@ -183,7 +187,8 @@ def _assemble(
             trainer=trainer,
             gradient_worker=worker,
             trainer_kind=trainer_kind,
-            identity=replace(_identity(config, peer, schedule, layout, ledger), problem=problem),
+            identity=replace(_identity(config, peer, schedule, layout, ledger), problem=site or problem),
+            problem=problem,
             data=data,
             ledger=ledger,
             model_bytes=sum(each.numel() * each.element_size() for each in module.parameters()),
@@ -200,6 +205,19 @@ def _assemble(
     except BaseException:
         worker.close()
         raise
+
+
+def _describe(config: Config, replica: Replica, data: Dataset[Any]) -> tuple[Problem, Problem | None, list[Any]]:
+    """Return the peer's problem without its behaviour, what a private site sends in its place, and the samples for the behaviour."""
+    module, site = replica.module, None
+    code = partial(code_sketches, type(replica.task), {*map(type, module.modules())})
+    if config.partition == "own":
+        site = describe_site(module)._replace(code=code(is_private=True).code)
+        if config.checkpoint is None and config.resume in ("auto", "never"):
+            return Problem(), site, []
+    own = code()
+    problem, batch = describe_problem(data, module, replica.test_data if own.loading else None)
+    return problem._replace(code=own.code, loading=own.loading), site, batch
 
 
 def _check_own_batch(config: Config, min_samples: int) -> None:

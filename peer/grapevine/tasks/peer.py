@@ -37,7 +37,6 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.host_memory import host_bytes
 from grapevine.system.logs import event
 from grapevine.system.user_errors import describe_error
-from grapevine.tasks.code_watch import CodeWatch
 from grapevine.tasks.data_claims import DataClaims
 from grapevine.tasks.parts import TaskParts, assemble, warm_up
 from grapevine.tasks.quorum import Quorum
@@ -54,7 +53,6 @@ from grapevine.training.chunks.gradient_process import GradientWorkerDied, Gradi
 from grapevine.training.chunks.trainer import ChunkEvent
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.rehearsal import rehearse_batches
-from grapevine.training.source_hashes import source_hashes
 from grapevine.training.task import TaskError
 from grapevine.transport.base import ExchangeKey, Transport
 from grapevine.transport.codec import AFTER_ALL_ROUNDS
@@ -85,7 +83,6 @@ class TaskPeer(Peer):
         on_replica: Gets each validation of this peer's own replica, with `--metrics-eval-every`.
 
     Attributes:
-        code: Compares the task's source files with those of the other peers, after `prepare`.
         end: Agrees on the final model with the other peers.
         has_own_limit: Whether the limit that ended the training was only this peer's, so that the others continue.
         missing_sites: After a complete training, the error message if it lacks the private data of a site.
@@ -154,7 +151,6 @@ class TaskPeer(Peer):
         )
         if parts.ledger is not None:
             self._claims = DataClaims(parts.ledger, control, has_full_rounds=config.closing == "barrier")
-        self.code = CodeWatch(control.coordination.members, {})
         self.on_start.append(self.on_end_ordered)  # the order may have arrived while this peer was joining
         self.on_start.append(self._end_again)
         self._quorum = quorum = Quorum(config, control, self.partitions, self.limits, runner.totals)
@@ -218,8 +214,6 @@ class TaskPeer(Peer):
         self._rehearsed = rehearse_batches(self.replica, parts.algorithm.state.params, config.pass_samples)
         if not (self._shares_log and self.peer):
             warn_about_split(config, checked, parts.shard_samples)
-        files = source_hashes(type(self.replica.task), is_private=config.partition == "own")
-        self.code = CodeWatch(self.control.coordination.members, files)
         release_free_memory()  # building and warming up the model has left about two copies of it
         if parts.trainer_kind == "process" and config.algorithm != "shared-batch":
             lower_priority()  # with shared-batch, the trainers wait for this process
@@ -255,7 +249,7 @@ class TaskPeer(Peer):
         config = self.config
         size = num_train_samples(config, self.replica.epoch_data) if has_sites(config) else 0
         counts_epochs = needs_epochs(config, self.parts.rule, self.parts.events)
-        fields = {"site_samples": size if config.max_epochs or counts_epochs else 0, "sources": self.code.sources}
+        fields = {"site_samples": size if config.max_epochs or counts_epochs else 0}
         await self._join(address_book, self._checkpoints.offer, self.limits.own, **fields)
         members = self.control.coordination.members
         if self.stop_reason or not (
@@ -551,7 +545,6 @@ class TaskPeer(Peer):
     def on_membership(self) -> None:
         super().on_membership()
         self._give_way()
-        self.code.check()
         self._quorum.see()
         self._follow_shifted_site()
         self.end.changed.set()

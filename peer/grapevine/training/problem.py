@@ -1,11 +1,12 @@
-"""Summarizes a task's training set and frozen weights, so that the handshake can refuse a peer that solves another problem.
+"""Summarizes a task's data and frozen weights, so that a peer or a checkpoint with another problem is refused.
 
-A wrong refusal stops a correct run, so the summary leaves out whatever may differ between correct hosts: inputs, strings, labels that
-change from one read to the next, and anything that can't be read quickly and without side effects.
+A wrong refusal stops a correct run, so the summary leaves out whatever may differ between correct hosts: strings, fields that change from
+one read to the next, and anything that can't be read quickly and without side effects.
 """
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import io
 import math
@@ -13,7 +14,7 @@ import pickle
 import random
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import cache
@@ -31,6 +32,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.options.problem import Problem, Sketch
+from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import ShardedStream, generator
 from grapevine.training.devices import CPU
 from grapevine.training.seeding import preserved_generators, seeded
@@ -47,11 +49,19 @@ ELEMENTS: Final = 2048
 PROJECTIONS: Final = 8
 #: With these limits, the summary fits into a control message.
 MAX_FIELDS: Final = 8
-MAX_TENSORS: Final = 1024
+MAX_TENSORS: Final = 768
 #: Tolerances relative to the root mean square. They allow for bfloat16, and for masks and images from another decoder.
 WEIGHT_TOLERANCE: Final = 0.01
 SCALAR_TOLERANCE: Final = 0.05
 ARRAY_TOLERANCE: Final = 0.25
+INPUT_TOLERANCE: Final = 0.1
+#: The tolerance of samples that must be the same ones, and not only similar.
+EXACT_TOLERANCE: Final = 0.002
+#: A private site hashes only tensors with this many distinct values, which no partner can guess.
+MIN_DISTINCT: Final = 8
+#: The batch of the probe has this many samples, or two if each has more than PROBE_ELEMENTS.
+PROBE_SAMPLES: Final = 8
+PROBE_ELEMENTS: Final = 4096
 #: For values that consist only of rounding errors, such as the mean of centered data.
 ABSOLUTE_TOLERANCE: Final = 1e-5
 #: A larger dataset object is not copied.
@@ -68,90 +78,157 @@ _LABEL_KEY: Final = re.compile(r"label|target|class|^y$|input_ids", re.IGNORECAS
 _HOST_KEY: Final = re.compile(r"path|file|hash|time|(^|_)u?id$", re.IGNORECASE)
 
 
-def describe_problem(dataset: Dataset[Any], module: nn.Module, *, is_private: bool) -> Problem:
-    """Return what the peers of a task compare. The global generators and the position of a stream do not change.
+def describe_problem(
+    dataset: Dataset[Any], module: nn.Module, test_data: Dataset[Any] | None = None
+) -> tuple[Problem, list[Any]]:
+    """Return the fingerprints of data and frozen weights, and a few training samples that all hosts have, if there are any.
+
+    The global generators and the position of a stream do not change.
 
     Args:
         dataset: The training set, as `with_shards` returns it.
         module: The initial model, before any forward pass.
-        is_private: Whether each host has its own data. The result is then empty, because frozen weights can derive from the data too.
     """
-    if is_private:
-        return Problem()
-    labels: tuple[Sketch, ...] = ()
-    with suppress(Exception):  # the training reports an unreadable sample, if this peer ever needs it
-        labels = _label_sketches(dataset)
     length = 0 if isinstance(dataset, IterableDataset) else num_samples(dataset)
-    return Problem(length, labels, _frozen_sketches(module))
+    problem = Problem(length, frozen=_frozen_sketches(module, _projected))
+    reads, batch = _reads(dataset, READS)
+    if not reads:
+        return problem, []
+    samples = _by_field([[each.labels | each.inputs for each in reads[0]]], EXACT_TOLERANCE)
+    if test_data is not None and (tests := _reads(test_data, 1)[0]):
+        samples += _by_field([[each.labels | each.inputs for each in tests[0]]], EXACT_TOLERANCE, "test ")
+    labels = _by_field([[each.labels for each in read] for read in reads])
+    inputs = _by_field([[each.inputs for each in read] for read in reads], INPUT_TOLERANCE)
+    return problem._replace(labels=labels, inputs=inputs, samples=samples), batch
 
 
-def _frozen_sketches(module: nn.Module) -> tuple[Sketch, ...]:
+def describe_site(module: nn.Module) -> Problem:
+    """Return what a site with private data may send. Frozen weights can derive from the data, so it has only short hashes of them."""
+    return Problem(frozen=_frozen_sketches(module, _hashed))
+
+
+def exact_sketches(name: str, value: Any) -> tuple[Sketch, ...]:
+    """Return sketches of the numbers in nested containers, which tolerate only the rounding of float32."""
+    fields = islice(_fields(name, value, only_labels=False), MAX_FIELDS)
+    return tuple(make_sketch(key, each.values, EXACT_TOLERANCE * each.scale) for key, each in fields)
+
+
+def _frozen_sketches(module: nn.Module, describe: Callable[[str, Tensor], Sketch | None]) -> tuple[Sketch, ...]:
     frozen = [(name, each) for name, each in module.named_parameters() if not each.requires_grad]
     kept = set(sorted((name for name, _ in frozen), key=_key)[:MAX_TENSORS])
     sketches = []
     for name, tensor in frozen:
         if name in kept:
             with suppress(Exception):  # lazy, sparse and meta tensors, and some subclasses, can't be indexed
-                values, scale = _project(tensor)
-                sketches.append(_sketch(name, values.tolist(), WEIGHT_TOLERANCE * scale))
-    return tuple(sketches)
+                sketches.append(describe(name, tensor))
+    return tuple(each for each in sketches if each is not None)
 
 
-class _Label(NamedTuple):
-    """One field of one sample, as its projections."""
+def _projected(name: str, tensor: Tensor) -> Sketch:
+    values, scale = project(tensor)
+    return make_sketch(name, values.tolist(), WEIGHT_TOLERANCE * scale)
+
+
+def _hashed(name: str, tensor: Tensor) -> Sketch | None:
+    """Return 16-bit hashes of groups of elements in bfloat16. If another CPU rounds an element differently, only one of them changes."""
+    rounded = torch.from_numpy(_elements(tensor)).float().bfloat16().float().numpy() + 0.0  # without -0.0
+    groups = np.array_split(rounded, PROJECTIONS)
+    if min(len(np.unique(each)) for each in groups) < MIN_DISTINCT:
+        groups = [rounded] * PROJECTIONS
+    if len(np.unique(rounded)) < MIN_DISTINCT:
+        return None
+    hashes = [int.from_bytes(hashlib.blake2s(each.tobytes(), digest_size=2).digest()) for each in groups]
+    return make_sketch(name, hashes, 0.0)
+
+
+class _Field(NamedTuple):
+    """One field of one sample, as its projections.
+
+    Attributes:
+        scale: The root mean square of its elements.
+        tolerance: Relative to `scale`.
+    """
 
     values: list[float]
-    tolerance: float
+    scale: float = 0.0
+    tolerance: float = 0.0
+    size: int = 0
 
 
-def _label_sketches(dataset: Dataset[Any]) -> tuple[Sketch, ...]:
+class _Sample(NamedTuple):
+    labels: dict[str, _Field]
+    inputs: dict[str, _Field]
+
+
+def _reads(dataset: Dataset[Any], count: int) -> tuple[list[list[_Sample]], list[Any]]:
+    """Read the same samples after `count` seeds. Return their fields, or nothing if that is not possible, and a batch of the first read."""
     if isinstance(dataset, ShardedStream):
         if dataset.shards:  # a host may have only the files of its own shard
-            return ()
+            return [], []
         dataset = dataset.whole
-    reads: list[list[dict[str, _Label]]] = []
+    reads: list[list[_Sample]] = []
+    batch: list[Any] = []
     next_draws = []
-    for seed in range(READS):
+    for seed in range(count):
         with preserved_generators(), seeded(seed, CPU):
             try:
                 source = dataset if type(dataset) is TensorDataset else _copy(dataset, seed)
             except Exception:
                 if isinstance(dataset, IterableDataset):  # reading the original could consume its samples
-                    return ()
+                    return [], []
                 source = dataset
-            read = _read(source, len(reads[0]), math.inf) if reads else _read(source, SAMPLES, READ_SECONDS)
+            try:
+                read, first = _read(source, len(reads[0]), math.inf) if reads else _read(source, SAMPLES, READ_SECONDS)
+            except Exception:  # the training reports an unreadable sample, if this peer ever needs it
+                return [], []
             next_draws.append((random.random(), np.random.random(), torch.rand((), device="cpu").item()))
         if len(read) < MIN_SAMPLES:
-            return ()
+            return [], []
         reads.append(read)
-    if any(len(set(draws)) < READS for draws in zip(*next_draws, strict=True)):
-        return ()  # the dataset seeds a global generator, possibly with the time or the process id
+        batch = batch or first
+    if any(len(set(draws)) < count for draws in zip(*next_draws, strict=True)):
+        return [], []  # the dataset seeds a global generator, possibly with the time or the process id
+    return reads, batch
+
+
+def _by_field(
+    reads: list[list[dict[str, _Field]]], tolerance: float | None = None, prefix: str = ""
+) -> tuple[Sketch, ...]:
+    """Return a sketch for each field that is equal in all reads. `tolerance` replaces that of the fields."""
     sketches = []
     for name in sorted({name for sample in reads[0] for name in sample})[:MAX_FIELDS]:
-        first, *others = ([sample.get(name, _Label([0.0] * PROJECTIONS, 0.0)) for sample in read] for read in reads)
+        first, *others = ([sample.get(name, _Field([0.0] * PROJECTIONS)) for sample in read] for read in reads)
         if all(other == first for other in others):
-            tolerance = math.hypot(*(label.tolerance for label in first)) / math.sqrt(len(first))
+            allowed = math.hypot(*((tolerance or each.tolerance) * each.scale for each in first)) / math.sqrt(
+                len(first)
+            )
             # The samples use the projections in turn, because a single one can hide the difference between two classes.
-            values = [label.values[i % PROJECTIONS] for i, label in enumerate(first)]
-            sketches.append(_sketch(name, values, tolerance))
+            values = [each.values[i % PROJECTIONS] for i, each in enumerate(first)]
+            sketches.append(make_sketch(prefix + name, values, allowed))
     return tuple(sketches)
 
 
-def _read(dataset: Dataset[Any], count: int, seconds: float) -> list[dict[str, _Label]]:
-    """Return the labels of the first samples of a stream, or of samples from all over a map-style dataset."""
-    deadline, labels = time.monotonic() + seconds, []
+def _read(dataset: Dataset[Any], count: int, seconds: float) -> tuple[list[_Sample], list[Any]]:
+    """Return the fields of the first samples of a stream, or of samples from all over a map-style dataset, and copies of a few."""
+    deadline, read, batch = time.monotonic() + seconds, list[_Sample](), list[Any]()
     if isinstance(dataset, IterableDataset):
         samples: Iterator[Any] = islice(dataset, count)
     else:
         samples = (dataset[index] for index in _positions(num_samples(dataset), count).tolist())
     for sample in samples:
-        labels.append(_labels_of(sample))
+        labels = _labels_of(sample)
+        fields = dict(islice(_fields("sample", sample, only_labels=False), 2 * MAX_FIELDS))
+        read.append(_Sample(labels, {name: each for name, each in fields.items() if name not in labels}))
+        is_small = sum(each.size for each in fields.values()) <= PROBE_ELEMENTS
+        if len(read) <= (PROBE_SAMPLES if is_small else 2):
+            with suppress(Exception):
+                batch.append(copied([sample])[0])
         if time.monotonic() > deadline:
             break
-    return labels
+    return read, batch
 
 
-def _labels_of(sample: Any) -> dict[str, _Label]:
+def _labels_of(sample: Any) -> dict[str, _Field]:
     """Return the targets of a sample by name. In a tuple, they are the last item with numbers, because a path may follow them."""
     if isinstance(sample, tuple | list) and len(sample) > 1 and not all(isinstance(each, int) for each in sample):
         for place in range(len(sample) - 1, 0, -1):
@@ -161,27 +238,35 @@ def _labels_of(sample: Any) -> dict[str, _Label]:
     return dict(islice(_fields("sample", sample), MAX_FIELDS))
 
 
-def _fields(name: str, value: Any) -> Iterator[tuple[str, _Label]]:
+def _fields(name: str, value: Any, *, only_labels: bool = True) -> Iterator[tuple[str, _Field]]:
+    """Yield the numbers in nested containers. With `only_labels`, the keys of a dict that look like labels hide its other keys."""
     if is_dataclass(value):
         value = {key: getattr(value, key) for key in value.__dataclass_fields__}
     if isinstance(value, Mapping):
         keys = sorted(key for key in value if isinstance(key, str))
-        for key in [*filter(_LABEL_KEY.search, keys)] or [key for key in keys if not _HOST_KEY.search(key)]:
-            yield from _fields(f"{name}[{key!r}]", value[key])
-    elif isinstance(value, tuple | list) and not all(isinstance(each, int | float | np.number) for each in value):
+        labels = [*filter(_LABEL_KEY.search, keys)]
+        others = [key for key in keys if key not in labels and not _HOST_KEY.search(key)]
+        for key in (labels or others) if only_labels else labels + others:
+            yield from _fields(f"{name}[{key!r}]", value[key], only_labels=only_labels)
+    elif isinstance(value, tuple | list) and not _is_vector(name, value):
         for place, part in enumerate(value):
-            yield from _fields(f"{name}[{place}]", part)
-    elif isinstance(value, Tensor | np.ndarray | np.generic | int | float | tuple | list):
+            yield from _fields(f"{name}[{place}]", part, only_labels=only_labels)
+    elif isinstance(value, Tensor | int | float | tuple | list) or hasattr(value, "__array_interface__"):
         array = value if isinstance(value, Tensor) else np.asarray(value)
         kind = ("f" if array.is_floating_point() else "i") if isinstance(array, Tensor) else array.dtype.kind
         if kind in "biuf" and (size := math.prod(array.shape)):
-            values, scale = _project(array)
+            values, scale = project(array)
             tolerance = ARRAY_TOLERANCE if size > 1 else SCALAR_TOLERANCE if kind == "f" else 0.0
-            yield name, _Label(values.tolist(), tolerance * scale)
+            yield name, _Field(values.tolist(), scale, tolerance, size)
 
 
-def _project(array: Tensor | NDArray[Any]) -> tuple[NDArray[np.float64], float]:
-    """Return random projections [PROJECTIONS] of some elements, and the root mean square of these, which has the same magnitude."""
+def _is_vector(name: str, items: tuple[Any, ...] | list[Any]) -> bool:
+    """Return whether a list is one field. A whole sample is one only if it consists of tokens, and not of an input and a target."""
+    return all(isinstance(each, int if name == "sample" else int | float | np.number) for each in items)
+
+
+def _elements(array: Tensor | NDArray[Any]) -> NDArray[np.float64]:
+    """Return up to ELEMENTS elements of an array, from the same places on all hosts."""
     array = array.detach() if isinstance(array, Tensor) else array
     if (size := math.prod(array.shape)) > ELEMENTS:
         array = array[np.unravel_index(_positions(size, ELEMENTS), tuple(array.shape))]
@@ -189,7 +274,13 @@ def _project(array: Tensor | NDArray[Any]) -> tuple[NDArray[np.float64], float]:
         array = (array.abs() if array.is_complex() else array).cpu().double().numpy()
     elements = array.astype(np.float64).ravel()
     elements[~(np.abs(elements) < 1e30)] = 0.0  # the results must be finite in float32
-    if size <= 1:
+    return elements
+
+
+def project(array: Tensor | NDArray[Any]) -> tuple[NDArray[np.float64], float]:
+    """Return random projections [PROJECTIONS] of some elements, and the root mean square of these, which has the same magnitude."""
+    elements = _elements(array)
+    if len(elements) <= 1:
         return np.full(PROJECTIONS, elements.sum()), abs(elements.sum())
     elements /= math.sqrt(len(elements))
     return (_directions()[:, : len(elements)] * elements).sum(axis=1), math.sqrt(np.square(elements).sum())
@@ -214,7 +305,7 @@ def _key(name: str) -> int:
     return crc32(name.encode())
 
 
-def _sketch(name: str, values: list[float], tolerance: float) -> Sketch:
+def make_sketch(name: str, values: Sequence[float], tolerance: float) -> Sketch:
     """Round to float32 as the message does, so that both peers compare the same numbers."""
     tolerance, *values = np.array([tolerance + ABSOLUTE_TOLERANCE, *values], np.float32).tolist()
     return Sketch(_key(name), tuple(values), tolerance, name)

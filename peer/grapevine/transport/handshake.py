@@ -15,7 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from grapevine.members.run_id import OTHER_RUN, REMEDY, RunId, id_of
-from grapevine.options.problem import Problem, Sketch, difference
+from grapevine.options.problem import SKETCHES, Problem, Sketch, difference
 from grapevine.security.certificates import peer_name
 from grapevine.system.version import __version__
 from grapevine.transport.message_stream import Bytes
@@ -42,7 +42,7 @@ class Identity:
         run_id: Tells runs with the same name apart. It is set during the life of a process that starts without one.
         max_growth: How many slots the run can add to `num_peers`. It follows from the settings, and is not sent.
         tensors: What the fingerprint covers. It is only sent to explain a refusal.
-        problem: A summary of the data and the frozen weights. It only needs to be equal up to rounding.
+        problem: The fingerprints of a task's code, data, frozen weights and behaviour. They only need to be equal up to rounding.
     """
 
     run: str
@@ -168,7 +168,7 @@ def check_hello(
             has = [f"has no {option}" if value is None else f"has {option} {_quote(value)}" for value in values]
             return Refusal(key, f"peer {remote.peer} {has[0]}, but this peer {has[1]}")
     if different := difference(local.problem, remote.problem):
-        return Refusal("problem", f"{name} {different}")
+        return Refusal("problem", f"{name} {different.what}; {different.remedy}")
     return None
 
 
@@ -232,19 +232,19 @@ def identity_in(hello: wire.Hello) -> Identity:
 
 
 def _encode_problem(problem: Problem) -> wire.Problem:
-    labels, frozen = (
-        [wire.Sketch(key=each.key, values=each.values, tolerance=each.tolerance) for each in sketches]
-        for sketches in (problem.labels, problem.frozen)
-    )
-    return wire.Problem(num_samples=problem.num_samples, labels=labels, frozen=frozen)
+    parts = {
+        name: [wire.Sketch(key=each.key, values=each.values, tolerance=each.tolerance) for each in sketches]
+        for name, sketches in problem.sketches().items()
+    }
+    return wire.Problem(num_samples=problem.num_samples, **parts)
 
 
 def _decode_problem(message: wire.Problem) -> Problem:
-    labels, frozen = (
-        tuple(Sketch(each.key, tuple(each.values), each.tolerance) for each in sketches)
-        for sketches in (message.labels, message.frozen)
+    parts = (
+        tuple(Sketch(each.key, tuple(each.values), each.tolerance) for each in getattr(message, name))
+        for name in SKETCHES
     )
-    return Problem(message.num_samples, labels, frozen)
+    return Problem(message.num_samples, *parts)
 
 
 def parse_control(message: Bytes) -> wire.ControlMessage | None:

@@ -272,7 +272,7 @@ class Hello(_message.Message):
 
     @_builtins.property
     def problem(self) -> Global___Problem:
-        """What the sender trains on. Empty for scripts, and with private data."""
+        """What the sender trains on. Empty for scripts. With private data, it has only hashes of code and frozen weights."""
 
     def __init__(
         self,
@@ -300,13 +300,19 @@ Global___Hello: _TypeAlias = Hello  # noqa: Y015
 
 @_typing.final
 class Problem(_message.Message):
-    """A summary of a task's training set and frozen weights. Peers compare only the parts that both have."""
+    """The fingerprints of a task's code, data, frozen weights and behaviour. Peers compare only the parts that both have."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     NUM_SAMPLES_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     FROZEN_FIELD_NUMBER: _builtins.int
+    INPUTS_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    LOADING_FIELD_NUMBER: _builtins.int
+    SAMPLES_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    BEHAVIOUR_FIELD_NUMBER: _builtins.int
     num_samples: _builtins.int
     """The length of the training set; 0 if it is unknown."""
     @_builtins.property
@@ -317,16 +323,46 @@ class Problem(_message.Message):
     def frozen(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
         """One sketch for each frozen tensor."""
 
+    @_builtins.property
+    def inputs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """Like the labels, for the other fields of the samples."""
+
+    @_builtins.property
+    def code(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """One sketch for each definition that the training uses: a hash of its syntax tree, and one of each string, or -1 for a path."""
+
+    @_builtins.property
+    def loading(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """The same for the definitions that only the data methods use."""
+
+    @_builtins.property
+    def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """All fields of some training and test samples after a common seed. They must be equal if `loading` differs."""
+
+    @_builtins.property
+    def start(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """The initial weights and one batch."""
+
+    @_builtins.property
+    def behaviour(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """The loss and a part of the gradient for `start`."""
+
     def __init__(
         self,
         *,
         num_samples: _builtins.int = ...,
         labels: _abc.Iterable[Global___Sketch] | None = ...,
         frozen: _abc.Iterable[Global___Sketch] | None = ...,
+        inputs: _abc.Iterable[Global___Sketch] | None = ...,
+        code: _abc.Iterable[Global___Sketch] | None = ...,
+        loading: _abc.Iterable[Global___Sketch] | None = ...,
+        samples: _abc.Iterable[Global___Sketch] | None = ...,
+        start: _abc.Iterable[Global___Sketch] | None = ...,
+        behaviour: _abc.Iterable[Global___Sketch] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["frozen", b"frozen", "labels", b"labels", "num_samples", b"num_samples"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behaviour", b"behaviour", "code", b"code", "frozen", b"frozen", "inputs", b"inputs", "labels", b"labels", "loading", b"loading", "num_samples", b"num_samples", "samples", b"samples", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1317,7 +1353,6 @@ class Member(_message.Message):
     KEPT_FIELD_NUMBER: _builtins.int
     IS_UNFIT_FIELD_NUMBER: _builtins.int
     LOG_HEAD_FIELD_NUMBER: _builtins.int
-    SOURCES_FIELD_NUMBER: _builtins.int
     READING_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
@@ -1437,10 +1472,6 @@ class Member(_message.Message):
         """For a task that gets validations as events: the weight and the checksum of the member's log of them. The highest log wins."""
 
     @_builtins.property
-    def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For each source file of a task: a hash of its name in the upper 32 bits, and one of its code in the lower ones."""
-
-    @_builtins.property
     def reading(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For a task: the member's position in its order of samples, how far it may soon be beyond that, and the start and end of its last claim."""
 
@@ -1485,12 +1516,11 @@ class Member(_message.Message):
         kept: Global___Best | None = ...,
         is_unfit: _builtins.bool = ...,
         log_head: _abc.Iterable[_builtins.float] | None = ...,
-        sources: _abc.Iterable[_builtins.int] | None = ...,
         reading: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "has_shift", b"has_shift", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "sources", b"sources", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "token", b"token", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "has_shift", b"has_shift", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "token", b"token", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

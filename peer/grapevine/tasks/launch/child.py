@@ -102,7 +102,6 @@ class LocalPeer:
             for name, num_bytes in peer.end.means.gathered.items():  # the curve is no cost of the algorithm
                 summary[name] = max(summary[name] - num_bytes, 0)
             send("missing_sites", peer.missing_sites)
-            send("code_warnings", peer.code.summary())
             send("summary", summary)
         except Fatal as fatal:
             send("fatal", (int(fatal.code), fatal.message))

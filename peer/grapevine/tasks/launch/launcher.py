@@ -66,7 +66,6 @@ class Child:
         split: The fields of its `Split`, if it has no common model with the other peers.
         rank: None until its training is over.
         missing_sites: The error message if the run lacks the private data of a site.
-        code_warnings: Its messages about peers that had different code, at its end.
         ended: The peer has ended, and all its messages were read. Its process may still answer requests.
         is_released: The process has ended, or was told to.
         overdue: The launcher killed the process, because it did not stop in time.
@@ -90,7 +89,6 @@ class Child:
     split: tuple[Sequence[int], str, bool, bool] | None = None
     rank: Rank | None = None
     missing_sites: str = ""
-    code_warnings: Sequence[str] = ()
     fatal: Fatal | None = None
     ended: bool = False
     is_released: bool = False

@@ -171,10 +171,7 @@ class LocalRun:
                 self.view.show_memory(MemoryNeed(*launcher.children[0].model["memory"]))
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
                 await self._spawn(only_first=False)
-                report = await self._run_started(started_at)
-                for message in dict.fromkeys(each for child in launcher.children for each in child.code_warnings):
-                    self.view.emit(message, "said", style="red")
-                return report
+                return await self._run_started(started_at)
             finally:
                 await launcher.stop("the cluster is stopping")
                 self._last_model.remove()
