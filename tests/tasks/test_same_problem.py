@@ -186,7 +186,7 @@ def test_a_friend_with_other_code_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", ["up --peers 2 --partition own", "peer --peers 1"])
 def test_a_changed_resume_is_refused_and_changes_no_file(tmp_path: Path, command: str) -> None:
     def run(rounds: int, *more: str) -> tuple[int | None, str]:
-        files = {"--task": job, "--checkpoint": "saved", "--save": "model.safetensors", "--report": "report.json"}
+        files = {"--task": "job.py", "--checkpoint": "saved", "--save": "model.safetensors", "--report": "report.json"}
         words = [word for flag, name in files.items() for word in (flag, os.fspath(tmp_path / name))]
         with ForkedCommand([*command.split(), *words, "--max-rounds", str(rounds), *more]) as process:
             output = "".join(process.communicate(DONE_WITHIN))

@@ -84,8 +84,8 @@ def _behaviour(replica: Replica, batch: Batch) -> tuple[Sketch, ...]:
     # Without a loss scale, float16 gradients underflow. Reentrant checkpoints and cuDNN's RNNs do not support this call.
     if not replica.model.has_float16:
         with suppress(RuntimeError):
-            gradients = torch.autograd.grad(loss, params[-NUM_PARAMETERS:], allow_unused=True)
-            parts = [each.flatten().float().cpu() for each in gradients if each is not None]
+            gradients = torch.autograd.grad(loss, params[-NUM_PARAMETERS:], materialize_grads=True)
+            parts = [each.flatten().float().cpu() for each in gradients]
             # Sums keep the few large elements of a gradient, which a sample of its elements could miss.
             whole = torch.cat(parts)
             folded = torch.nn.functional.pad(whole, (0, -len(whole) % ELEMENTS)).view(-1, ELEMENTS).sum(0)
