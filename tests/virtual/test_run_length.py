@@ -152,7 +152,7 @@ async def test_unequal_sites_share_an_epoch_across_a_resume(algorithm: str, tmp_
     for epochs, sizes in ((1, [24, 72, 144]), (2, [24, 72, 999])):  # the run keeps its first size
         Sites.sizes = sizes
         values = options("Sites", algorithm=algorithm, partition="own", max_epochs=epochs, checkpoint=str(tmp_path))
-        async with running(None, **values) as cluster:
+        async with running(None, **values, resume_changed=epochs == 2) as cluster:
             peers = await ended(cluster)
             assert sum(peer.summary().samples for peer in peers) == pytest.approx(240, abs=24)
             assert all(epochs <= (peer.summary().epochs or 0) <= epochs + 0.1 for peer in peers)
