@@ -225,7 +225,7 @@ chunks clipped_gossip closing compress compress_ratio consensus_step correct_dri
 early_stopping_threshold eval_every eval_samples eval_steps head head_computes in_flight listen local_steps log_format log_level lr
 matchings max_epochs max_rounds max_samples max_seconds max_staleness metrics_eval_every metrics_port min_peers mix_gradients mix_moments
 mixing_order monitor monitor_mode optimizer outer_lr outer_momentum page partition peer peers preset probability quarantine quorum radius
-random_graph_every report resume round_deadline round_timeout run save scale_lr scenario secret_file seed simulate_staleness
+random_graph_every report resume resume_changed round_deadline round_timeout run save scale_lr scenario secret_file seed simulate_staleness
 staleness_aware_lr start_timeout straggler target_loss task task_options topology topology_options tracing track trainer weighting
 whole_batches wire_dtype
 """
