@@ -285,7 +285,9 @@ def test_a_full_disk_does_not_end_training(
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount a small disk")
 def test_a_small_disk_keeps_the_newest_checkpoints(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=28k", "tmpfs", tmp_path], check=True)
+    train(**settings(tmp_path, peers=3))  # the mount hides these files
+    pages = -(-files_of(tmp_path, 0)[-1].stat().st_size // 4096)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={7 * 4 * pages}k", "tmpfs", tmp_path], check=True)
     try:
         with caplog.at_level(logging.WARNING, "grapevine.checkpoint"):
             rig, _ = train(**settings(tmp_path, peers=3))
