@@ -102,7 +102,7 @@ class Supervisor:
         if is_stopped or self.policy == "no" or (not code and self.policy.startswith("on-failure")):
             return code
         failures = 1 + (note.get("failures", 0) if self.now() < began + STEADY_SECONDS else 0)
-        # Without checkpoints, the next start of the engine would train again, and overwrite the model.
+        # Without checkpoints, the next start of the engine would train again, and replace the model.
         is_permanent = code in (ExitCode.OK, ExitCode.INCOMPLETE) and not has_checkpoints
         if code not in self.final and failures < MAX_FAILURES:
             self._write(failures=failures)

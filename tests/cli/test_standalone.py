@@ -20,6 +20,7 @@ from rich.console import Console
 from grapevine.cli import standalone
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot
+from grapevine.members.limits import Limits
 from grapevine.members.run_id import RunId
 from grapevine.members.validation import Validation
 from grapevine.monitoring.terminal.console import Reporter
@@ -72,7 +73,7 @@ class Host:
         self.on_ending: list[object] = []
         self.identity = SimpleNamespace(run_id=RunId())
         self.fault_watch = SimpleNamespace(summary=list, shortened=str)
-        self.limits = SimpleNamespace(applied=None)
+        self.limits = SimpleNamespace(own=Limits(), applied=Limits(), agreed=Limits())
         self.health = SimpleNamespace(watch=lambda name, work: None)
         final = Validation(1, 0, "mean", 40, 320, 1.0, 0.25, None, (("F1", 0.5),))
         self.validator = SimpleNamespace(
@@ -160,6 +161,7 @@ async def test_a_missing_tracker_is_reported_before_the_data_are_loaded(monkeypa
 
 async def test_a_failed_evaluation_of_the_target_ends_the_peer_with_a_report(host: Host) -> None:
     host.config = config = validated({"target_loss": 0.1, "eval_every": 0.001, "save": "none"})
+    host.limits.agreed = Limits(target_loss=0.1)
     slot, reporter = Slot(0, config, new_keyring(), {}), Reporter(Console(quiet=True))
     with Results(config, reporter) as results:
         async with asyncio.timeout(20):

@@ -6,8 +6,11 @@ import pytest
 
 from grapevine.daemon.run_limits import RunLimits
 from grapevine.gossip.core.run_length import RunLength
+from grapevine.members.absence import Absence
 from grapevine.members.limits import Limits, majority
+from grapevine.members.outcome import Outcome
 from grapevine.members.records import Member, Members, State
+from grapevine.system.exit_codes import Fatal
 from tests.daemon.rig import config
 
 
@@ -19,15 +22,15 @@ def test_the_run_ends_when_more_than_half_of_the_peers_would(votes: list[int], l
     assert majority([Limits(max_rounds=each) for each in votes]) == Limits(max_rounds=limit)
 
 
-def test_one_target_is_enough_but_an_easier_one_is_outvoted() -> None:
-    assert majority([Limits(target_loss=0.5), Limits(), Limits()]).target_loss == 0.5
-    assert majority([Limits(target_loss=each) for each in (0.5, 5.0, 0.5)]).target_loss == 0.5
+@pytest.mark.parametrize(("votes", "target"), [([5, 0, 0], 0), ([5, 0], 0), ([1, 5, 1], 1), ([5, 1, 0], 1), ([5], 5)])
+def test_a_target_needs_a_majority_too(votes: list[float], target: float) -> None:
+    assert majority([Limits(target_loss=each) for each in votes]).target_loss == target
 
 
 def limits_among(*others: Member, **options: object) -> tuple[RunLimits, Members, RunLength]:
     members, length = Members(0, 3), RunLength(max_rounds=9)
     members.merge(1, others, 0.0)
-    limits = RunLimits(config(peers=3, max_rounds=9, **options), members, length)
+    limits = RunLimits(config(**{"peers": 3, "max_rounds": 9, **options}), members, length)
     limits.begin()
     return limits, members, length
 
@@ -50,10 +53,38 @@ def test_the_peers_of_a_completed_run_have_no_vote_on_its_continuation() -> None
     assert limits_among(*ended)[0].applied.max_rounds == 9
 
 
-def test_a_parameter_server_can_lower_the_limit_but_not_raise_it() -> None:
-    higher = voter(2, limits=Limits(max_rounds=9))
-    assert limits_among(voter(1), higher, algorithm="sync-sgd", head=1)[0].applied.max_rounds == 3
-    assert limits_among(voter(1), voter(2), algorithm="sync-sgd", head=0)[0].applied.max_rounds == 3
+@pytest.mark.parametrize("options", [{"partition": "own"}, {"algorithm": "sync-sgd", "head": 0}], ids=str)
+@pytest.mark.parametrize("limit", [3, 20])
+def test_a_peer_that_the_run_needs_follows_the_majority(options: dict[str, object], limit: int) -> None:
+    limits = limits_among(*(voter(j, limits=Limits(max_rounds=limit)) for j in (1, 2)), **options)[0]
+    assert (limits.applied.max_rounds, limits.is_lower("max_rounds")) == (limit, False)
+
+
+def test_the_limits_of_a_parameter_server_apply_if_the_workers_have_none() -> None:
+    server, worker = voter(1, limits=Limits(max_rounds=3, target_loss=0.5)), voter(2, limits=Limits())
+    assert limits_among(server, worker, algorithm="sync-sgd", head=1, max_rounds=None)[0].agreed == server.limits
+
+
+def test_the_host_of_an_open_run_sets_the_limits_of_its_friends() -> None:
+    members, of_host = Members(1, 3), Limits(max_rounds=20, target_loss=0.5)
+    members.merge(0, [voter(0, limits=of_host), voter(2)], 0.0)
+    limits = RunLimits(config(peers=1, addresses=["127.0.0.1:1"], max_rounds=3), members, RunLength())
+    limits.begin()
+    assert limits.applied == of_host
+
+
+def test_a_peer_that_has_left_at_its_limit_does_not_block_the_target() -> None:
+    limits, members, _ = limits_among(voter(1), max_rounds=None, target_loss=0.5)
+    assert not limits.agreed.target_loss
+    members.merge(1, [voter(1, version=2, outcome=Outcome(missing=(Absence(1, cause="ended"),)))], 0.0)
+    limits.update()
+    assert limits.agreed.target_loss == 0.5
+
+
+@pytest.mark.parametrize("other", [Limits(max_seconds=1), Limits(target_loss=1)], ids=["length", "target"])
+def test_private_sites_need_a_common_end(other: Limits) -> None:
+    with pytest.raises(Fatal, match="give most of them the same limit"):
+        limits_among(voter(1, limits=other), partition="own")
 
 
 def test_limits_in_different_units_leave_each_schedule_its_own_length() -> None:

@@ -340,6 +340,11 @@ Make = Callable[[optim.SGD], Any]
 IN_EPOCHS: dict[str, Make] = {
     "step": lambda o: lr_scheduler.StepLR(o, 10),
     "milestones": lambda o: lr_scheduler.MultiStepLR(o, [15, 25], 0.2),
+    "one milestone": lambda o: lr_scheduler.MultiStepLR(o, [20], 0.1),
+    "mild milestones": lambda o: lr_scheduler.MultiStepLR(o, [10, 20], 0.5),
+    "warm-up and cosine": lambda o: lr_scheduler.SequentialLR(
+        o, [lr_scheduler.LinearLR(o, 0.1, total_iters=5), lr_scheduler.CosineAnnealingLR(o, 25)], [5]
+    ),
     "exponential": lambda o: lr_scheduler.ExponentialLR(o, 0.95),
     "cosine": lambda o: lr_scheduler.CosineAnnealingLR(o, 30),
     "one cycle": lambda o: lr_scheduler.OneCycleLR(o, 1.0, total_steps=30),
@@ -348,6 +353,10 @@ IN_EPOCHS: dict[str, Make] = {
 IN_STEPS: dict[str, Make] = {
     "step": lambda o: lr_scheduler.StepLR(o, 500),
     "warm-up": lambda o: lr_scheduler.LinearLR(o, 0.01, total_iters=50),
+    "milestones": lambda o: lr_scheduler.MultiStepLR(o, [50, 750], 0.5),
+    "warm-up and cosine": lambda o: lr_scheduler.SequentialLR(
+        o, [lr_scheduler.LinearLR(o, 0.1, total_iters=5), lr_scheduler.CosineAnnealingLR(o, 1495)], [5]
+    ),
     "inverse": lambda o: lr_scheduler.LambdaLR(o, lambda step: 1 / (1 + step)),
     "restarts": lambda o: lr_scheduler.CosineAnnealingWarmRestarts(o, 50),
     "one cycle": lambda o: lr_scheduler.OneCycleLR(o, 1.0, total_steps=1500),

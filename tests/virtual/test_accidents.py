@@ -18,14 +18,16 @@ import grapevine
 from grapevine.checkpoints.checkpoints import files_of
 from grapevine.checkpoints.snapshot import read_facts
 from grapevine.gossip.ending import absence_of
+from grapevine.launch.slots.restarts import Restarts
 from grapevine.members.records import NEVER, Member, State
 from grapevine.monitoring.report.best_model import BestFile
 from grapevine.system.exit_codes import ExitCode
 from grapevine.tasks import quorum
+from grapevine.tasks.loss_watch import watch_loss
 from grapevine.tasks.validation import best_model
 from tests.nightly import nightly_except
 from tests.virtual import accidents
-from tests.virtual.hosts import Blobs, Ended, Hosts, hosts
+from tests.virtual.hosts import Blobs, Ended, Hosts, hosts, idle_hosts
 from tests.virtual.schedule import Fault
 from tests.virtual.trainer import in_virtual_time
 
@@ -69,6 +71,10 @@ def same_model(*ended: Ended, kind: str = "") -> float:
     return ended[0].accuracy(kind)
 
 
+def files_in(root: Path) -> dict[Path, bytes]:
+    return {each: each.read_bytes() for each in root.glob("host*/*.safetensors")}
+
+
 def kill(cluster: Hosts, *ids: int) -> None:
     for i in ids:
         cluster.kill(cluster.current.pop(i))
@@ -107,15 +113,25 @@ async def test_a_longer_time_limit_does_not_stall_the_schedule(tmp_path: Path) -
 
 
 @in_virtual_time
-async def test_a_site_with_a_lower_limit_is_named_in_all_results(tmp_path: Path) -> None:
-    async with hosts(tmp_path, {2: {"max_rounds": 4}}, max_rounds=40, **SITES) as cluster:
-        *others, left = await cluster.results()
-    same_model(*others)
-    assert (left.code, left.metadata["model"]) == (0, "replica")
-    for each in others:
-        assert each.report["missing_sites"] == [{"peer": 2, "cause": "ended", "steps": 36}]
-        assert each.metadata["missing_sites"] == "2"
-        assert "the data of peer 2 were missing at the END of the training" in each.output
+async def test_a_site_with_a_lower_limit_follows_the_majority(tmp_path: Path) -> None:
+    async with hosts(tmp_path, {2: {"max_rounds": 4}}, max_rounds=40, checkpoint=True, **SITES) as cluster:
+        ended = await cluster.results()
+        assert Restarts(cluster.current[2].peer.config, 2).has_ended()
+    assert same_model(*ended) > 0.85
+    assert [each.report["missing_sites"] for each in ended] == [[]] * 3
+    assert ended[2].report["stop_reason"] == "40 rounds are done, the limit of the run"
+
+
+@pytest.mark.parametrize("voters", [(0,), (1, 2)], ids=str)
+@in_virtual_time
+async def test_only_the_target_of_a_majority_ends_the_run(voters: tuple[int, ...], tmp_path: Path) -> None:
+    async with hosts(tmp_path, {i: {"target_loss": 9.0} for i in voters}, max_rounds=40) as cluster:
+        watching = [asyncio.create_task(watch_loss(each.peer)) for each in cluster.current.values()]
+        ended = await cluster.results()
+        for each in watching:
+            each.cancel()
+    same_model(*ended)
+    assert ended[0].report["stop_reason"] == ("40 rounds are done" if voters == (0,) else "target loss 9 reached")
 
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "shared-batch"])
@@ -199,6 +215,32 @@ async def test_a_lone_site_sets_neither_the_best_model_nor_the_patience(tmp_path
     assert "(does not count)" in ended[0].output
 
 
+@pytest.mark.parametrize("rounds", [45, 110], ids=["ends soon", "trains on"])
+@in_virtual_time
+async def test_a_model_without_the_later_sites_does_not_stay_the_best_one(rounds: int, tmp_path: Path) -> None:
+    options = SITES | {"task": f"{__name__}:Steady", "monitor": "accuracy", "eval_steps": 8, "min_peers": 1}
+    async with idle_hosts(tmp_path, 0, options | {"max_rounds": rounds, "early_stopping_patience": 5}) as cluster:
+        cluster.start(0)
+        await cluster.until_round(20)
+        assert (tmp_path / "host0/model.best.safetensors").exists()
+        for i in (1, 2):
+            cluster.start(i)
+        ended = await cluster.results()
+    assert same_model(*ended, kind=".best") > 0.8
+    assert {each.name for each in files_in(tmp_path)} == {"model.safetensors", "model.best.safetensors"}
+
+
+@in_virtual_time
+async def test_a_later_run_keeps_the_final_and_the_best_model(tmp_path: Path) -> None:
+    files = []
+    for lr in (0.3, 0.1):
+        async with hosts(tmp_path, max_rounds=20, lr=lr, **MONITORED) as cluster:
+            await cluster.results()
+        files.append(files_in(tmp_path))
+    assert len(files[1]) == 2 * len(files[0]) == 12
+    assert all(files[1][path.with_suffix(".old-1.safetensors")] == data for path, data in files[0].items())
+
+
 @in_virtual_time
 async def test_the_next_site_judges_in_place_of_a_quarantined_one(tmp_path: Path) -> None:
     async with hosts(tmp_path, partition="own", early_stopping_patience=3, **MONITORED) as cluster:
@@ -240,9 +282,11 @@ async def test_a_run_without_a_length_ends_although_a_site_has_left(
 ) -> None:
     monkeypatch.setattr(quorum, "OVERDUE_SECONDS", 3.0)
     options = OVERFITS | SITES | {"max_rounds": None, "early_stopping_patience": 2}
-    async with hosts(tmp_path, {2: {"max_rounds": 12}}, **options) as cluster:
-        *ended, _ = await cluster.results(seconds=20)
-    same_model(*ended)
+    async with hosts(tmp_path, **options) as cluster:
+        await cluster.until_round(12)
+        await cluster.end(cluster.current.pop(2))
+        ended = await cluster.results(seconds=20)
+    assert [(each.code, each.report["model"]) for each in ended] == [(ExitCode.INCOMPLETE, "final")] * 2
     assert int(ended[0].metadata["rounds"]) > 40
     assert ended[0].report["best"]["round"] == 8
 
@@ -276,9 +320,14 @@ async def test_the_next_peer_copies_the_best_model_if_the_first_can_not(tmp_path
 
 @in_virtual_time
 async def test_the_final_model_is_the_best_one_if_the_judge_leaves_before_any_validation(tmp_path: Path) -> None:
-    async with hosts(tmp_path, {0: {"max_rounds": 4}}, max_rounds=30, partition="own", **MONITORED) as cluster:
-        _, *others = await cluster.results()
-    assert same_model(*others, kind=".best") == same_model(*others) > 0.5
+    async with hosts(tmp_path, max_rounds=30, partition="own", **MONITORED) as cluster:
+        await cluster.until_round(4)
+        await cluster.end(cluster.current.pop(0))
+        others = await cluster.results()
+    for each in others:
+        assert (each.code, each.report["model"]) == (ExitCode.INCOMPLETE, "final")
+        torch.testing.assert_close(each.tensors(".best"), others[0].tensors(), rtol=0, atol=0)
+        assert each.accuracy() > 0.5
 
 
 @in_virtual_time
@@ -322,18 +371,21 @@ async def test_a_collapse_fails_all_hosts_and_keeps_a_good_checkpoint(options: d
         assert f"--resume {each.folder / 'saved/good'}" in each.output
 
 
-@pytest.mark.parametrize("own", [{}, {0: {"max_rounds": 28}}], ids=["judge stays", "judge leaves"])
+@pytest.mark.parametrize("leaves", [False, True], ids=["judge stays", "judge leaves"])
 @in_virtual_time
-async def test_a_collapse_is_no_reason_for_another_site_to_replace_the_best_model(own: Any, tmp_path: Path) -> None:
+async def test_a_collapse_is_no_reason_for_another_site_to_replace_the_best_model(leaves: bool, tmp_path: Path) -> None:
     options: Any = {
         "task": f"{__name__}:Collapses",
         "partition": "own",
         "task_options": ("sites=4",),
         "monitor": "loss",
     }
-    async with hosts(tmp_path, own, peers=4, max_rounds=60, eval_steps=4, **options) as cluster:
+    async with hosts(tmp_path, peers=4, max_rounds=60, eval_steps=4, **options) as cluster:
+        if leaves:
+            await cluster.until_round(28)
+            await cluster.end(cluster.current[0])
         _, *others = await cluster.results()
-    assert [each.code for each in others] == [ExitCode.NONFINITE] * 3
+    assert [each.code for each in others] == [ExitCode.INCOMPLETE if leaves else ExitCode.NONFINITE] * 3
     assert others[0].accuracy(".best") > 0.8
 
 

@@ -275,13 +275,17 @@ async def test_a_restart_at_the_limit_computes_the_same_mean(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["dpsgd", "shared-batch", "sync-sgd"])
+@pytest.mark.parametrize("partition", ["iid", "own"])
 @in_virtual_time
-async def test_a_peer_with_a_shorter_time_limit_only_leaves(algorithm: str) -> None:
-    options = {"peers": 3, "max_rounds": None, "max_seconds": 3.0, "partition": "own"}
+async def test_a_peer_with_a_shorter_time_limit_leaves_unless_it_has_private_data(
+    algorithm: str, partition: str
+) -> None:
+    options = {"peers": 3, "max_rounds": None, "max_seconds": 3.0, "partition": partition}
     async with running({"max_seconds": 1.0}, algorithm=algorithm, **options) as cluster:
         first, _ = await ended(cluster, (0, 1))
         assert (first.seconds() > 2.9, first.missing_sites) == (True, "")
-        assert (cluster.current[2].peer.has_own_limit, cluster.current[2].peer.outcome) == (True, None)
+        last = cluster.current[2].peer
+        assert last.has_own_limit == (last.outcome is None) == (partition == "iid")
 
 
 @pytest.mark.slow

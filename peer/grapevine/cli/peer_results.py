@@ -80,7 +80,8 @@ async def conclude(
     # After an interrupted end or a failed write of the model, the same command resumes at the limit, and computes the mean.
     has_diverged = results.fatal is not None and results.fatal.code is ExitCode.NONFINITE
     if (has_model or (peer.has_reached_limit and has_diverged)) and not results.has_write_failed:
-        await asyncio.wait([detached(restarts.note_end, results.fatal, peer.limits.applied)], timeout=NOTE_SECONDS)
+        reached = peer.limits.own.lowest(peer.limits.applied)
+        await asyncio.wait([detached(restarts.note_end, results.fatal, reached)], timeout=NOTE_SECONDS)
     if results.fatal is None:
         _advise(peer, report, reporter)
     absences = [each.message(has_ended=True) for each in missing if peer.end.is_allowed(each)]

@@ -415,10 +415,10 @@ class Peer(BasePeer):
         invitation, limits = super().invitation(client), self.limits
         outvoted = {
             name: value
-            for name, value in limits.agreed.lengths().items()
+            for name, value in limits.agreed.options().items()
             if limits.agreed.of(name) != limits.own.of(name)
         }
-        if outvoted and limits.agreed.has_length:
+        if outvoted and limits.agreed.has_end:
             invitation.options = json.dumps(json.loads(invitation.options) | outvoted)
         return invitation
 

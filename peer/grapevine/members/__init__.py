@@ -14,7 +14,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 
 | field of a record | effect on the others | bound or quorum |
 |---|---|---|
-| `limits` | the end and the schedules | the majority (limits.py), or the parameter server. None for a target, see below |
+| `limits` | the end and the schedules | the majority (limits.py), or the parameter server if that has none. In an open run, the host |
 | `digest` | its clock sets theirs forward | two peers must be that far, unless there is only one (daemon/run_clock.py) |
 | `digest` | its samples restart the peers of an older start | no quarantine; they save first, and check its state |
 | `digest` | its `problems` pass its duties to the next peer | only about itself |
@@ -64,9 +64,6 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 Round numbers have no quorum, because the fastest peer must set the pace, and the parts of a healed partition need common rounds. A number
 comes only from a peer of the same `--run` that has trained that far. So a process that outlives a rollback or a new start under the same
 name brings its own model back. Stop it first, or choose a new name.
-
-One host's `--target-loss` is enough, because the option describes the model, and the run's model must reach it. If several hosts set it,
-their median counts. The summary names the target that has ended the run.
 
 The task's own code can hang on one peer, for instance in `saved_state`. The others then stop waiting for that peer, and take over its
 duties. Its own final save has a deadline (tasks/results.py).

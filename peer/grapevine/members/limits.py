@@ -24,13 +24,21 @@ class Limits(NamedTuple):
     def has_length(self) -> bool:
         return any(getattr(self, name) for name in LENGTHS)
 
+    @property
+    def has_end(self) -> bool:
+        return self.has_length or self.target_loss > 0
+
     def of(self, option: str) -> float:
-        """Return the value of a limit in LENGTHS, or infinity if it is not set."""
+        """Return the value of a limit, or infinity if it is not set."""
         return getattr(self, option) or math.inf
 
     def lowest(self, other: Limits) -> Limits:
         """Return these limits, without exceeding a length of `other`."""
         return self._replace(**{name: _stored(min(self.of(name), other.of(name))) for name in LENGTHS})
+
+    def options(self) -> dict[str, float | None]:
+        """Return all limits as values for a `Config`."""
+        return self.lengths() | {"target_loss": self.target_loss or None}
 
     def lengths(self) -> dict[str, float | None]:
         """Return the limits in LENGTHS as values for a `Config`."""
@@ -42,12 +50,9 @@ NO_LIMITS: Final = Limits()
 
 
 def majority(votes: Collection[Limits]) -> Limits:
-    """Return the limits at which more than half of the peers would have stopped. So in a tie, the higher limit wins.
-
-    A target needs no majority, because it describes the model. Of several targets, the lower median wins.
-    """
+    """Return the limits at which more than half of the peers would have stopped. So in a tie, the later end wins."""
     lengths = {name: _stored(median_high(each.of(name) for each in votes)) for name in LENGTHS}
-    return Limits(**lengths, target_loss=median_low([each.target_loss for each in votes if each.target_loss] or [0.0]))
+    return Limits(**lengths, target_loss=median_low(each.target_loss for each in votes))
 
 
 def _stored(limit: float) -> float:

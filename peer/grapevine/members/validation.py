@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from grapevine.members.digest import MAX_COUNT
 
@@ -31,6 +31,16 @@ def metric_name(wanted: str, names: Collection[str]) -> str | None:
     return None
 
 
+class Judged(Protocol):
+    """A result on the test set of `peer`, from a run that `num_sites` private sites had joined. 0 is unknown."""
+
+    @property
+    def peer(self) -> int: ...
+
+    @property
+    def num_sites(self) -> int: ...
+
+
 class Validation(NamedTuple):
     """The result of evaluating a model on the test set. proto/grapevine/v1/gossip.proto explains all fields."""
 
@@ -44,6 +54,15 @@ class Validation(NamedTuple):
     accuracy: float | None
     metrics: tuple[tuple[str, float], ...] = ()
     counts: bool = True
+    num_sites: int = 0
+
+    def has_more_sites(self, earlier: Judged) -> bool:
+        """Return whether sites have joined since an earlier result. One site's test set favours the model that lacks their data."""
+        return self.num_sites > earlier.num_sites > 0
+
+    def is_comparable(self, earlier: Judged) -> bool:
+        """Return whether an earlier result of a run with private data has the same test set and the same sites."""
+        return self.peer == earlier.peer and not self.has_more_sites(earlier)
 
     def values(self) -> dict[str, float]:
         """Return the loss, the accuracy and the task's metrics by name. A metric of the task does not replace the first two."""
@@ -52,7 +71,7 @@ class Validation(NamedTuple):
 
     def as_dict(self) -> dict[str, Any]:
         """Return the entry of the report."""
-        fields = {name: value for name, value in self._asdict().items() if name != "number"}
+        fields = {name: value for name, value in self._asdict().items() if name not in ("number", "num_sites")}
         return fields | {"metrics": dict(self.metrics)}
 
     @classmethod
@@ -67,7 +86,8 @@ class Validation(NamedTuple):
     def is_valid(self, num_slots: int) -> bool:
         has_counts = all(0 <= each <= MAX_COUNT for each in (self.number, self.round, self.samples, self.seconds))
         fits = len(self.shortened().metrics) == len(self.metrics)
-        return self.peer < num_slots and self.model in (MEAN, REPLICA) and has_counts and fits
+        has_peers = self.peer < num_slots and self.num_sites <= num_slots
+        return has_peers and self.model in (MEAN, REPLICA) and has_counts and fits
 
 
 class History(list[Validation]):
@@ -90,6 +110,7 @@ class Best(NamedTuple):
     improved_round: int
     improved_samples: int
     series: int = 0
+    num_sites: int = 0
 
     def is_same(self, other: Best | None) -> bool:
         """Return whether both describe the same model."""
@@ -106,7 +127,7 @@ class Best(NamedTuple):
 
     def is_valid(self, num_slots: int) -> bool:
         counts = self.round, self.samples, self.improved_round, self.improved_samples, self.series
-        has_counts = all(0 <= each <= MAX_COUNT for each in counts)
+        has_counts = all(0 <= each <= MAX_COUNT for each in counts) and self.num_sites <= num_slots
         return self.peer < num_slots and has_counts and math.isfinite(self.value) and math.isfinite(self.improved_value)
 
 
@@ -136,7 +157,7 @@ class Monitor(NamedTuple):
         best = None if best is None or best.series < series else best
         if not math.isfinite(value) or (best is not None and self.sign * (best.value - value) <= 0):
             return None
-        new = Best(value, seen.peer, seen.round, seen.samples, value, seen.round, seen.samples, series)
+        new = Best(value, seen.peer, seen.round, seen.samples, value, seen.round, seen.samples, series, seen.num_sites)
         if best is None or self.sign * (best.improved_value - value) > self.threshold:
             return new
         return new._replace(

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from grapevine.checkpoints.packing import pack
 from grapevine.checkpoints.snapshot import Snapshot
+from grapevine.monitoring.report.earlier_models import replace_model
 from grapevine.monitoring.terminal.console import Reporter
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.output import OutputFile
@@ -47,7 +48,8 @@ def write_state_dict(
     if not weights:
         raise ConfigError("export: the script trains no torch.nn.Module")
     with OutputFile("--save", path) as file:
-        file.write(pack(weights, {"format": "pt", "grapevine": __version__, "steps": str(steps)}).numpy().data)
+        packed = pack(weights, {"format": "pt", "grapevine": __version__, "steps": str(steps)})
+        file.write(packed.numpy().data, replace_model)
     message = f"step {steps}: {len(weights)} tensors"
     if num_frozen := num_names - len(weights):
         message += f", without {num_frozen} frozen ones; load them with strict=False"

@@ -11,15 +11,17 @@ import errno
 import itertools
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, TypeAlias
 
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
 #: The maximum number of symlinks to follow in a path. Linux has the same limit.
 MAX_LINKS: Final = 40
+#: Gives a complete temporary file its final name. Raises OSError.
+Rename: TypeAlias = Callable[[Path, Path], object]
 
 
 class FileInUse(ConfigError):
@@ -99,7 +101,7 @@ class OutputFile:
             size = f"{num_bytes / 1e6:,.1f} MB"
             raise NoSpace(f"{self._option}: can't reserve {size} for {self.path}: {error.strerror}") from None
 
-    def write(self, data: memoryview | Iterable[memoryview]) -> None:
+    def write(self, data: memoryview | Iterable[memoryview], rename: Rename | None = None) -> None:
         """Write the data or its pieces to the temporary file, and rename it to its final name. Raises Fatal on failure."""
         try:
             if self._stream is not None:
@@ -107,7 +109,7 @@ class OutputFile:
                 self._stream.close()
                 return
             self._unlock_on_windows()
-            write_whole(self._target, self._temporary, data)
+            write_whole(self._target, self._temporary, data, rename=rename)
             self._written = True
         except OSError as error:
             raise Fatal(ExitCode.CONFIG, f"{self._option}: can't write {self.path}: {error.strerror}") from None
@@ -165,7 +167,9 @@ def _descriptor(path: Path) -> int | None:
     return None
 
 
-def write_whole(path: Path, temporary: Path, *data: memoryview | Iterable[memoryview]) -> None:
+def write_whole(
+    path: Path, temporary: Path, *data: memoryview | Iterable[memoryview], rename: Rename | None = None
+) -> None:
     """Write a file atomically.
 
     Even after a power failure, it has either the old or the new content.
@@ -177,7 +181,7 @@ def write_whole(path: Path, temporary: Path, *data: memoryview | Iterable[memory
     Raises:
         OSError: If this fails.
     """
-    with replacing(path, temporary) as file:
+    with replacing(path, temporary, rename) as file:
         for left in itertools.chain.from_iterable(map(_pieces_of, data)):
             while left:
                 left = left[file.write(left) :]
@@ -198,13 +202,13 @@ def _pieces_of(data: memoryview | Iterable[memoryview]) -> Iterable[memoryview]:
 
 
 @contextmanager
-def replacing(path: Path, temporary: Path) -> Iterator[IO[bytes]]:
+def replacing(path: Path, temporary: Path, rename: Rename | None = None) -> Iterator[IO[bytes]]:
     """Yield the unbuffered temporary file of `write_whole`. Afterwards, cut it at its current position, and give it its final name."""
     with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT, 0o666), "wb", buffering=0) as file:
         yield file
         file.truncate()
         os.fsync(file.fileno())
-    temporary.replace(path)
+    (rename or Path.replace)(temporary, path)
     with suppress(OSError):  # some systems do not support fsync on folders
         folder = os.open(path.absolute().parent, os.O_RDONLY)
         try:

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from torch import Tensor
 
@@ -18,6 +19,9 @@ from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.results import loss_of
 from grapevine.tasks.validation.evaluation import REQUESTED_SHARE, SHARE, EvaluationThread, pause_after
 
+#: How often a peer checks whether its run has got a target, because the vote changes when hosts restart.
+VOTE_SECONDS: Final = 1.0
+
 
 async def watch_loss(
     peer: TaskPeer, on_loss: Callable[[Tensor, Outcome, float, IsCancelled], None] | None = None
@@ -28,15 +32,11 @@ async def watch_loss(
         on_loss: Gets each model, its description and its loss, on the evaluation's thread. All first peers of a run give it, or none.
     """
     config, thread, has_started = peer.config, EvaluationThread(), asyncio.Event()
-    if config.target_loss is None and on_loss is None:
-        return
 
     def is_able(member: Member) -> bool:
         if on_loss is not None:
             return member.slot < config.peers and not peer.monitor.rests(member.slot)
-        if config.method.shares_batches:  # the other working peers may have no target
-            return member.slot == peer.peer
-        return member.limits.target_loss > 0
+        return member.slot == peer.peer or not config.method.shares_batches
 
     async def evaluate(model: Tensor, outcome: Outcome) -> float:
         loss = await thread.run(partial(loss_of, evaluator, model))
@@ -44,16 +44,19 @@ async def watch_loss(
             await thread.run(partial(on_loss, model, outcome, loss))
         return loss
 
-    peer.health.watch("evaluation", thread.current_work)
     peer.on_start.append(has_started.set)
-    share, elapsed = SHARE if config.target_loss is None else REQUESTED_SHARE, 0.0
+    elapsed = 0.0
     try:
         if not peer.seconds():
             await has_started.wait()
+        while on_loss is None and not peer.limits.agreed.target_loss:  # noqa: ASYNC110
+            await asyncio.sleep(VOTE_SECONDS)
+        peer.health.watch("evaluation", thread.current_work)
         evaluator = peer.make_evaluator()
         while not peer.stop_reason:
             began = time.monotonic()
-            if peer.end.is_evaluator(is_able):
+            share = REQUESTED_SHARE if (target := peer.limits.agreed.target_loss) else SHARE
+            if (target or on_loss is not None) and peer.end.is_evaluator(is_able):
                 await peer.end.check_target(evaluate, peer.seconds())
             before, elapsed = elapsed, time.monotonic() - began
             usual = min(before, elapsed)  # one wait for a lost peer must not cause a long pause

@@ -5,6 +5,8 @@ majority is enough. Quarantined and evicted peers are not needed.
 
 The evaluating peer must be healthy too. With an unusual batch loss (batch_losses.py), it declares itself unfit, and the next one takes
 over. The values of another site begin a new series, which replaces the best model. So that never happens during a relapse of the run.
+
+With `--min-peers`, a run can begin without some sites. Each one counts as missing since then, and begins a new series when it is back.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from grapevine.gossip.ending import is_hung
 from grapevine.gossip.partitions import names_of
 from grapevine.members.absence import FORGETTING_STEPS, Absence
 from grapevine.members.records import Member, State
+from grapevine.members.validation import Judged
 from grapevine.monitoring.report.totals import Totals
 from grapevine.options.config import Config
 from grapevine.tasks.batch_losses import BatchLosses
@@ -43,19 +46,29 @@ class Quorum:
     """One peer's view of who must have a part in the run's model.
 
     Attributes:
-        last_judge: The site whose test set has judged the run so far. The validator sets it.
+        judged: The result with which the next validation is compared. The validator sets it.
     """
 
     def __init__(
         self, config: Config, control: ControlLinks, partitions: PartitionWatch, limits: RunLimits, totals: Totals
     ) -> None:
-        self.last_judge: int | None = None
+        self.judged: Judged | None = None
         self._config, self._control, self._partitions, self._limits = config, control, partitions, limits
         self._members, self._now = control.coordination.members, asyncio.get_running_loop().time
         self._totals, self._objected_at = totals, math.inf
         self.losses = BatchLosses(has_sites=has_sites(config))
         self._missing: dict[int, tuple[int, float]] = {}  # since which round and time
         self._gaps: dict[int, tuple[int, Absence]] = {}  # the round of each site's last return, and its absence
+
+    @property
+    def last_judge(self) -> int | None:
+        """The site whose test set has judged the run so far."""
+        return None if self.judged is None else self.judged.peer
+
+    @property
+    def num_sites(self) -> int:
+        """How many sites have joined the run, including those that have left. 0 with shared data."""
+        return self._config.peers - len(self._absent()) if has_sites(self._config) else 0
 
     def judge(self) -> int | None:
         """Return the one site whose values count, because each has its own test set. Return None with shared data."""
@@ -99,6 +112,7 @@ class Quorum:
         has_slept = self._partitions.pauses.pause is not None
         missing = self._sites() - self._contributors()
         missing = {self._control.peer} if has_slept and missing else missing
+        missing |= self._absent()
         for site in missing - self._missing.keys():
             earlier = next((each for each in self.recent_gaps() if each.site == site), Absence(site))
             held = self._members.held.get(site)
@@ -169,6 +183,8 @@ class Quorum:
     def _objection_of_sites(self, peers: set[int], *, needs_judge: bool) -> str:
         if missing := self._sites() - peers:
             return f"the model lacks the data of {names_of(missing)}"
+        if self.judged is not None and self.num_sites < self.judged.num_sites:  # after a resume
+            return f"the model lacks the data of {names_of(self._absent())}"
         if needs_judge and (judge := self.judge()) != self._control.peer:
             return f"the earlier ones used the test set of peer {judge}"
         if needs_judge and self.last_judge not in (None, judge) and self.losses.has_relapsed:
@@ -191,6 +207,11 @@ class Quorum:
         needs_absent = (config.min_peers or config.peers) >= config.peers
         records = {j: members.get(j) for j in range(config.peers) if j != config.method.idle_peer}
         return {j for j, each in records.items() if (needs_absent if each is None else self._is_needed(each))}
+
+    def _absent(self) -> set[int]:
+        """Return the sites that have not joined yet."""
+        known = {*self._members.held, *self._control.evictions.orders, self._config.method.idle_peer}
+        return {*range(self._config.peers)} - known
 
     def _reachable(self) -> set[int]:
         return {self._control.peer, *self._control.coordination.connected()}

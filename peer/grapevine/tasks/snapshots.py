@@ -51,7 +51,9 @@ class TaskSnapshots(Snapshots):
         return self._parts.replica.integers
 
     def _more_settings(self) -> dict[str, Any]:
-        settings: dict[str, Any] = {"lowest loss": self.lowest and [*self.lowest], "absences": self.absences()}
+        settings: dict[str, Any] = {"lowest loss": self.lowest and [*self.lowest[:4]], "absences": self.absences()}
+        if self.lowest is not None and self.lowest.num_sites:
+            settings["lowest loss sites"] = self.lowest.num_sites
         settings["events"] = self.events and self.events.events.saved
         settings["ledger"] = self._parts.ledger and self._parts.ledger.saved()
         return {name: value for name, value in settings.items() if value}
@@ -109,7 +111,8 @@ class TaskSnapshots(Snapshots):
         self.restored_absences = old.get("absences") if is_same_run else None
         match old.get("lowest loss") if is_same_run and old.get("task options", {}) == self._task_options else None:
             case [float(loss), float() | None as accuracy, int(round), int(peer)] if math.isfinite(loss):
-                self.lowest = Lowest(loss, accuracy, round, peer)
+                num_sites = old.get("lowest loss sites")
+                self.lowest = Lowest(loss, accuracy, round, peer, num_sites if isinstance(num_sites, int) else 0)
 
     async def take_over(self, snapshot: Snapshot, round: int) -> None:
         await self._replay(snapshot)

@@ -1543,6 +1543,7 @@ class Validation(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     VALUES_FIELD_NUMBER: _builtins.int
     COUNTS_FIELD_NUMBER: _builtins.int
+    NUM_SITES_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """Greater than that of each earlier validation."""
     peer: _builtins.int
@@ -1561,6 +1562,8 @@ class Validation(_message.Message):
     """From 0 to 1, if the task measures it."""
     counts: _builtins.bool
     """Whether the model is the run's; see peer/grapevine/tasks/quorum.py."""
+    num_sites: _builtins.int
+    """How many sites with private data had joined the run. 0 with shared data."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the task's own metrics: at most 64, of at most 100 bytes."""
@@ -1583,10 +1586,11 @@ class Validation(_message.Message):
         names: _abc.Iterable[_builtins.str] | None = ...,
         values: _abc.Iterable[_builtins.float] | None = ...,
         counts: _builtins.bool = ...,
+        num_sites: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy", "accuracy", b"accuracy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy", "accuracy", b"accuracy", "counts", b"counts", "loss", b"loss", "model", b"model", "names", b"names", "number", b"number", "peer", b"peer", "round", b"round", "samples", b"samples", "seconds", b"seconds", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy", "accuracy", b"accuracy", "counts", b"counts", "loss", b"loss", "model", b"model", "names", b"names", "num_sites", b"num_sites", "number", b"number", "peer", b"peer", "round", b"round", "samples", b"samples", "seconds", b"seconds", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__accuracy: _TypeAlias = _typing.Literal["accuracy"]  # noqa: Y015
     _WhichOneofArgType__accuracy: _TypeAlias = _typing.Literal["_accuracy", b"_accuracy"]  # noqa: Y015
@@ -1608,6 +1612,7 @@ class Best(_message.Message):
     IMPROVED_ROUND_FIELD_NUMBER: _builtins.int
     IMPROVED_SAMPLES_FIELD_NUMBER: _builtins.int
     SERIES_FIELD_NUMBER: _builtins.int
+    NUM_SITES_FIELD_NUMBER: _builtins.int
     value: _builtins.float
     """That value."""
     peer: _builtins.int
@@ -1623,7 +1628,9 @@ class Best(_message.Message):
     improved_samples: _builtins.int
     """The same in samples of the cluster."""
     series: _builtins.int
-    """Grows when another site's test set takes over, whose values are not comparable. The later series wins."""
+    """Grows when a site joins, or another site's test set takes over, because the values are then not comparable. The later series wins."""
+    num_sites: _builtins.int
+    """As in its validation."""
     def __init__(
         self,
         *,
@@ -1635,10 +1642,11 @@ class Best(_message.Message):
         improved_round: _builtins.int = ...,
         improved_samples: _builtins.int = ...,
         series: _builtins.int = ...,
+        num_sites: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["improved_round", b"improved_round", "improved_samples", b"improved_samples", "improved_value", b"improved_value", "peer", b"peer", "round", b"round", "samples", b"samples", "series", b"series", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["improved_round", b"improved_round", "improved_samples", b"improved_samples", "improved_value", b"improved_value", "num_sites", b"num_sites", "peer", b"peer", "round", b"round", "samples", b"samples", "series", b"series", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

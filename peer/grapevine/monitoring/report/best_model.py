@@ -1,7 +1,9 @@
 """The file with the best model of a run (`--monitor`).
 
 The peer that has evaluated the model writes it beside the file of `--save`, and links it into its checkpoint folder. The metadata
-describe the validation. So a resumed run knows its best value, even if another run has overwritten the first file meanwhile.
+describe the validation. So a resumed run knows its best value, even if another run has replaced the first file meanwhile.
+
+A better model of the same run replaces the file. That of another run is kept (earlier_models.py).
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from safetensors import SafetensorError, safe_open
 
 from grapevine.checkpoints.old_folders import link_or_copy
 from grapevine.members.validation import Best
+from grapevine.monitoring.report.earlier_models import replace_model
 from grapevine.monitoring.report.model_file import PackedModel
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -60,6 +63,7 @@ class BestFile:
         self._copy = None if config.checkpoint is None else config.checkpoint / f"peer-{peer}" / IN_CHECKPOINTS
         self.path = best_path(config.save) or self._copy
         self._initial: Best | None = None
+        self._is_initial_own = False  # whether this run has written that model
         self._sent: tuple[int, BinaryIO] | None = None  # the round and the file that other peers are copying
         self._lock = threading.Lock()
 
@@ -73,6 +77,7 @@ class BestFile:
         if best is None and continues and self._config.monitor and source is not None and source.exists():
             message = "%s is damaged, or is for another task, --monitor, --eval-samples or --seed; the next best model replaces it"
             log.warning(message, source, extra=event("best-model-reset", path=str(source)))
+        self.recognize(best)
         with suppress(OSError):  # the first checkpoint reports the disk
             if best is None and not continues and self._copy is not None:
                 self._copy.unlink(missing_ok=True)
@@ -80,21 +85,28 @@ class BestFile:
                 self._link(source, self._copy or self.path)
         return best
 
+    def recognize(self, *of_run: Best | None) -> None:
+        """Note whether the model that `begin` has found at `path` is one of these models of this run. This does not block."""
+        if self._initial is not None and any(map(self._initial.is_same, of_run)):
+            self._is_initial_own = True
+
     def written(self) -> Best | None:
         """Return the model that any peer of this run has written to `path` since `begin`, or None."""
         return found if (found := self._read(self.path, run=self._run)) != self._initial else None
 
-    def write(self, best: Best, pack: Callable[[Mapping[str, object]], PackedModel]) -> None:
-        """Write the file for `best`. `pack` takes its metadata. Raises Fatal."""
+    def write(
+        self, best: Best, values: Mapping[str, float], pack: Callable[[Mapping[str, object]], PackedModel]
+    ) -> None:
+        """Write the file for `best`, whose validation has these `values`. `pack` takes its metadata. Raises Fatal."""
         if (path := self.path) is None:
             return
-        described = json.dumps({"options": self._options, "run": self._run, "best": best._asdict()})
+        described = json.dumps({"options": self._options, "run": self._run, "best": best._asdict(), "values": values})
         packed = pack({"model": "best", "rounds": best.round, "samples": best.samples, "validation": described})
         target = path.resolve()
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
             with closing(packed.pieces):
-                write_whole(target, self._temporary(target), packed.pieces)
+                write_whole(target, self._temporary(target), packed.pieces, rename=self._replace)
             self._link(target, self._copy)
         except OSError as error:
             raise Fatal(ExitCode.CONFIG, f"--monitor: can't write the best model {path}: {error.strerror}") from None
@@ -114,6 +126,13 @@ class BestFile:
     def has(self, best: Best) -> bool:
         """Return whether `path` has this model, whichever peer has written it."""
         return best.is_same(self._read(self.path))
+
+    def values(self, best: Best) -> dict[str, float]:
+        """Return all results of this model's validation, if the file has them."""
+        match self._description(self.path):
+            case {"values": dict(values)} if self.has(best):
+                return {name: value for name, value in values.items() if isinstance(value, int | float)}
+        return {}
 
     # copies between hosts (tasks/validation/best_model.py)
 
@@ -157,7 +176,8 @@ class BestFile:
         assert self.path is not None
         if not best.is_same(self._read(self._pieces(self.path))):
             raise OSError("it has sent another model")
-        self._link(self._pieces(self.path).replace(self.path.resolve()), self._copy)
+        self._replace(self._pieces(self.path), self.path.resolve())
+        self._link(self.path.resolve(), self._copy)
 
     def drop_pieces(self) -> None:
         if self.path is not None:
@@ -167,18 +187,36 @@ class BestFile:
     def _read(self, path: Path | None, run: list[str] | None = None) -> Best | None:
         """Return the description in a file, or None if it is missing, damaged, not comparable, or not from this `run`."""
         try:
-            with safe_open(path or "", "pt") as file:
-                described: dict[str, Any] = json.loads(file.metadata()["validation"])
+            described = self._description(path)
             is_comparable = described["options"] == self._options and run in (None, described["run"])
             return Best(**described["best"]) if is_comparable else None
-        except (OSError, SafetensorError, ValueError, LookupError, TypeError):
+        except (LookupError, TypeError):
             return None
+
+    def _description(self, path: Path | None) -> Any:
+        with (
+            suppress(OSError, SafetensorError, ValueError, LookupError, TypeError),
+            safe_open(path or "", "pt") as file,
+        ):
+            return json.loads(file.metadata()["validation"])
+        return None
+
+    def _replace(self, new: Path, target: Path) -> None:
+        replace_model(new, target, is_outdated=self._is_outdated)
+
+    def _is_outdated(self, target: Path) -> bool:
+        """Return whether a file is the checkpoint folder's copy, or has an earlier best model of this run."""
+        if self._copy is not None and target == self._copy.resolve():
+            return True
+        if self._initial is not None and self._initial.is_same(self._read(target)):
+            return self._is_initial_own
+        return self.written() is not None
 
     def _link(self, source: Path, path: Path | None) -> None:
         if path is not None and (target := path.resolve()) != source.resolve():
             target.parent.mkdir(parents=True, exist_ok=True)
             link_or_copy(source, self._temporary(target))
-            self._temporary(target).replace(target)
+            self._replace(self._temporary(target), target)
 
     def _pieces(self, path: Path) -> Path:
         return self._temporary(path.resolve().with_suffix(f"{path.suffix}.copy"))

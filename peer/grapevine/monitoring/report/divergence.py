@@ -28,6 +28,7 @@ class Lowest(NamedTuple):
     accuracy: float | None
     round: int
     peer: int
+    num_sites: int = 0
 
 
 def is_worse(loss: float, lowest: float) -> bool:

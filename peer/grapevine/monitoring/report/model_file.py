@@ -18,6 +18,7 @@ from torch import Tensor
 
 from grapevine.checkpoints.packing import DTYPES, FileLayout, copy_bytes, pieces_of
 from grapevine.gossip.core.run_length import TICKS
+from grapevine.monitoring.report.earlier_models import replace_model
 from grapevine.options.config import Config
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.output import FileInUse, NoSpace, OutputFile
@@ -85,9 +86,9 @@ class ModelFile:
             )
 
     def write(self, packed: PackedModel) -> None:
-        """Raise Fatal if the file cannot be written."""
+        """Write the file, and keep an earlier model under another name. Raises Fatal."""
         with closing(packed.pieces):
-            self._file.write(packed.pieces)
+            self._file.write(packed.pieces, replace_model)
 
     def close(self) -> None:
         """Close the file, so that other runs can write to it. Idempotent."""

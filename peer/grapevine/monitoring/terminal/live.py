@@ -299,6 +299,7 @@ def _best(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     name, key = best["monitor"], (best["round"], best["samples"])
     found = (Validation.from_dict(each) for each in report["validations"] if (each["round"], each["samples"]) == key)
     others = {other: value for seen in found for other, value in seen.values().items()}
+    others |= best.get("values", {})  # the report of a resumed run lacks the earlier validations
     others.pop(name := metric_name(name, others) or name, None)
     note = f"test {name} in round {best['round']}" + (f"; {results_text(others)}" if others else "")
     yield "best model", value_text(name, best["value"]), note

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.best_model import best_path
+from grapevine.monitoring.report.earlier_models import replace_model
 from grapevine.monitoring.report.model_file import STATE_DICT, has_finite_values, pack_model
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.output import write_whole
@@ -60,9 +61,9 @@ class LastModel:
 
     def move_into_place(self) -> bool:
         """Make it the file of `--save`. Return whether that succeeded."""
-        if self._path is not None and self._target is not None:
+        if self._path is not None and self._target is not None and self._path.exists():
             with suppress(OSError):
-                self._path.replace(self._target)
+                replace_model(self._path, self._target)
                 return True
         return False
 

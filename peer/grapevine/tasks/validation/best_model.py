@@ -89,6 +89,7 @@ class BestModel:
             "mode": self._config.monitor_mode,
             **_fields(best),
             "series": best.series,
+            "values": self._file.values(best),
             "path": path,
             "lost": lost,
         }
@@ -106,6 +107,7 @@ class BestModel:
         connected, known = self._control.coordination.connected(), self.best
         # A peer that is cut off postpones its patience. That must not delay the others, if its record still reaches them.
         found = (best for j, (m, _) in held.items() if (best := m.best) and (j in connected or not best.is_same(known)))
+        self._file.recognize(*(each for m, _ in held.values() for each in (m.best, m.kept)))
         with self._choosing:
             self._choose(*found)
             if not self.is_final:
@@ -114,9 +116,14 @@ class BestModel:
     def _choose(self, *found: Best) -> None:
         before, self.best = self.best, (best := self.monitor.choose(self.best, *found))
         if before is not None and best is not None and best.series > before.series:
+            cause = (
+                "further sites have joined, so a model with their data"
+                if best.peer == before.peer
+                else f"peer {best.peer} judges the run now. Its test set differs, so its best model"
+            )
             log.warning(
-                "peer %d judges the run now. Its test set differs, so its best model replaces that of round %d, which had %s %.4g",
-                *(best.peer, before.round, self._config.monitor, before.value),
+                "%s replaces that of round %d, which had %s %.4g",
+                *(cause, before.round, self._config.monitor, before.value),
                 extra=event("best-model-replaced", member=best.peer, round=before.round),
             )
 
@@ -150,13 +157,13 @@ class BestModel:
             if (written := self._file.written()) is not None:  # the record of its peer may not have arrived
                 self._keep(written)
             best, value = self.best, values[name]
-            series = 0 if best is None else best.series + (has_sites(self._config) and best.peer != seen.peer)
+            series = 0 if best is None else best.series + (has_sites(self._config) and not seen.is_comparable(best))
             # If the best file is out of reach, a worse model may be the next best one.
             new = self.monitor.improved(best, seen, value, series) or self.monitor.improved(
                 self._available, seen, value, series
             )
             if new is not None:
-                self._file.write(new, partial(pack_model, self._config, self._replica, model, is_final=False))
+                self._file.write(new, values, partial(pack_model, self._config, self._replica, model, is_final=False))
                 self._keep(new)
 
     def _keep(self, kept: Best) -> None:

@@ -35,12 +35,12 @@ class GoodModel:
 
     def see(self, seen: Validation) -> None:
         lowest, own = self.lowest, self._members.own
-        if lowest is not None and self._has_sites and lowest.peer != seen.peer:
+        if lowest is not None and self._has_sites and not seen.is_comparable(lowest):
             lowest = None
         if not seen.counts or is_worse(seen.loss, seen.loss if lowest is None else lowest.loss):
             return
         if lowest is None or seen.loss < lowest.loss:
-            self._snapshots.lowest = Lowest(seen.loss, seen.accuracy, seen.round, seen.peer)
+            self._snapshots.lowest = Lowest(seen.loss, seen.accuracy, seen.round, seen.peer, seen.num_sites)
         if self._checkpoints.are_written and not (own.is_quarantined or own.is_behind):
             self._samples = seen.samples
             if self._keeping is None or self._keeping.done():

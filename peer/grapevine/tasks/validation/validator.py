@@ -256,8 +256,9 @@ class Validator:
         return has_collapsed
 
     def _judge_final(self, model: Tensor, cancelled: IsCancelled, *, counts: bool) -> bool:
-        competes = bool(self._config.monitor) and (counts or self.best is None)
-        seen = self._evaluate(model, self._begin(MEAN, *self._progress()[:2]), cancelled, competes=competes)
+        begun, best = self._begin(MEAN, *self._progress()[:2]), self.best
+        competes = bool(self._config.monitor) and (counts or best is None or begun.has_more_sites(best))
+        seen = self._evaluate(model, begun, cancelled, competes=competes)
         return self.has_collapsed(model, seen, cancelled)
 
     def validate_final(
@@ -281,11 +282,11 @@ class Validator:
             (partial(evaluator.untrained_loss, cancelled), partial(evaluator.untrained_loss_now, cancelled)),
         )
         with _errors_of_task():
-            if lowest.peer == seen.peer or not has_sites(self._config):
+            if seen.is_comparable(lowest) or not has_sites(self._config):
                 return has_collapsed(
                     lowest, (seen.loss, seen.accuracy), partial(evaluator.loss, model, cancelled), *untrained
                 )
-            # Another site has made the good validation, so this one can compare only its batch losses.
+            # The good validation is of another site, or lacks some, so this one can compare only its batch losses.
             lowest = lowest._replace(loss=batches.lowest_own, accuracy=None)
             return batches.has_relapsed and has_collapsed(lowest, (batches.own, None), lambda: batches.own, *untrained)
 
@@ -431,7 +432,8 @@ class Validator:
     def _begin(self, kind: str, round: int, samples: int) -> Validation:
         """Return a validation without its results."""
         number = 1 if self.newest is None else min(self.newest.number + 1, MAX_COUNT)
-        return Validation(number, self._control.peer, kind, round, samples, self._progress()[2], math.nan, None)
+        begun = Validation(number, self._control.peer, kind, round, samples, self._progress()[2], math.nan, None)
+        return begun._replace(num_sites=self._quorum.num_sites)
 
     def _evaluate(
         self,
@@ -473,7 +475,7 @@ class Validator:
             self._quorum.check_loss()
             self._schedule()
         judged = self.best or self.good_model.lowest
-        own, kept, self._quorum.last_judge = members.own, self.best_model.kept, judged and judged.peer
+        own, kept, self._quorum.judged = members.own, self.best_model.kept, judged
         is_replaced = own.validation is not None and newest is not None and own.validation.number < newest.number
         if ((own.best, own.kept) != (self.best, kept) or is_replaced) and own.state <= State.FINISHED:
             self._control.announce(

@@ -6,7 +6,7 @@ import copy
 import warnings
 from typing import Any, Final
 
-from torch.optim.lr_scheduler import CosineAnnealingLR
+from torch.optim.lr_scheduler import ChainedScheduler, CosineAnnealingLR, SequentialLR
 
 from grapevine.system.user_errors import describe_error
 from grapevine.training.model.references import tensors_in
@@ -24,7 +24,7 @@ FLOOR: Final = 0.05
 def check_bare_scheduler(
     task: Task, optimizer: Optimizer, scheduler: Any, num_steps: int | None, epoch_steps: float
 ) -> None:
-    """Raise TaskError if a scheduler would end the learning at the beginning of the run.
+    """Raise TaskError if a scheduler would end the learning, or its own schedule, at the beginning of the run.
 
     Args:
         num_steps: The length of the run. If it is unknown, the first epoch counts as the beginning.
@@ -51,18 +51,27 @@ def check_bare_scheduler(
         and (sum(rates[:first]) > SHARE * sum(rates) or (len(later) == 1 and max(later) <= FLOOR * peak))
     ):
         problem = f"it lowers the learning rate from {peak:.3g} to {rates[first]:.3g} within the first {first} steps"
-    elif (
-        type(scheduler) is CosineAnnealingLR
-        and num_steps
-        and epoch_steps
-        and scheduler.T_max <= min(first, num_steps / epoch_steps + 1)
-    ):
-        problem = f"it reaches its lowest rate after {scheduler.T_max} of {num_steps} steps"
+    elif rates and not problem:
+        # A length that fits into the number of epochs may be in epochs, unless it is a plausible part of the steps too.
+        epochs = min(num_steps / epoch_steps + 1, len(rates) // 4) if num_steps and epoch_steps else 0
+        last = max((step for step in range(1, len(rates)) if rates[step] != rates[step - 1]), default=0)
+        if 0 < last <= max(first, epochs) and rates[last] < rates[last - 1]:
+            problem = f"it lowers the learning rate to {rates[last]:.3g} in step {last}, and then keeps that rate"
+        elif 0 < (period := _cosine_steps(scheduler)) <= epochs:
+            problem = f"it reaches its lowest rate after {period} of {num_steps} steps"
     if problem:
         raise TaskError(
             f"optimizer() of task {task.name!r} returns a {type(scheduler).__name__}, which counts steps, so {problem}; if its lengths are "
             'epochs, return (optimizer, {"scheduler": scheduler, "interval": "epoch"}), and if they are steps, use "interval": "step".'
         )
+
+
+def _cosine_steps(scheduler: Any) -> int:
+    """Return the length of a cosine schedule, also as the last part of a sequence. Return 0 for other schedules."""
+    if isinstance(scheduler, SequentialLR | ChainedScheduler):
+        parts = (each for value in vars(scheduler).values() if isinstance(value, list | tuple) for each in value)
+        return _cosine_steps([each for each in parts if hasattr(each, "step")][-1])
+    return scheduler.T_max if type(scheduler) is CosineAnnealingLR else 0
 
 
 def _copy(task: Task, optimizer: Optimizer, scheduler: Any) -> tuple[Any, Any] | None:
