@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from grapevine.assembly.parts import has_sites
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.divergence import collapsed, is_suspicious
+from grapevine.monitoring.report.earlier_models import RUN_ID
 from grapevine.monitoring.report.model_file import pack_model
 from grapevine.system.event_loop import Background, IsCancelled, first_of
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -84,7 +85,8 @@ class Conclusion:
                 peer.load_final_state()
             except TaskError as error:
                 results.fatal = results.fatal or Fatal(ExitCode.TASK, f"peer {peer.peer}: {error}")
-            results.save_model(peer.final_model()[0], result.facts, partial(pack_model, results.config, peer.replica))
+            facts = result.facts | {RUN_ID: " ".join(map(str, sorted(peer.identity.run_id.tokens)))}
+            results.save_model(peer.final_model()[0], facts, partial(pack_model, results.config, peer.replica))
 
         if peer.outcome is not None and peer.outcome.target_loss:
             results.seconds_to_target = peer.outcome.seconds

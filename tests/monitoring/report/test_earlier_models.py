@@ -72,6 +72,19 @@ def test_ten_runs_lose_no_model(
     assert caplog.messages[-1] == f"the earlier m.st is kept as {tmp_path / 'm.old-10.st'}"
 
 
+@pytest.mark.parametrize(
+    ("change", "is_kept"),
+    [({}, False), ({"model": "final"}, True), ({"run_id": "3"}, True), ({"run_id": ""}, True), ({"rounds": 10}, True)],
+    ids=str,
+)
+def test_a_resumed_run_replaces_only_the_model_of_its_stop(
+    change: dict[str, object], is_kept: bool, tmp_path: Path
+) -> None:
+    save_final(tmp_path / "m.st", 1, **{"model": "replica", "run_id": "1 2", "rounds": 5, **change})
+    save_final(tmp_path / "m.st", 2, model="final", run_id="2", rounds=9)
+    assert (tmp_path / "m.old-1.st").exists() == is_kept
+
+
 def test_equal_weights_are_kept_once(tmp_path: Path) -> None:
     for number, value in enumerate([1, 1, 2, 1, 2, 2]):
         save_final(tmp_path / "m.st", value, peer="1" * number)

@@ -202,7 +202,7 @@ class BestFile:
         return None
 
     def _replace(self, new: Path, target: Path) -> None:
-        replace_model(new, target, is_outdated=self._is_outdated)
+        replace_model(new, target, is_outdated=lambda old, _: self._is_outdated(old))
 
     def _is_outdated(self, target: Path) -> bool:
         """Return whether a file is the checkpoint folder's copy, or has an earlier best model of this run."""

@@ -1,7 +1,7 @@
 """Replaces a model file without losing the model in it. Every command gives a model file its name through `replace_model`.
 
 The newest model gets the path that the user has named. The earlier file stays beside it as `NAME.old-1.safetensors`, `NAME.old-2...` and so
-on. Grapevine never changes or deletes these. The rule needs no metadata, so it also holds for files of earlier releases and other programs.
+on. Grapevine never changes or deletes these. Only a run's own interim results are replaced, so files of other programs are kept too.
 """
 
 from __future__ import annotations
@@ -16,11 +16,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
+from safetensors import SafetensorError, safe_open
+
 from grapevine.system.logs import event
 from grapevine.system.output import lock
 
 log = logging.getLogger("grapevine.run")
 
+#: The key of the metadata with the tokens of the run's id (members/run_id.py).
+RUN_ID: Final = "run_id"
 #: The limit of the safetensors format.
 MAX_HEADER_BYTES: Final = 100_000_000
 PIECE_BYTES: Final = 1 << 20
@@ -28,14 +32,24 @@ PIECE_BYTES: Final = 1 << 20
 LOCK_SECONDS: Final = 10.0
 
 
-def replace_model(new: Path, path: Path, *, is_outdated: Callable[[Path], bool] = lambda _: False) -> None:
+def _is_continued(old: Path, new: Path) -> bool:
+    """Return whether a file has the model of a stop, and the same run has trained on since."""
+    with suppress(OSError, SafetensorError, LookupError, TypeError, ValueError):
+        with safe_open(old, "pt") as one, safe_open(new, "pt") as other:
+            before, now = one.metadata(), other.metadata()
+        is_same_run = not {*before[RUN_ID].split()}.isdisjoint(now[RUN_ID].split())
+        return is_same_run and before["model"] in ("replica", "stopped") and int(before["rounds"]) <= int(now["rounds"])
+    return False
+
+
+def replace_model(new: Path, path: Path, *, is_outdated: Callable[[Path, Path], bool] = _is_continued) -> None:
     """Rename the complete file `new` to `path`, which is no symlink, and keep the file that was there. Raises OSError.
 
     Args:
-        is_outdated: Returns whether that file is an interim result of the run that has made `new`. It is then not kept.
+        is_outdated: Returns whether that file is an interim result of the run that has made the second file. It is then not kept.
     """
     with _locked(path.parent):
-        if path.is_file() and path.stat().st_size and not (is_outdated(path) or _have_same_tensors(path, new)):
+        if path.is_file() and path.stat().st_size and not (is_outdated(path, new) or _have_same_tensors(path, new)):
             kept = _keep(path)
             message = "the earlier %s is kept as %s"
             log.warning(message, path.name, kept, extra=event("model-kept", path=str(kept)))
