@@ -99,7 +99,8 @@ class Peer(BasePeer):
             health = self._checkpoints.health if self._checkpoints.are_written else None
             super().__init__(config, parts.identity, parts.schedule, make_transport, parts, self._spans, health)
             self.identity.run_id.meet(self._checkpoints.run_id)
-            if rules.searches:  # a lone host may have lost the checkpoints that the next one brings
+            if rules.searches or (config.peers == 1 and config.addresses):
+                # A lone host may have lost the state that the next one brings.
                 self.identity.run_id.min_founders = 2
             self.limits = RunLimits(config, self.control.coordination.members, self._length)
             self.runner = RoundRunner(parts, self.control, make_round_settings(config), self._execute)
