@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
+from grapevine.daemon.changed_task import PROBLEM
 from grapevine.daemon.snapshots import Snapshots, T, count_nan, fits
 from grapevine.monitoring.report.divergence import Lowest
 from grapevine.options.task_names import is_same_task
@@ -88,7 +89,9 @@ class TaskSnapshots(Snapshots):
         """Return the task's state in a snapshot, with the plain values that apply to this run."""
         old = snapshot.settings
         is_own = is_same_task(old.get("task"), self._config.task)
-        has_same_hooks = old.get("task options", {}) == self._task_options and (
+        may_be_edited = self._config.resume_changed and old.get(PROBLEM) != self._problem
+        has_same_task = not may_be_edited and old.get("task options", {}) == self._task_options
+        has_same_hooks = has_same_task and (
             self.events is not None and self.events.events.has_same_hooks(old.get("events"))
         )
         try:

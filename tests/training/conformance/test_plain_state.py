@@ -153,6 +153,13 @@ def test_a_longer_run_keeps_the_state_and_gets_new_constants(kind: type[InOrder]
 
 
 @pytest.mark.slow
+def test_accepting_a_change_that_was_not_made_keeps_the_state_of_the_hooks(tmp_path: Path) -> None:
+    files(settings(Adapts, "dpsgd", max_epochs=2.3, checkpoint=tmp_path))
+    resumed = files(settings(Adapts, "dpsgd", checkpoint=tmp_path, resume_changed=True))
+    assert_same(resumed[0], files(settings(Adapts, "dpsgd"))[0])
+
+
+@pytest.mark.slow
 def test_a_slow_last_validation_skips_no_hook(monkeypatch: pytest.MonkeyPatch) -> None:
     hours = iter(range(0, 10**9, 3600))
     monkeypatch.setattr(task_events, "time", SimpleNamespace(monotonic=lambda: next(hours)))
