@@ -143,7 +143,8 @@ def train(service: str, port: str, metrics_port: str) -> Attempt:
         os.environ.setdefault("OMP_NUM_THREADS", str(cores))
     for page in join.page_options(number, os.environ)[1:]:
         for token in map(read_token, split_secrets(secret)[:1]):
-            print(f"grapevine: page of this container, from the host: {page}?token={token}", file=sys.stderr)
+            query = f"?token={token}" if sys.stderr.isatty() else ""  # others read a log
+            print(f"grapevine: page of this container, from the host: {page}{query}", file=sys.stderr)
     cluster = ["--join", f"{names[0]}:{port}", "--join", f"{service}:{port}", "--min-peers", str(len(names))]
     command = [sys.executable, "-P", "-m", "grapevine", "run", *cluster, "--metrics-port", metrics_port, *words]
     return Container(service, names, int(metrics_port)).run(command)

@@ -1,8 +1,8 @@
 # The Prometheus configuration for peers with known addresses. `targets` lists the address and the --metrics-port of each peer.
 # These targets are the four peers of this command:
 #   grapevine up --peers 4 --metrics-port 9100
-# A peer on another host has a target like "10.0.0.1:9100". It needs the read token, which each peer prints in the address of its page,
-# after "?token=". Write it in place of READ_TOKEN in a copy named local.yml, which git ignores. Peers on 127.0.0.1 ignore it.
+# A peer on another host has a target like "10.0.0.1:9100". It needs the read token, which is in ~/.local/state/grapevine/read-token-9100
+# on that host. Write it in place of READ_TOKEN in a copy named local.yml, which git ignores. Peers on 127.0.0.1 ignore it.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

@@ -80,7 +80,8 @@ def test_four_peers_train_and_stop(project: Project) -> None:
     assert {each["HostIp"] for each in bindings} == {"127.0.0.1"}
     assert len(bindings) == 1
     assert project.compose("port", "pages", "9102").strip() == "127.0.0.1:9102"
-    assert "page of peer 2: http://127.0.0.1:9102/?token=" in project.compose("logs", "peer")
+    assert "page of peer 2: http://127.0.0.1:9102/" in project.compose("logs", "peer")
+    assert "token=" not in project.compose("logs", "peer")
     assert json.loads(project.fetch("http://pages:9102/state"))["about"]["peer"] == 2
 
     project.compose("--profile", "cpu", "stop", timeout=60)

@@ -200,7 +200,8 @@ def test_the_job_of_the_guide_trains_although_its_first_pod_is_replaced(
         ports = {each["name"]: each["containerPort"] for each in container["ports"]}
         for probe in (container[f"{kind}Probe"]["httpGet"] for kind in ("startup", "readiness", "liveness")):
             request(pods[0], probe["path"], ports[probe["port"]])
-        token = output(names[1]).partition("?token=")[2].split()[0]
+        token = docker("exec", names[1], "sh", "-c", "cat /secret/grapevine/read-token-*").strip()
+        assert token not in output(names[1])
         assert "grapevine_peers" in request(
             pods[0], "/metrics", pods[0]["metadata"]["annotations"]["prometheus.io/port"], token
         )

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import prune
 
+from grapevine.assembly.splitting import check_split, refuse_split
 from grapevine.options.config import Config, validated
 from grapevine.sim.simulator import Simulation
 from grapevine.system.exit_codes import ConfigError
+from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.model.flat import FlatModel
+from grapevine.training.task import TaskError
 from tests.daemon.rig import Rig
 from tests.training.chunks.split_tasks import Contrastive, Normalized, Plain
 from tests.virtual.loop import VirtualLoop
@@ -51,12 +57,17 @@ class _Memory(nn.Module):
     def __init__(self, kind: str) -> None:
         super().__init__()
         self.kind, self.position = kind, 0
-        self.register_buffer("kept", torch.zeros(64, 8), persistent=kind != "own queue")
+        start = torch.randn(64, 8) if kind == "prepend" else torch.zeros(64, 8)
+        self.register_buffer("kept", start, persistent=kind != "own queue")
 
     def forward(self, inputs: Tensor) -> Tensor:
         values = inputs.detach()
         if self.kind == "mean":
             self.kept.lerp_(values.mean(0), 0.1)
+        elif self.kind == "append":
+            self.kept = torch.cat([self.kept[len(values) :], values])
+        elif self.kind == "prepend":
+            self.kept.copy_(torch.cat([values, self.kept])[:64])
         elif self.kind == "table":
             self.kept[(100 * values[:, 0]).long() % 64] = values
         else:
@@ -127,8 +138,10 @@ def test_such_a_loss_trains_alone_and_with_both_remedies(values: dict[str, objec
     assert run(options(Pairs, max_rounds=2, **values)).peers[0].runner.master.rounds == 2
 
 
-@pytest.mark.parametrize("algorithm", ["shared-batch", "dpsgd"])
-def test_a_queue_of_samples_is_not_averaged(algorithm: str) -> None:
+@pytest.mark.parametrize("kind", ["queue", "append", "prepend"])
+@pytest.mark.parametrize("algorithm", ["shared-batch", "dpsgd", "ring-all-reduce"])
+def test_a_queue_of_samples_is_not_averaged(monkeypatch: pytest.MonkeyPatch, algorithm: str, kind: str) -> None:
+    monkeypatch.setattr(Remembering, "kind", kind)
     with pytest.raises(ConfigError, match=r"buffer '1.1.kept' is a queue of samples.*persistent=False"):
         Simulation(options(Remembering, algorithm=algorithm))
 
@@ -137,3 +150,71 @@ def test_a_queue_of_samples_is_not_averaged(algorithm: str) -> None:
 def test_other_buffers_are_accepted(monkeypatch: pytest.MonkeyPatch, kind: str, peers: int) -> None:
     monkeypatch.setattr(Remembering, "kind", kind)
     assert len(Simulation(options(Remembering, peers=peers)).peers) == peers
+
+
+def worker_of(task: Plain, module: nn.Module | None = None) -> tuple[LocalGradientWorker, FlatModel]:
+    model = FlatModel(task.model() if module is None else module)
+    return LocalGradientWorker(task, model, task.train_data(), keeps_loss=True), model
+
+
+@pytest.mark.parametrize("algorithm", [{}, {"algorithm": "dpsgd"}], ids=str)
+def test_a_smaller_batch_of_one_host_gives_batch_norm_no_tiny_pass(algorithm: dict[str, object]) -> None:
+    def start(task: type[Plain], size: int) -> None:
+        config = options(task, **algorithm).with_own_batch_size(size)
+        refuse_split(config, check_split(config, worker_of(task())[0], seconds=0))
+
+    start(Recorded, 16)
+    start(Plain, 8)
+    with pytest.raises(ConfigError, match=r"--batch-size 8 splits.*BatchNorm.*Use at least 16"):
+        start(Recorded, 8)
+
+
+@pytest.mark.parametrize("most", [16, 8])
+def test_a_lack_of_memory_gives_batch_norm_no_tiny_pass(most: int) -> None:
+    class Limited(Recorded):
+        def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+            if len(outputs) > most:
+                raise torch.OutOfMemoryError
+            return super().loss(outputs, targets)
+
+    worker, _ = worker_of(Limited())
+    if most == 16:
+        assert worker.compute(np.arange(32)).num_samples == 32
+    else:
+        with pytest.raises(TaskError, match=r"16 samples do not fit.*BatchNorm"):
+            worker.compute(np.arange(32))
+
+
+def test_no_pass_trains_with_the_mean_of_different_pruning_masks() -> None:
+    module = Plain().model()
+    prune.l1_unstructured(module.get_submodule("0"), "weight", 0.25)  # type: ignore[no-untyped-call]
+    worker, model = worker_of(Plain(), module)
+    first, second = model.vector.clone(), model.vector.clone()
+    model.layout.views(second)["0.weight_mask"][0] = 0.0
+    model.layout.views(first)["0.weight_mask"][0] = 1.0
+    for vector in (first, second, second * (1 + 1e-6)):
+        worker.load(vector)
+        assert worker.compute(np.arange(8)).finite
+    worker.load((first + second) / 2)
+    with pytest.raises(TaskError, match=r"mask '0.weight_mask'.*shared-batch"):
+        worker.compute(np.arange(8))
+
+
+class Pruned(Plain):
+    def model(self) -> nn.Module:
+        module = super().model()
+        prune.l1_unstructured(module.get_submodule("0"), "weight", 0.25)  # type: ignore[no-untyped-call]
+        return module
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        *({"algorithm": name} for name in ("shared-batch", "dpsgd", "relay", "gradient-tracking", "qg-dsgdm")),
+        {"algorithm": "dpsgd", "wire_dtype": "int8"},
+        {"algorithm": "dpsgd", "local_steps": 2},
+    ],
+    ids=str,
+)
+def test_a_model_that_was_pruned_at_the_start_trains(values: dict[str, object]) -> None:
+    assert run(options(Pruned, peers=2, max_rounds=6, **values)).peers[0].runner.master.rounds >= 6

@@ -18,7 +18,12 @@ SIGNS = torch.tensor([1.0, -1.0]).repeat(WIDTH // 2)
 
 
 def stopped_in(
-    offsets: tuple[float, ...], *, batch: int = 32, momentum: float = 0.1, local_steps: int = 1, trains: bool = True
+    offsets: tuple[float, ...],
+    *,
+    batch: int = 32,
+    momentum: float | None = 0.1,
+    local_steps: int = 1,
+    trains: bool = True,
 ) -> int:
     """Return the round in which the first site stops, or 0. The inputs of all sites are far from 0, and drift."""
     generator = torch.Generator().manual_seed(0)
@@ -42,10 +47,13 @@ def stopped_in(
 def test_a_shifted_site_stops_early() -> None:
     assert stopped_in((0.0, 1.0)) == 101
     assert stopped_in((0.0, 1.0), local_steps=8) == 41
+    assert stopped_in((0.0, 1.0), momentum=None) == 101
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"batch": 2}, {"momentum": 0.01}, {"local_steps": 8}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{}, {"batch": 2}, {"momentum": 0.01}, {"momentum": None}, {"local_steps": 8}], ids=str
+)
 def test_iid_sites_go_on(options: dict[str, Any]) -> None:
     assert not stopped_in((0.0, 0.0), **options)
 

@@ -15,7 +15,7 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.system.logs import event
 from grapevine.training.chunks.own_batch import OwnBatchPlanner
 from grapevine.training.chunks.passes import PassPlanner, Splitting
-from grapevine.training.chunks.split_check import QUICK_SECONDS, batch_norm_layers, quick_check
+from grapevine.training.chunks.split_check import QUICK_SECONDS, batch_norm_layers, has_tiny_parts, quick_check
 from grapevine.training.chunks.trainer import GradientWorker
 
 log = logging.getLogger("grapevine.peer")
@@ -47,13 +47,20 @@ def _splitting(config: Config, *, is_emulated: bool) -> Splitting:
 def check_split(
     config: Config, worker: GradientWorker, seconds: float = QUICK_SECONDS, peer: int = 0
 ) -> SplitChecked | None:
-    """Run the split check, which also shows the worker how to weight its chunks. Return None if the options never split a batch."""
+    """Run the split check, which also shows the worker how to weight its chunks.
+
+    If the options never split a batch, it only looks for a queue, and returns None without one.
+    """
     num_parts = max(config.peers, 2) if config.method.shares_batches else config.batch_chunks  # peers may join
     part_samples = config.step_samples // num_parts
     if config.pass_samples < config.batch_size:  # the check computes two parts in one pass
         part_samples = min(part_samples, config.pass_samples // 2)
     elif num_parts < 2 or config.step_samples < 2 or _splitting(config, is_emulated=False) is Splitting.NEVER:
-        return None
+        if config.step_samples < 2 or not (config.peers > 1 or config.is_open):
+            return None
+        request = quick_check(config.batch_size // 2 or 1, seconds)._replace(peer=peer, only_queue=True)
+        result = worker.check_split(request)
+        return result if result.queue else None
     return worker.check_split(quick_check(max(part_samples, 1), seconds)._replace(peer=peer))
 
 
@@ -79,19 +86,22 @@ def refuse_split(config: Config, result: SplitChecked | None) -> None:
             f"the model's buffer {result.queue!r} is a queue of samples, which the peers would average; "
             "pass persistent=False to its register_buffer, so that each peer keeps its own"
         )
-    if not result.changes_loss:
+    if not (result.changes_loss or has_tiny_parts(result, config.pass_samples)):
         return
     shares_batches, is_chosen = config.method.shares_batches, is_split_chosen(config)
-    if shares_batches and config.peers > 1 and not is_chosen:
+    if result.changes_loss and shares_batches and config.peers > 1 and not is_chosen:
         raise ConfigError(
             f"the default algorithm divides each batch among {config.peers} peers, which {result.warning}. "
             "Add --algorithm ring-all-reduce, so that each peer computes whole batches, or --algorithm shared-batch to accept this"
         )
     is_as_on_others = is_chosen and (shares_batches or config.pass_samples >= config.chunk_samples)
     if config.pass_samples < config.batch_size and not is_as_on_others:
+        remedy = (
+            "Leave the option out" if result.changes_loss else f"Use at least {min(MIN_BATCH_NORM, config.batch_size)}"
+        )
         raise ConfigError(
             f"--batch-size {config.pass_samples} splits the run's batch of {config.batch_size}, which {result.warning}. "
-            "Leave the option out, or start the run with a --batch-size that fits all hosts"
+            f"{remedy}, or start the run with a --batch-size that fits all hosts"
         )
 
 

@@ -50,12 +50,14 @@ class CheckSplit(NamedTuple):
     Attributes:
         seconds: No further batch is compared after this time. 0 means no limit.
         peer: The peer whose shard of a stream provides the samples.
+        only_queue: Whether the batch is never split, so that only `SplitChecked.queue` matters.
     """
 
     batch_samples: int
     part_samples: int
     seconds: float = 0.0
     peer: int = 0
+    only_queue: bool = False
 
 
 class SplitChecked(NamedTuple):

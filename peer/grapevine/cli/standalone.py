@@ -198,7 +198,7 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
     config, port = slot.config, bound.metrics_port
     metrics = f", metrics on port {port}" if port > 0 else ""
     listen = page_listen(config.listen, config.metrics_port)
-    page = page_address(listen, port, slot.keyring, config.page) if port > 0 else None
+    page = page_address(listen, port, None, config.page) if port > 0 else None
     waiting = "; waiting for the other peers" if config.peers > 1 else ""
     reporter.emit(
         f"peer {slot.number} listens on {bound.address}{metrics}{waiting}",
@@ -209,6 +209,7 @@ def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:
         page=page,
     )
     if page is not None and not reporter.as_json:
+        page = page_address(listen, port, slot.keyring if reporter.is_watched else None, config.page)
         reporter.console.print(f"page of peer {slot.number}: {page}", style="dim")
 
 

@@ -149,15 +149,16 @@ def page_listen(listen: str, metrics_port: int) -> str:
     return str(Address(host_of(listen) if metrics_port > 0 or is_local(listen) else "127.0.0.1", max(metrics_port, 0)))
 
 
-def page_address(listen: str, port: int, keyring: Keyring, page: str | None = None) -> str:
-    """Return the URL of the web page of a peer on the local host. If the page is protected, it contains the token for the browser.
+def page_address(listen: str, port: int, keyring: Keyring | None, page: str | None = None) -> str:
+    """Return the URL of the web page of a peer on the local host.
 
     Args:
         listen: The result of `page_listen`.
+        keyring: Adds the token of a protected page. It is only for a browser or a terminal, because others read logs.
         page: The base URL, if it differs from the one derived from the port.
     """
     url = page or f"http://{address_here(listen, port)}/"
-    return url if is_local(listen) else f"{url}?token={keyring.read_tokens()[0]}"
+    return url if keyring is None or is_local(listen) else f"{url}?token={keyring.read_tokens()[0]}"
 
 
 def page_port(first: int, number: int) -> int:

@@ -62,6 +62,14 @@ def read_token(secret: str) -> str:
     return base64.urlsafe_b64encode(derived[:18]).decode()
 
 
+def store_read_token(token: str, port: int) -> None:
+    """Write the token of the page at a port to a file that only this user can read, because logs omit it. Raise OSError."""
+    path = state_folder() / f"read-token-{port}"
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    _write_new(path, token.encode())
+
+
 def state_folder() -> Path:
     """Return the folder in which Grapevine keeps private files of this user, such as secrets. Raise OSError.
 

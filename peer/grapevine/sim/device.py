@@ -66,7 +66,8 @@ class TaskGradients:
 
     def _compute_next(self, num_chunks: int) -> Chunk:
         seed = self._stream.seed
-        return self._gradient_worker.compute(self._stream.take(self.next_samples(num_chunks)), seed)
+        position = self._stream.position
+        return self._gradient_worker.compute(self._stream.take(self.next_samples(num_chunks)), seed, position)
 
 
 class NoGradients:

@@ -66,6 +66,7 @@ from grapevine.sim.splits import find_split
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.training.chunks.accumulator import NONFINITE_LIMIT
 from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.data.map_epochs import MapEpochs
 from grapevine.training.data.sampling import with_shards
 from grapevine.training.evaluate import Evaluator
 from grapevine.training.events.delivery import Events
@@ -240,7 +241,8 @@ class Simulation:
         task, shares = first.task, make_shares(config, first.task, first.train_data, sampler=first.sampler)
         data = with_shards(task, first.train_data, shares[0])
         initialize(config, first, shares)
-        gradient_worker = LocalGradientWorker(task, first.model, data)
+        epochs = MapEpochs.of(data, make_stream(config, shares, 0))
+        gradient_worker = LocalGradientWorker(task, first.model, data, epochs=epochs)
         warn_about_batch_norm(config, 0, first.module)
         self._checked = check_split(config, gradient_worker, seconds=0)  # a time limit would make it nondeterministic
         refuse_split(config, self._checked)
@@ -259,7 +261,7 @@ class Simulation:
                 replica = load_replica(config)
                 replica.share_data(first)
                 initialize(config, replica, shares)
-                worker = LocalGradientWorker(replica.task, replica.model, data)
+                worker = LocalGradientWorker(replica.task, replica.model, data, epochs=epochs)
             if faults := [fault for fault in self.scenario.fault if fault.peer == i]:
                 worker = FaultyGradientWorker(replica.task, replica.model, data, faults, lambda: self.event_queue.now)
             worker.counter = gradient_worker.counter

@@ -29,6 +29,8 @@ class NormWatch:
         self._lock = threading.Lock()
         self._chunks: list[tuple[list[Tensor], int]] = []
         self._has_company = False
+        self._counts = [int(each.get_buffer("num_batches_tracked")) for each in self._layers.values()]
+        self._num_passes = 0
 
     @property
     def is_open(self) -> bool:
@@ -41,6 +43,7 @@ class NormWatch:
 
     def add_chunk(self, chunk: Chunk) -> None:
         """Record a pass. The trainer's thread calls this."""
+        self._num_passes += 1
         if self.is_open and chunk.finite:
             sums = self._read(chunk.gradient, "running_mean")
             with self._lock:
@@ -56,8 +59,14 @@ class NormWatch:
         # Without local steps, all passes of a round make one update of the statistics.
         batch = self._local_batch or sum(sizes)
         changes = [-torch.stack(each).sum(0) / batch for each in zip(*sums, strict=True)]
-        statistics = zip(changes, self._read(model, "running_mean"), self._read(model, "running_var"), strict=True)
-        return self._check.add([LayerRound(change, sum(sizes) / batch, *rest) for change, *rest in statistics])
+        means, variances = self._read(model, "running_mean"), self._read(model, "running_var")
+        # After a resume, the counts are too low, which only understates the shift.
+        return self._check.add(
+            [
+                LayerRound(change, sum(sizes) / batch, mean, variance, count + self._num_passes)
+                for change, mean, variance, count in zip(changes, means, variances, self._counts, strict=True)
+            ]
+        )
 
     def confirm(self) -> str:
         """See `ShiftCheck.confirm`."""

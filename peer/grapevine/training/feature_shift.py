@@ -43,12 +43,14 @@ def is_safe_to_freeze(layers: Sequence[nn.Module]) -> bool:
 
 
 def is_measurable(layer: nn.Module) -> bool:
-    """Return whether a layer is a BatchNorm whose running mean follows its recent batches."""
-    return isinstance(layer, BatchNorm) and bool(layer.track_running_stats) and _momentum(layer) > 0
+    """Return whether a layer is a BatchNorm whose running mean follows its batches."""
+    return isinstance(layer, BatchNorm) and bool(layer.track_running_stats and layer.momentum != 0)
 
 
-def _share(layer: nn.Module, num_batches: float) -> float:
-    """Return the weight of this many consecutive batches in a running mean."""
+def _share(layer: nn.Module, num_batches: float, count: float = 0) -> float:
+    """Return the weight of this many consecutive batches in a running mean. A cumulative one needs the `count` of all its batches."""
+    if layer.momentum is None:
+        return num_batches / max(count, num_batches, 1)
     return float(1 - (1 - _momentum(layer)) ** num_batches)
 
 
@@ -137,12 +139,14 @@ class LayerRound(NamedTuple):
         change: The change of the running mean by this site's batches.
         mean: The running mean after it was mixed with those of other sites.
         variance: The running variance at that time.
+        num_tracked: The layer's `num_batches_tracked` after this site's batches.
     """
 
     change: Tensor
     num_batches: float
     mean: Tensor
     variance: Tensor
+    num_tracked: float
 
 
 class ShiftCheck:
@@ -181,7 +185,7 @@ class ShiftCheck:
 
     def _shift(self, layer: nn.Module, rounds: Sequence[LayerRound]) -> float:
         first, *rest = rounds
-        if not (shares := sum(_share(layer, each.num_batches) for each in rest)):
+        if not (shares := sum(_share(layer, each.num_batches, each.num_tracked) for each in rest)):
             return 0.0
         deviation = (rest[-1].variance.abs() + cast(float, layer.eps)).sqrt()
         changes = torch.stack([each.change for each in rest]) / deviation  # [rounds, c]
@@ -201,10 +205,12 @@ class LayerCheck:
         self._own: list[Tensor] = []
         self._common: list[Tensor] = []
         self._counts: list[int] = []
+        self._own_counts: list[int] = []
 
     def before_average(self) -> None:
         is_needed = self._check.is_open and any(each.training for each in self._layers)
         self._own = [_read(each, "running_mean") for each in self._layers] if is_needed else []
+        self._own_counts = [int(each.get_buffer("num_batches_tracked")) for each in self._layers] if is_needed else []
 
     def after_average(self) -> str:
         """Return the result of `ShiftCheck.add`. A round continues until the statistics of another site have arrived."""
@@ -219,7 +225,11 @@ class LayerCheck:
         return self._check.add(
             [
                 LayerRound(
-                    own[i] - common[i], max(self._counts[i] - before[i], 0), means[i], _read(layer, "running_var")
+                    own[i] - common[i],
+                    max(self._counts[i] - before[i], 0),
+                    means[i],
+                    _read(layer, "running_var"),
+                    self._own_counts[i],
                 )
                 for i, layer in enumerate(self._layers)
             ]

@@ -171,8 +171,8 @@ class Task(ABC):
         """Load the full training set. Grapevine shards it among the peers, except with `--partition own`.
 
         A `TensorDataset` is read without a Python loop over its samples. An `IterableDataset` keeps its order, and each of N peers gets
-        every N-th sample, or its `shard_stream`. Grapevine calls `set_epoch` of a stream, but not of a map-style dataset, which it shuffles
-        itself. The dataset may be on the GPU, unless `loader` has workers.
+        every N-th sample, or its `shard_stream`. Grapevine calls the dataset's `set_epoch`, also in the workers of `loader`. A map-style
+        dataset must keep its length. The dataset may be on the GPU, unless `loader` has workers.
 
         Returns:
             A dataset whose samples have one of these forms:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import ChainDataset, IterableDataset, TensorDataset, get_worker_info
+from torch.utils.data import ChainDataset, IterableDataset, get_worker_info
 
 from grapevine.training.data.reading import batch_reader, first_samples
 from grapevine.training.data.sampling import EveryNth, SampleStream, with_open_shards, with_shards
@@ -125,13 +125,3 @@ class Shuffling(IterableDataset[int]):
 def test_evaluations_do_not_disturb_a_stream_with_state(make: Callable[[], IterableDataset[int]]) -> None:
     plain = make()
     assert train(make(), {}, EveryNth(0, 1), 0, 18) == [sample for _ in range(3) for sample in plain]
-
-
-def test_a_map_style_dataset_keeps_its_indices_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    class Resampled(TensorDataset):
-        def set_epoch(self, epoch: int) -> None:
-            raise AssertionError
-
-    for _ in range(2):
-        batch_reader(Resampled(torch.zeros(2), torch.zeros(2)), {})(np.arange(2), 0)
-    assert caplog.text.count("does not call Resampled.set_epoch()") == 1

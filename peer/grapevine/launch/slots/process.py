@@ -23,6 +23,7 @@ from grapevine.members.deadlines import PRESETS
 from grapevine.options.config import Config
 from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
+from grapevine.security.secret import store_read_token
 from grapevine.system.address import Address, host_of
 from grapevine.system.exit_codes import CheckpointsInUse, ConfigError, ExitCode, Fatal
 from grapevine.system.logs import configure_logs
@@ -161,6 +162,9 @@ async def serving_web(config: Config, peer: BasePeer, keyring: Keyring, port: in
         advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
         raise Fatal(ExitCode.PORT, f"peer {peer.peer} can't serve metrics: {why.strerror}{advice}") from None
     peer.bound = BoundPorts(peer.peer, "", listener.getsockname()[1])
+    if tokens:
+        with suppress(OSError):  # the page works without the file
+            store_read_token(tokens[0], peer.bound.metrics_port)
     server = WebServer(peer.monitor, peer.metrics, tokens)
     try:
         await server.start(listener)

@@ -130,6 +130,11 @@ class Reporter:
         self.console = console
         self.as_json = as_json()
 
+    @property
+    def is_watched(self) -> bool:
+        """Whether the messages go to a terminal, and not to a log. FORCE_COLOR makes no terminal."""
+        return not self.as_json and self.console.file.isatty()
+
     def emit(self, message: str, name: str, *, style: str | None = None, **facts: object) -> None:
         """Print a message in a rich `style`. With `--log-format json`, log it as the event `name` with the fields `facts`."""
         if self.as_json:

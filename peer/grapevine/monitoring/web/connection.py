@@ -130,7 +130,9 @@ class Access:
 
 
 def _unauthorized(reason: str) -> web.Response:
-    response = text_response(401, f"{reason}; the log of this peer has the address with the token")
+    response = text_response(
+        401, f"{reason}; add ?token= and the text of ~/.local/state/grapevine/read-token-PORT on the host of this peer"
+    )
     response.headers["WWW-Authenticate"] = "Bearer"
     return response
 

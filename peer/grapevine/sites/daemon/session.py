@@ -125,7 +125,7 @@ class Session(ABC):
         self._arrived[number].set()
         port = peer.bound.metrics_port
         listen = page_listen(slot.config.listen, slot.config.metrics_port)
-        page = page_address(listen, port, slot.keyring) if port > 0 else ""
+        page = page_address(listen, port, None) if port > 0 else ""
         first = self._request.addresses[0]
         address, entry = slot.address(peer.bound.address), first if first in slot.forwarders else ""
         return Joined(seed_of(slot.config.run), slot.number, peer.num_ready() - 1, address, page, entry=entry)

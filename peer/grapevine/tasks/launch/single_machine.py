@@ -24,6 +24,7 @@ from grapevine.system.event_loop import IsCancelled
 from grapevine.tasks.placement import AMPLE_VECTORS, place_of_model
 from grapevine.tasks.results import code_of_task, loss_of, make_evaluator
 from grapevine.training.chunks.chunk import LocalGradientWorker
+from grapevine.training.data.map_epochs import MapEpochs
 from grapevine.training.data.sampling import SampleStream, partition_dataset, with_sampler
 from grapevine.training.devices import CPU, free_bytes, has_streams
 from grapevine.training.evaluate import Cancelled, Evaluator
@@ -65,7 +66,7 @@ class SingleMachine:
         share = with_sampler(partition_dataset(task, data, 1, seed=config.seed), replica.sampler, "iid")[0]
         self._stream = SampleStream(share, config.seed, 0, config.batch_size)
         initialize(config, replica, [share])
-        self._gradient_worker = LocalGradientWorker(task, model, data)
+        self._gradient_worker = LocalGradientWorker(task, model, data, epochs=MapEpochs.of(data, self._stream))
         if is_timed:
             place = place_of_model(config, 0, replica, partial(self._gradient_worker.warm_up, data, 2))
         else:
@@ -157,8 +158,9 @@ class SingleMachine:
                 if events.has_due(clock):
                     events.deliver(clock, self.params)
             self._gradient_worker.load(self.params)
+            position = self._stream.position
             batch = self._gradient_worker.compute(
-                self._stream.next(), self._stream.seed, make_room=self._optimizer.rule.make_room
+                self._stream.next(), self._stream.seed, position, make_room=self._optimizer.rule.make_room
             )
             if batch.finite:
                 gradient = batch.gradient.to(self.params.device)

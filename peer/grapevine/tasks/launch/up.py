@@ -288,8 +288,9 @@ class LocalRun:
         port = self.launcher.children[0].metrics_port
         if port <= 0:
             return
-        url = page_address(page_listen(self.config.listen, self.config.metrics_port), port, self.launcher.keyring)
-        self.view.note(f"page of peer 0: {url}")
+        listen = page_listen(self.config.listen, self.config.metrics_port)
+        url = page_address(listen, port, self.launcher.keyring)
+        self.view.note(f"page of peer 0: {url if self.view.is_watched else page_address(listen, port, None)}")
         if self._open_page:
             why = "no browser could be opened; open the page yourself"
             open_in_browser(url, partial(asyncio.get_running_loop().call_soon_threadsafe, self.view.note, why))

@@ -20,12 +20,14 @@ from torch.utils.data import Dataset
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.system.logs import event
 from grapevine.training.chunks.counting import Factors, LossCounter
-from grapevine.training.chunks.split_check import SplitCheck, quick_check
+from grapevine.training.chunks.split_check import SplitCheck, has_tiny_parts, may_have_queue, quick_check
+from grapevine.training.data.map_epochs import MapEpochs
 from grapevine.training.data.reading import batch_reader, first_samples, own_data, some_samples
 from grapevine.training.data.sampling import Indices, SampleStream
 from grapevine.training.devices import current_stream, is_out_of_memory, selected
 from grapevine.training.loss_scale import LossScale
 from grapevine.training.model.flat import FlatModel
+from grapevine.training.model.pruning import PruningMasks
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import Batch, Task, TaskError, num_samples
@@ -80,7 +82,9 @@ class LocalGradientWorker:
         order: The order in which the peer uses its samples. If it is given, the worker processes of a DataLoader may read samples in
             advance.
         pool: The memory of the results, on the model's device or on the host.
-        keeps_loss: Whether a batch that does not fit into memory is an error if its parts have another loss.
+        keeps_loss: Whether a batch that does not fit into memory is an error if its parts have another loss, or are too small for
+            BatchNorm.
+        epochs: For a worker without `order`. Workers that share a dataset must share this too.
 
     Attributes:
         part_samples: A pass computes at most this many samples at a time.
@@ -97,10 +101,11 @@ class LocalGradientWorker:
         pool: VectorPool | None = None,
         after_pass: Callable[[], None] = lambda: None,
         keeps_loss: bool = False,
+        epochs: MapEpochs | None = None,
     ) -> None:
         self._task, self._dataset = task, dataset
         self._max_samples = math.inf  # of a part that is not known to run out of memory
-        self._read = batch_reader(dataset, task.loader, order)
+        self._read = batch_reader(dataset, task.loader, order, epochs or MapEpochs.of(dataset, order))
         self._after_pass, self._keeps_loss = after_pass, keeps_loss
         self.part_samples = math.inf
         self.counter: LossCounter | None = None
@@ -120,7 +125,7 @@ class LocalGradientWorker:
         self._module.train()
         self._module.zero_grad()
         self.integers = model.integers
-        self._buffers = model.buffers.clone()
+        self._buffers, self._masks = model.buffers.clone(), PruningMasks(model)
         self._loss_scale = LossScale(is_enabled=model.has_float16)
         self._device, self._marks = model.device, Marks(model.layout, model.device)
         self._backwards: dict[int, _Backward] = {}  # by the id of a gradient
@@ -279,7 +284,7 @@ class LocalGradientWorker:
                         log.info("whole batches are tried again, because the optimizer has left the device")
                     self._max_samples = math.inf
                     continue
-            if checked.changes_loss and self._keeps_loss:
+            if (checked.changes_loss or has_tiny_parts(checked, half)) and self._keeps_loss:
                 raise TaskError(
                     f"{size} samples do not fit into memory, and a split {warning}. "
                     "Lower --batch-size, or accept the split with --chunks 2 (with shared-batch, with --algorithm shared-batch)."
@@ -290,6 +295,8 @@ class LocalGradientWorker:
     def check_split(self, request: CheckSplit) -> SplitChecked:
         """Test whether the gradients of a batch's parts add up to the batch's. This overwrites the gradient of the last `compute`."""
         self._peer = request.peer
+        if request.only_queue and not may_have_queue(self._model.layout):
+            return SplitChecked(is_equal=False)
         samples = partial(some_samples, own_data(self._dataset, request.peer), self._read)
         try:
             with self._turn(), self._model.step_lock, preserved_generators():
@@ -300,7 +307,8 @@ class LocalGradientWorker:
         if check.has_float16 and not self._loss_scale.is_enabled:  # the check's own gradients may have underflowed
             self._loss_scale.is_enabled = True
             return self.check_split(request)
-        self.counter = check.counter or self.counter
+        if not request.only_queue:
+            self.counter = check.counter or self.counter
         return result
 
     def _limit_parts(self, size: int, half: int, warning: str) -> None:
@@ -391,6 +399,7 @@ class LocalGradientWorker:
             loss: Tensor = self._loss_and_outputs(self._module, batch)[0]
             self._backwards[id(gradient)].run(loss, weigh(loss), num_samples, scale, adds=adds)
             model.store_buffers()
+            self._masks.check()
             if model.layout.num_buffers:
                 place = gradient[model.layout.num_params :]
                 change = torch.sub(self._buffers, model.buffers, out=None if adds else place).mul_(num_samples)

@@ -24,6 +24,7 @@ from torch.utils.data import Dataset, default_collate
 
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.gossip.core.algorithm import add_across
+from grapevine.options.request import MIN_BATCH_NORM
 from grapevine.system.torch_internals import is_compiler_loaded
 from grapevine.training.chunks.counting import LossCounter, are_same_count, divisors_of, find_rule
 from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
@@ -61,14 +62,26 @@ def quick_check(part_samples: int, seconds: float = QUICK_SECONDS) -> CheckSplit
     return CheckSplit(2 * part, part, seconds)
 
 
+def has_tiny_parts(result: SplitChecked, part_samples: int) -> bool:
+    """Return whether parts of this size give BatchNorm too few samples."""
+    return result.cause == BATCH_NORM and part_samples < MIN_BATCH_NORM
+
+
+def may_have_queue(layout: Layout) -> bool:
+    """Return whether the vector has other buffers than the statistics of BatchNorm."""
+    buffers = {*layout.names[: len(layout.names) - len(layout.written)]} - layout.parameter_slices().keys()
+    return not all(name.endswith(("running_mean", "running_var")) for name in buffers)
+
+
 class _Pass(NamedTuple):
-    """A pass of the check. `terms` has the values of `divisors_of` its loss, and `writes` is the result of `_writes`."""
+    """A pass of the check. `terms` has the values of `divisors_of` its loss. `writes` and `shifted` are from `_writes` and `_shifted`."""
 
     batch: Batch
     num_samples: int
     loss: float
     terms: list[list[float]]
     writes: Mapping[str, tuple[int, int]]
+    shifted: frozenset[str]
 
     def count_by(self, counter: LossCounter | None) -> float:
         if counter is None or not isinstance(counter.source, int) or counter.source >= len(self.terms):
@@ -251,7 +264,10 @@ class SplitCheck:
                 self._watch.doubt = "a pass draws random numbers outside torch"
         loss, terms = seen[-1]
         values = [[*map(float, factors)] for factors in terms]
-        return total, _Pass(batch, len(samples), loss.item(), values, _writes(total, self._model.layout))
+        writes = _writes(total, self._model.layout)
+        before, changes = map(self._model.layout.views, (self._model.vector, total))
+        shifted = frozenset(name for name in writes if _shifted(before[name], changes[name], len(samples)))
+        return total, _Pass(batch, len(samples), loss.item(), values, writes, shifted)
 
 
 def _writes(total: Tensor, layout: Layout) -> dict[str, tuple[int, int]]:
@@ -265,14 +281,31 @@ def _writes(total: Tensor, layout: Layout) -> dict[str, tuple[int, int]]:
     return writes
 
 
+def _shifted(before: Tensor, change: Tensor, size: int) -> bool:
+    """Return whether a pass has moved a buffer along a dimension by its number of samples, and filled each free place."""
+    before = before.to(CPU)
+    after, rounding = before - change.to(CPU) / size, 1e-5 * float(before.abs().max())
+    for dim in (dim for dim, length in enumerate(before.shape) if length > size):
+        old, new = before.movedim(dim, 0), after.movedim(dim, 0)
+        for kept, source, filled in (
+            (slice(None, -size), slice(size, None), slice(-size, None)),
+            (slice(size, None), slice(None, -size), slice(None, size)),
+        ):
+            is_filled = ((new[filled] - old[filled]).abs() > rounding).reshape(size, -1).any(1).all()
+            if is_filled and torch.allclose(new[kept], old[source], rtol=0, atol=rounding):
+                return True
+    return False
+
+
 def _find_queue(whole: _Pass, *parts: _Pass) -> str:
-    """Return a buffer in which the parts overwrite each other, although their batch has room for all of them.
+    """Return a buffer that each pass shifts, or in which the parts overwrite each other, although their batch has room for all of them.
 
     A running mean, or a table with a row for each class, is no such buffer: a batch changes only the elements that its parts change.
     """
     for name, (first, count) in whole.writes.items():
         firsts, counts = zip(*(part.writes.get(name, (-1, 0)) for part in parts), strict=True)
-        if len(parts) > 1 and {*firsts} == {first} and sum(counts) == count:
+        shifts = all(name in each.shifted for each in (whole, *parts))
+        if len(parts) > 1 and (shifts or ({*firsts} == {first} and sum(counts) == count)):
             return name
     return ""
 

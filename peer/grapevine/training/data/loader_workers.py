@@ -29,6 +29,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
+from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.samplers import SELECTING
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.data.streams import Epochs
@@ -57,12 +58,16 @@ class Prefetched:
         options: Mapping[str, Any],
         order: SampleStream,
         collate: Callable[[list[Any]], Any] | None,
+        epochs: MapEpochs | None = None,
     ) -> None:
+        if epochs is not None:
+            options = {**options, "worker_init_fn": partial(epochs.start_worker, options.get("worker_init_fn"))}
+        self._in_workers = dataset if epochs is None else epochs
         self._collate = partial(_with_batch, collate)
         self._dataset = dataset
         self._options = options
         self._order = order
-        self._sampler = _Sampler(order)
+        self._sampler = _Sampler(order, has_positions=epochs is not None)
         self._loader: DataLoader[Any] | None = None
         self._blocks: Iterator[Loaded] = iter(())
         self._left: list[Any] = []  # of the last block
@@ -77,7 +82,7 @@ class Prefetched:
             if self._order.next().tolist() != indices:  # a warm-up, which would seed the workers of all peers alike
                 return Loaded([self._dataset[i] for i in indices])
             self._loader = _loader(
-                self._dataset, self._options, seed, batch_sampler=self._sampler, collate_fn=self._collate
+                self._in_workers, self._options, seed, batch_sampler=self._sampler, collate_fn=self._collate
             )
         if list(islice(requested, len(indices))) != indices:
             self._sampler.restart(indices, position)
@@ -100,12 +105,15 @@ def _with_batch(collate: Callable[[list[Any]], Any] | None, samples: list[Any]) 
 class _Sampler:
     """A batch sampler that yields given indices, and then those that follow them in a peer's order.
 
+    Args:
+        has_positions: Whether it yields the keys of `MapEpochs`.
+
     Attributes:
         requested: The indices that the DataLoader has taken. Its user removes those whose samples it has consumed.
     """
 
-    def __init__(self, order: SampleStream) -> None:
-        self._order = order
+    def __init__(self, order: SampleStream, *, has_positions: bool) -> None:
+        self._order, self._has_positions, self._position = order, has_positions, 0
         self._first: list[int] = []
         self.requested: deque[int] = deque()
 
@@ -114,14 +122,15 @@ class _Sampler:
         order.seek(position)
         order.chunk_samples = len(indices)
         order.next()
-        self._first = indices
+        self._first, self._position = indices, position
         self.requested.clear()
 
-    def __iter__(self) -> Iterator[list[int]]:
-        indices = self._first
+    def __iter__(self) -> Iterator[list[Any]]:
+        indices, position = self._first, self._position
         while True:
             self.requested.extend(indices)
-            yield indices
+            yield with_positions(indices, position) if self._has_positions else indices
+            position = self._order.position
             indices = self._order.next().tolist()
 
 

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import copy
 import itertools
-import logging
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -16,10 +15,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
-from grapevine.system.logs import event
 from grapevine.training.data.loader_workers import Loaded, Prefetched, stream_epochs
+from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.sampling import Indices, SampleStream, ShardedStream
-from grapevine.training.data.streams import Epochs, has_epochs, peek
+from grapevine.training.data.streams import Epochs, peek
 from grapevine.training.moving import moved
 from grapevine.training.task import Batch, TaskError
 
@@ -27,8 +26,6 @@ from grapevine.training.task import Batch, TaskError
 KEPT_SAMPLES: Final = 512
 #: The number of samples of a stream on which models are evaluated, if --eval-samples is not given.
 EVALUATED_SAMPLES: Final = 2000
-
-log = logging.getLogger("grapevine.peer")
 
 
 class StreamDataset(Dataset[Any]):
@@ -86,7 +83,12 @@ Reader: TypeAlias = Callable[[Indices, int], Batch]
 _Source: TypeAlias = Callable[[list[int], int], Loaded]
 
 
-def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: SampleStream | None = None) -> Reader:
+def batch_reader(
+    dataset: Dataset[Any],
+    options: Mapping[str, Any],
+    order: SampleStream | None = None,
+    epochs: MapEpochs | None = None,
+) -> Reader:
     """Return a function that reads batches of a data set.
 
     The reader of a stream calls its `set_epoch`. So checks and evaluations must pass the stream through `first_samples`.
@@ -94,15 +96,20 @@ def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: Sampl
     Args:
         options: The options for torch's DataLoader (`Task.loader`).
         order: The order in which the peer uses its samples. Without it, no worker processes of a DataLoader read samples in advance.
+        epochs: Reads the samples of a map-style dataset that has `set_epoch`.
     """
     collate = options.get("collate_fn", default_collate)
     if isinstance(dataset, IterableDataset):
         return _SequentialReader(_stream_source(dataset, options, order), collate, order, is_stream=True)
-    if has_epochs(dataset):
-        _warn_about_epochs(type(dataset).__name__)
     if order is not None and options.get("num_workers", 0):
         in_workers = None if collate is default_collate else partial(_collate_copies, collate)
-        return _SequentialReader(Prefetched(dataset, options, order, in_workers).take, collate, order, is_stream=False)
+        return _SequentialReader(
+            Prefetched(dataset, options, order, in_workers, epochs).take, collate, order, is_stream=False
+        )
+    if epochs is not None:
+        return lambda indices, position: Batch.of(
+            collate([epochs[key] for key in with_positions(indices.tolist(), position)])
+        )
     if isinstance(dataset, TensorDataset) and "collate_fn" not in options:
 
         def read_tensors(indices: Indices, position: int = 0) -> Batch:
@@ -117,17 +124,6 @@ def batch_reader(dataset: Dataset[Any], options: Mapping[str, Any], order: Sampl
         return Batch.of(collate([dataset[int(i)] for i in indices]))
 
     return read_samples
-
-
-@cache
-def _warn_about_epochs(name: str) -> None:
-    """Warn once. `set_epoch` may reorder or resize a map-style dataset, but the partition and the evaluation rely on its indices."""
-    log.warning(
-        "Grapevine does not call %s.set_epoch(), because it shuffles a map-style dataset itself; "
-        "if the samples must change with the epoch, use an IterableDataset",
-        name,
-        extra=event("set-epoch-unused", dataset=name),
-    )
 
 
 def _stream_source(stream: IterableDataset[Any], options: Mapping[str, Any], order: SampleStream | None) -> _Source:

@@ -11,7 +11,8 @@ sample once per epoch. Any one peer reads the whole dataset within N epochs, so 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -254,6 +255,12 @@ class PrivateSeeds(NamedTuple):
     draws: int
 
 
+def _epoch_at(bounds: Sequence[int], first: int, position: int) -> int:
+    """Return how many shards a peer has finished at a position. See `RotatingShards`."""
+    cycles, place = divmod(bounds[first] + position, bounds[-1])
+    return cycles * (len(bounds) - 1) + bisect_right(bounds, place) - 1 - first
+
+
 class SampleStream:
     """An infinite sampler that returns one peer's sample indices, one chunk at a time.
 
@@ -329,11 +336,16 @@ class SampleStream:
         """A seed that is the same on all peers that share their data."""
         return stable_seed(self._seed, "common draws")
 
+    @property
+    def epoch_at(self) -> Callable[[int], int]:
+        """A function from a position to its epoch. It can be pickled."""
+        return partial(_epoch_at, self._bounds, self._first)
+
     def seek(self, position: int) -> None:
         """Continue as if `next` had returned exactly the first `position` samples so far."""
-        cycles, place = divmod(self._bounds[self._first] + position, len(self._indices))
-        shard = bisect_right(self._bounds, place) - 1
-        self._pass = cycles * self._num_shards + shard - self._first  # how many shards the peer has finished
+        self._pass = _epoch_at(self._bounds, self._first, position)
+        place = (self._bounds[self._first] + position) % len(self._indices)
+        shard = (self._first + self._pass) % self._num_shards
         self._offset, self._num_read = place - self._bounds[shard], position
         self._order: Indices | None = None  # only `next` may run the task's sampler
         self._returned.clear()

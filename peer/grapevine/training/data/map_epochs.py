@@ -1,0 +1,71 @@
+"""Calls `set_epoch` of a map-style dataset in the process that reads a sample, which may be a worker that reads ahead."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import Any
+
+from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, get_worker_info
+
+from grapevine.training.data.sampling import SampleStream
+from grapevine.training.data.streams import has_epochs
+from grapevine.training.devices import CPU
+from grapevine.training.seeding import preserved_generators, seeded
+from grapevine.training.task import AS_SCRIPT, TaskError, num_samples
+from grapevine_topology.randomness import stable_seed
+
+
+class MapEpochs(Dataset[Any]):
+    """Returns a sample by its index and its position in a peer's order, from which the epoch follows."""
+
+    def __init__(self, dataset: Dataset[Any], order: SampleStream) -> None:
+        self._dataset, self._epoch_at, self._seed = dataset, order.epoch_at, order.common_seed
+        self._epoch = -1
+
+    @classmethod
+    def of(cls, dataset: Dataset[Any], order: SampleStream | None) -> MapEpochs | None:
+        """Return None unless the dataset is map-style and has `set_epoch`."""
+        if order is None or isinstance(dataset, IterableDataset) or not _notified(dataset):
+            return None
+        return cls(dataset, order)
+
+    def __getitem__(self, key: tuple[int, int]) -> Any:
+        index, position = key
+        if (epoch := self._epoch_at(position)) != self._epoch:
+            self._start(epoch)
+        return self._dataset[index]
+
+    def start_worker(self, initialize: Callable[[int], None] | None, number: int) -> None:
+        """Show the task's code its own dataset as that of this worker, and call its `worker_init_fn`."""
+        object.__setattr__(get_worker_info(), "dataset", self._dataset)
+        if initialize is not None:
+            initialize(number)
+
+    def _start(self, epoch: int) -> None:
+        # If it draws a new order, all peers and workers need the same one.
+        with preserved_generators(), seeded(stable_seed(self._seed, "set_epoch", epoch), CPU):
+            for each in _notified(self._dataset):
+                length = num_samples(each)
+                each.set_epoch(epoch)
+                if num_samples(each) != length:
+                    raise TaskError(
+                        f"{type(each).__name__}.set_epoch() changes the length of the training set, which defines an epoch; "
+                        f"use an IterableDataset, or {AS_SCRIPT}."
+                    )
+        self._epoch = epoch
+
+
+def with_positions(indices: Sequence[int], position: int) -> list[tuple[int, int]]:
+    """Return the keys of consecutive samples."""
+    return [*zip(indices, count(position), strict=False)]
+
+
+def _notified(dataset: Dataset[Any]) -> list[Any]:
+    """Return the dataset if it has `set_epoch`, or else those inside torch's wrappers."""
+    if has_epochs(dataset):
+        return [dataset]
+    if isinstance(dataset, Subset):
+        return _notified(dataset.dataset)
+    parts = dataset.datasets if isinstance(dataset, ConcatDataset) else []
+    return [*{id(each): each for part in parts for each in _notified(part)}.values()]
