@@ -79,3 +79,4 @@ def test_a_resumed_run_and_its_export_equal_a_plain_loop(
         run(grapevine, f"export {tmp_path}/run --save {tmp_path}/exported")
         for name in ("saved", "exported"):
             torch.testing.assert_close(load_file(tmp_path / name), plain_loop(steps, momentum=0.9).state_dict())
+            (tmp_path / name).unlink()  # the next command would report that it keeps this file

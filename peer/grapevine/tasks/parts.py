@@ -141,12 +141,8 @@ def _assemble(
         warn_about_unused_device(config, peer)
         warn_about_batch_norm(config, peer, module)
         initialize(config, replica, shares)
-        layout = replica.model.layout
-        min_samples = 1 + any(isinstance(layer, BatchNorm) for layer in module.modules())
-        _check_own_batch(config, min_samples)
-        if config.device == AUTO and is_accelerator(device) and isinstance(worker, LocalGradientWorker):
-            with explained(f"a backward pass of task {task.name!r} fails"):
-                worker.warm_up(own_data(data, peer), min_samples)
+        layout, min_samples = replica.model.layout, _min_samples(config, module)
+        _try_device(config, replica, worker, own_data(data, peer), min_samples, device)
         problem = with_behaviour(problem, replica, batch)
         release_free_memory()  # that of the module's own parameters
         pool, place = _places(config, peer, replica, worker, own_data(data, peer), min_samples)
@@ -163,10 +159,7 @@ def _assemble(
         check_events(config, replica, rule, events, epoch)
         slowness = make_stragglers(config, scenario, peer + 1)[peer]
         chunk_seconds = nominal_chunk_seconds(config, scenario)
-        norms = None
-        if config.partition == "own" and config.check_batch_norm:
-            local_batch = 0 if accumulator.local_optimizer is None else config.batch_size
-            norms = NormWatch(module, layout, num_train_samples(config, replica.epoch_data) or math.inf, local_batch)
+        norms = _norm_watch(config, replica, has_local_steps=accumulator.local_optimizer is not None)
         trainer = Trainer(
             *(worker, order(), accumulator, slowness, chunk_seconds, notify),
             planner=make_planner(config, is_emulated=bool(chunk_seconds or slowness.trace or slowness.draws)),
@@ -220,15 +213,33 @@ def _describe(config: Config, replica: Replica, data: Dataset[Any]) -> tuple[Pro
     return problem._replace(code=own.code, loading=own.loading), site, batch
 
 
-def _check_own_batch(config: Config, min_samples: int) -> None:
-    """Raise ConfigError if a smaller batch of this host could leave BatchNorm with a single sample."""
-    if min_samples == 1 or config.pass_samples == config.batch_size:
-        return
-    if config.pass_samples < 3 or (config.chunk_samples < 2 and not config.method.shares_batches):
+def _min_samples(config: Config, module: torch.nn.Module) -> int:
+    """Return the samples that a pass needs. Raise ConfigError if a smaller batch of this host could leave BatchNorm with a single one."""
+    if not any(isinstance(layer, BatchNorm) for layer in module.modules()):
+        return 1
+    is_small = config.pass_samples < 3 or (config.chunk_samples < 2 and not config.method.shares_batches)
+    if is_small and config.pass_samples != config.batch_size:
         raise ConfigError(
             f"--batch-size: in passes of {config.pass_samples}, the run's batch of {config.batch_size} can leave a single sample, "
             "which BatchNorm rejects; raise it or leave it out"
         )
+    return 2
+
+
+def _try_device(
+    config: Config, replica: Replica, worker: GradientWorker, data: Dataset[Any], min_samples: int, device: torch.device
+) -> None:
+    """Run a backward pass on an accelerator that the user has not chosen. Raises TaskError."""
+    if config.device == AUTO and is_accelerator(device) and isinstance(worker, LocalGradientWorker):
+        with explained(f"a backward pass of task {replica.task.name!r} fails"):
+            worker.warm_up(data, min_samples)
+
+
+def _norm_watch(config: Config, replica: Replica, *, has_local_steps: bool) -> NormWatch | None:
+    if config.partition != "own" or not config.check_batch_norm:
+        return None
+    num_samples = num_train_samples(config, replica.epoch_data) or math.inf
+    return NormWatch(replica.module, replica.model.layout, num_samples, config.batch_size if has_local_steps else 0)
 
 
 def _places(
