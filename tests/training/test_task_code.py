@@ -80,6 +80,8 @@ def hashes(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyP
         ("    ", "\t"),
         ("(self, x, y):", '(self, x: "Tensor", y) -> float:\n        """Mine."""\n        print(x)'),
         ('"mean"', "('mean')"),
+        ("(self, x, y):", "(self, x, y):\n        if self.rows:\n            print(self.scaled(x))"),
+        ("(self, x, y):", "(self, x, y):\n        logging.info('%s', x)"),
         ("/home/ann/net.pt", "C:\\\\Bob\\\\net.pt"),
         ('"data"', '"/mnt/data"'),
         ("return 4", "return 5"),
@@ -98,6 +100,7 @@ def test_what_has_no_meaning_does_not_count(hashes: Hashes, old: str, new: str) 
     [
         ("[1:]", "[:1]", "loss() in hashed_job.py"),
         ('"mean"', '"sum"', "loss() in hashed_job.py"),
+        ("(self, x, y):", "(self, x, y):\n        if x.add_(1):\n            print(x)", "loss() in hashed_job.py"),
         ("= 10\n", "= 20\n", "DECAY in hashed_job.py"),
         ("0.9", "0.99", "momentum in hashed_job.py"),
         ("0.1", "0.2", "EPS in hashed_helper.py"),
@@ -118,6 +121,25 @@ def test_the_loading_of_the_data_is_separate(hashes: Hashes, old: str, new: str)
     first, second = hashes(), hashes(old, new)
     assert first.code == second.code
     assert difference(first, second) is not None  # no samples show that the edit is harmless
+
+
+@pytest.mark.parametrize(
+    ("line", "function", "counts"),
+    [
+        ("import grapevine as gv", "gv.fit", False),
+        ("from grapevine import fit", "fit", False),
+        ("from hashed_helper import pad as fit", "fit", True),
+    ],
+)
+def test_what_a_script_does_with_the_result_of_fit_does_not_count(
+    hashes: Hashes, line: str, function: str, counts: bool
+) -> None:
+    def script(epochs: int) -> Problem:
+        end = "self.momentum\n"
+        main = f"if __name__ == '__main__':\n    DECAY, report = {function}(Job, max_epochs={epochs})\n    DECAY.save({epochs})"
+        return hashes(end, f"{end}{line}\n{main}\n")
+
+    assert (difference(script(1), script(2)) is not None) == counts
 
 
 def test_a_private_site_hashes_no_values(hashes: Hashes) -> None:

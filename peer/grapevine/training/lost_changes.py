@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import dis
 import inspect
+import random
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from grapevine.training.devices import selected
 from grapevine.training.model.cache_keys import stored_by
 from grapevine.training.model.plain_state import PARAMETERS, Entry, Path, name_of
-from grapevine.training.model.references import attributes_of
+from grapevine.training.model.references import attributes_of, reachable
 from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
@@ -34,6 +36,8 @@ _OF_LOGS: Final = frozenset(
     | {"add_scalar", "time", "monotonic", "perf_counter"}
 )
 _STORES: Final = ("STORE_ATTR", "STORE_SUBSCR")
+#: A draw from one of these changes which random numbers the training gets, but not their distribution.
+_GENERATORS: Final = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
 class LostChange(TaskError):
@@ -63,6 +67,7 @@ class EvaluateWatch:
             self._of_data = self._settings_of_data()
             known = [*module.modules(), *module.parameters(), *module.buffers(), *model.optimizers]
             known += [each for _, each in (*model.entries.aliases, *model.step_parameters)]
+            known += [each for each in reachable([self._task], without=known) if isinstance(each, _GENERATORS)]
             self._rollback = Rollback([self._task], shared=model.shared, without=known)
 
     def end(self) -> None:
@@ -146,6 +151,10 @@ class EvaluateWatch:
             steps, lines = [*dis.get_instructions(code)], defaultdict[object, set[str]](set)
             for each in steps:
                 lines[each.positions and each.positions.lineno].add(str(each.argval))
+            for each in steps:  # a call of `print` may have several lines
+                if each.opname.startswith("CALL") and (at := each.positions) and at.lineno and at.end_lineno:
+                    for line in range(at.lineno + 1, at.end_lineno + 1):
+                        lines[line] |= lines[at.lineno] & _OF_LOGS
             reads = [words for words in lines.values() if key in words]
             is_read = any(map(_OF_LOGS.isdisjoint, reads)) if reads else uses(task, method, str(key))
             has_effect = any(each.opname in _STORES or each.argval == "requires_grad_" for each in steps)

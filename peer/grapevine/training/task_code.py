@@ -1,7 +1,7 @@
 """Hashes the definitions that a task uses, so that peers and checkpoints show different code without containing any.
 
 A definition is a member of the task, or a name in one of the user's modules that a member uses, directly or not. Its hash covers the
-syntax tree. So comments, docstrings, annotations, formatting, calls of `print`, unused code and the version of Python do not count.
+syntax tree. So comments, docstrings, annotations, formatting, `print`, logging, unused code and the version of Python do not count.
 Strings have hashes of their own, so that a path can match any other string.
 """
 
@@ -15,7 +15,7 @@ import re
 import sys
 import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path
@@ -197,7 +197,7 @@ class _Program:
         return found
 
     def _references(self, piece: _Piece) -> Iterator[_Name]:
-        nodes = [*ast.walk(piece.node)]
+        nodes = [*_walk(piece.node)]
         attributes = [each for each in nodes if isinstance(each, ast.Attribute)]
         yield from (("", each.attr) for each in attributes if _may_be_task(each.value))
         imports = [each for each in nodes if isinstance(each, _IMPORTS)]
@@ -302,8 +302,16 @@ def _statements(body: Iterable[ast.AST]) -> Iterator[ast.AST]:
 
 
 def _index(body: Iterable[ast.AST], file: str, names: defaultdict[str, list[_Piece]]) -> None:
-    """Add the statements of a scope to the names that they define or change."""
-    for node in _statements(body):
+    """Add the statements of a scope to the names that they define or change, except for what happens to the result of the training."""
+    statements = [*_statements(body)]
+    of_grapevine = {name for name, pieces in names.items() if pieces and _imports_grapevine(pieces[0].node)}
+    of_grapevine.update(name for each in statements if _imports_grapevine(each) for name in _bound(each))
+    fits = [each for each in statements if _calls_fit(each, of_grapevine)]
+    later = statements[statements.index(fits[-1]) :] if fits else []
+    skipped = {*fits, *(each for each in later if isinstance(each, ast.Expr | ast.Assign))}
+    for node in statements:
+        if node in skipped or _is_ignored(node):
+            continue
         if isinstance(node, _IMPORTS):
             for alias in node.names:
                 single = (
@@ -320,6 +328,22 @@ def _index(body: Iterable[ast.AST], file: str, names: defaultdict[str, list[_Pie
                 is_imported = name not in names or isinstance(names[name][0].node, _IMPORTS)
                 if is_definition or name in _stored(node) or not is_imported:
                     names[name].append(_Piece(node, file))
+
+
+def _imports_grapevine(node: ast.AST) -> bool:
+    if isinstance(node, ast.Import):
+        return any(alias.name == "grapevine" for alias in node.names)
+    return isinstance(node, ast.ImportFrom) and node.module == "grapevine"
+
+
+def _calls_fit(statement: ast.AST, of_grapevine: Collection[str]) -> bool:
+    """Return whether a simple statement calls `grapevine.fit`, given the names that are imported from Grapevine."""
+    for node in ast.walk(statement) if isinstance(statement, ast.Expr | ast.Assign) else ():
+        match node:
+            case ast.Call(func=ast.Name(id="fit" as name) | ast.Attribute(value=ast.Name(id=name), attr="fit")):
+                if name in of_grapevine:
+                    return True
+    return False
 
 
 def _is_plain_import(node: ast.AST) -> bool:
@@ -393,7 +417,19 @@ def _is_ignored(node: ast.AST) -> bool:
     match node:
         case ast.Pass() | ast.Expr(value=ast.Constant() | ast.Call(func=ast.Name(id="print"))):
             return True
+        case ast.Expr(value=ast.Call(func=ast.Attribute(value=ast.Name(id=name), attr="debug" | "info" | "warning"))):
+            return name.strip("_").lower() in ("log", "logger", "logging")
+        case ast.If() if all(map(_is_ignored, (*node.body, *node.orelse))):
+            return not any(isinstance(each, ast.Call | ast.NamedExpr) for each in ast.walk(node.test))
     return False
+
+
+def _walk(node: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, but only for the nodes that have a meaning."""
+    nodes = [node]
+    for each in nodes:
+        nodes += (child for _, child in _children(each))
+        yield each
 
 
 def _children(node: ast.AST) -> Iterator[tuple[str, ast.AST]]:

@@ -306,6 +306,34 @@ def test_evaluate_may_keep_a_log_a_timer_and_a_cache() -> None:
     assert (task.log, task.losses, [*task.cache]) == ([1.0], [], [2])
 
 
+class KeepsBest(InOrder):
+    best = 0.0
+
+    def model(self) -> nn.Module:
+        self.noise, self.validations = torch.Generator().manual_seed(0), 0
+        return nn.Linear(4, 2)
+
+    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(outputs + torch.randn(outputs.shape, generator=self.noise), targets)
+
+    @grapevine.hook
+    def on_validation_end(self) -> None:
+        self.validations += 1
+        print(  # noqa: T201
+            self.validations,
+            self.best,
+        )
+
+    def evaluate(self, model: nn.Module) -> dict[str, float]:
+        self.best = 1 + float(torch.rand((), generator=self.noise))
+        return {"best": self.best}
+
+
+def test_evaluate_may_draw_from_a_generator_of_the_training_and_keep_a_score_that_a_hook_prints() -> None:
+    replica = load_replica(settings_of(KeepsBest, 2))
+    assert Evaluator(replica).metrics(replica.model.vector.clone()) == {"best": vars(replica.task)["best"]}
+
+
 @pytest.mark.slow
 def test_a_gradient_process_reports_and_gets_the_state() -> None:
     code = f"from {__name__} import _check_gradient_process as check; check()"
