@@ -49,6 +49,31 @@ class NormalizedPairs(Normalized, Contrastive):
     pass
 
 
+class _Mixup(nn.Module):
+    def __init__(self, *, rolls: bool) -> None:
+        super().__init__()
+        self.rolls = rolls
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.rolls:
+            return inputs.lerp(inputs.roll(1, 0), 1 - torch.distributions.Beta(0.4, 0.4).sample())
+        return inputs.lerp(inputs[torch.randperm(len(inputs))], 0.4)
+
+
+class Rolled(Plain):
+    def layer(self) -> nn.Module:
+        return _Mixup(rolls=True)
+
+
+class Permuted(Plain):
+    def layer(self) -> nn.Module:
+        return _Mixup(rolls=False)
+
+
+class PermutedPairs(Permuted, Contrastive):
+    pass
+
+
 class _Memory(nn.Module):
     """Keeps its inputs in a queue, as a running mean, or as the largest value in each of many bins."""
 
@@ -124,7 +149,7 @@ def test_the_simulator_has_the_same_shards() -> None:
     assert min(SIZES) == 16
 
 
-@pytest.mark.parametrize("task", [Pairs, NormalizedPairs])
+@pytest.mark.parametrize("task", [Pairs, NormalizedPairs, PermutedPairs])
 @pytest.mark.parametrize("start", [run, Simulation])
 def test_the_default_algorithm_refuses_a_loss_that_depends_on_the_batch(task: type[Plain], start: type) -> None:
     with pytest.raises(ConfigError, match=r"among 4 peers, which changes the gradient.*--algorithm ring-all-reduce"):
@@ -136,6 +161,12 @@ def test_the_default_algorithm_refuses_a_loss_that_depends_on_the_batch(task: ty
 )
 def test_such_a_loss_trains_alone_and_with_both_remedies(values: dict[str, object]) -> None:
     assert run(options(Pairs, max_rounds=2, **values)).peers[0].runner.master.rounds == 2
+
+
+@pytest.mark.parametrize("task", [Rolled, Permuted])
+def test_mixup_only_warns(task: type[Plain], caplog: pytest.LogCaptureFixture) -> None:
+    assert run(options(task, max_rounds=2)).peers[0].runner.master.rounds == 2
+    assert "changes the gradient" in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["queue", "append", "prepend"])

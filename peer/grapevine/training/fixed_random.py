@@ -18,6 +18,14 @@ CONTINUOUS: Final = {*UNIFORM, "randn", "randn_like", "exponential", "cauchy", "
 INTEGER: Final = {"randint", "randint_like", "random", "geometric"}
 #: The first argument of these operators approximates the mean of their result.
 AROUND_ARGUMENT: Final = ("poisson", "binomial", "standard_gamma", "sample_dirichlet")
+#: Mixup and CutMix draw each sample's partner and its weight with these operators.
+MIXING: Final = ("randperm", "_sample_dirichlet")
+
+
+def replace_mixing(name: str, result: Tensor) -> None:
+    """Overwrite the result of an operator in `MIXING`, so that each sample stays as it is."""
+    places = torch.arange(result.shape[-1], device=result.device)
+    result.copy_(places if name == "randperm" else places == 0)
 
 
 def replace_draw(name: str, named: Mapping[str, Any], result: Any, value: float) -> None:

@@ -147,14 +147,23 @@ class SplitCheck:
             try:
                 stack.enter_context(_without_zero_weights(self._model))
                 cause = self._compare_batches(request)
+                changes_loss = bool(cause) and self._is_other_loss(request)
                 if self.counter is not None and watch.is_loss_compiled:
                     self.counter = self._batch_counter(self.counter)
             except Exception as error:  # the task need not support other batch sizes; training reports its other errors
                 self.counter = None
                 return SplitChecked(False, doubt=f"a batch of another size fails with {type(error).__name__}")
         if cause:
-            return SplitChecked(False, cause, changes_loss=not self._may_be_rounding)
+            return SplitChecked(False, cause, changes_loss=changes_loss)
         return SplitChecked(not (watch.doubt or watch.suspicion), suspicion=watch.suspicion, doubt=watch.doubt)
+
+    def _is_other_loss(self, request: CheckSplit) -> bool:
+        """Return whether a difference is certain, and remains without mixup, whose random partner may as well be from the same part."""
+        if self._watch.has_mixed and not self._may_be_rounding:
+            self._watch.may_mix, self._compared = False, []
+            if not self._compare_batches(request):
+                return False
+        return not self._may_be_rounding
 
     def _compare_batches(self, request: CheckSplit) -> str:
         """Return why the parts of a batch have another gradient, or "" if no batch has shown that."""

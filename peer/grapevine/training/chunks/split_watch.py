@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from grapevine.training.chunks.counting import MEAN
-from grapevine.training.fixed_random import UNIFORM, replace_draw
+from grapevine.training.fixed_random import MIXING, UNIFORM, replace_draw, replace_mixing
 from grapevine.training.moving import tensors_of
 from grapevine.training.torch_internals import TorchDispatchMode, backward_pass_id, calls_compiled_code, schema_of
 
@@ -41,6 +41,8 @@ class SplitWatch(TorchDispatchMode):
         doubt: Why other samples could behave differently.
         rounding: The fraction of its norm by which rounding may change the gradient.
         draws_low: Whether uniform random numbers are replaced by a small one, instead of 0.5.
+        has_mixed: Whether a pass has drawn numbers that can mix samples.
+        may_mix: If False, these numbers leave each sample as it is.
         is_loss_compiled: Whether `torch.compile` would have hidden a mean or a division of the loss.
         has_float16: Whether a backward pass has used float16, also in a function that the autograd graph hides.
         counted_tensors: The places in `tensors_of(batch)` of the tensors on which the loss's count depends.
@@ -53,7 +55,8 @@ class SplitWatch(TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.cause = self.suspicion = self.doubt = ""
         self.rounding = FINE
-        self.draws_low = self.is_loss_compiled = self.has_float16 = False
+        self.draws_low = self.is_loss_compiled = self.has_float16 = self.has_mixed = False
+        self.may_mix = True
         self.counted_tensors: set[int] = set()
         self.special_values: list[float] = []
         self._layers = {*map(id, module.modules())}
@@ -106,6 +109,9 @@ class SplitWatch(TorchDispatchMode):
         is_random = torch.Tag.nondeterministic_seeded in operator.tags and named.get("train") is not False
         if is_random and dropout is None:
             replace_draw(name, named, result, 0.01 if self.draws_low and name in UNIFORM else 0.5)
+            self.has_mixed |= name in MIXING
+            if name in MIXING and not self.may_mix:
+                replace_mixing(name, result)
             if isinstance(result, Tensor) and result.numel() == 1 and result.dim() < 2:
                 self._doubt_outside_model("a random number may choose a branch in the loss, as with mixup")
         if backward_pass_id() < 0:
