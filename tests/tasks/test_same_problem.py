@@ -155,8 +155,10 @@ def test_the_probe_leaves_no_trace(host: Host) -> None:
     assert all(each.training for each in parts.replica.module.modules())
 
 
-def test_private_sites_compare_code_and_frozen_weights_but_send_nothing_of_their_data(host: Host) -> None:
-    options = {"partition": "own", "checkpoint": "saved"}
+def test_private_sites_compare_code_and_frozen_weights_but_send_nothing_of_their_data(
+    host: Host, tmp_path: Path
+) -> None:
+    options = {"partition": "own", "checkpoint": tmp_path}
     site, other = host(**options), host(JOB.replace("Rows(x,", "Rows(x / 2,"), "ROWS=1", **options)
     assert site.identity.problem == other.identity.problem
     assert site.identity.problem._replace(code=(), frozen=()) == Problem()
@@ -166,6 +168,16 @@ def test_private_sites_compare_code_and_frozen_weights_but_send_nothing_of_their
     assert other.problem is not None
     assert difference(site.problem, Problem.from_json(site.problem.to_json())) is None
     assert difference(site.problem, Problem.from_json(other.problem.to_json())) is not None
+
+
+def test_the_checkpoint_of_a_site_shows_no_label(host: Host, tmp_path: Path) -> None:
+    first, again, other = (host(partition="own", checkpoint=tmp_path / name).problem for name in "aab")
+    assert first is not None
+    assert other is not None
+    assert first == again
+    assert min(first.labels[0].values) > 12
+    assert {*first.labels[0].values}.isdisjoint(other.labels[0].values)
+    assert difference(first, Problem.from_json(other.to_json())) is None  # a site that has lost its seed resumes
 
 
 @pytest.mark.processes

@@ -61,7 +61,7 @@ from grapevine.training.loading import load_task_class
 from grapevine.training.model.flat import Layout
 from grapevine.training.model.replica import Replica
 from grapevine.training.probe import with_behaviour
-from grapevine.training.problem import describe_problem, describe_site
+from grapevine.training.problem import describe_problem, describe_site, masked
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.step.update_rules import OwnRule
 from grapevine.training.task import explained
@@ -181,7 +181,7 @@ def _assemble(
             gradient_worker=worker,
             trainer_kind=trainer_kind,
             identity=replace(_identity(config, peer, schedule, layout, ledger), problem=site or problem),
-            problem=problem,
+            problem=problem if private is None else masked(problem, private.order),
             data=data,
             ledger=ledger,
             model_bytes=sum(each.numel() * each.element_size() for each in module.parameters()),

@@ -7,6 +7,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 
 from torch import OutOfMemoryError, Tensor
 
@@ -48,6 +49,7 @@ from grapevine.tasks.task_events import TaskEvents
 from grapevine.tasks.task_steps import TaskSteps
 from grapevine.tasks.validation.best_model import QUESTION as OF_BEST
 from grapevine.tasks.validation.good_model import GoodModel
+from grapevine.tasks.validation.last_validation import validate_last
 from grapevine.tasks.validation.validator import Validator
 from grapevine.training.chunks.gradient_process import GradientWorkerDied, GradientWorkerFailed, lower_priority
 from grapevine.training.chunks.trainer import ChunkEvent
@@ -335,11 +337,15 @@ class TaskPeer(Peer):
         if self._events is None or not self._is_complete or self._fatal is not None or self._is_trainer_hung():
             return
         evaluator = None if self._steps is not None and self._steps.is_behind else self.make_evaluator()
+        seconds, count = self.validator.seconds
+        validate = partial(validate_last, self.runner.snapshot, self.config.round_timeout, seconds / max(count, 1))
         try:
-            await self._events.finish(evaluator, lambda: self._stopped_at < math.inf, self.replica.end_training)
+            await self._events.finish(
+                evaluator, lambda: self._stopped_at < math.inf, self.replica.end_training, validate
+            )
         except TaskError as error:
-            if not isinstance(error.__cause__, Cancelled):
-                raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
+            raise Fatal(ExitCode.TASK, f"peer {self.peer}: {error}") from None
+        except Cancelled:
             message = "peer %d was stopped in its last validation, so it has not called the hooks of the last epoch"
             log.warning(message, self.peer, extra=event("validation-skipped"))
 

@@ -11,7 +11,7 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -24,8 +24,9 @@ from grapevine.daemon.round_runner import RoundRunner
 from grapevine.gossip.core.algorithm import PeerState
 from grapevine.members.records import State
 from grapevine.members.validation_log import MAX_BYTES, Entry, ValidationLog, decode, encode
+from grapevine.system.event_loop import IsCancelled
 from grapevine.system.exit_codes import ExitCode, Fatal
-from grapevine.training.evaluate import Evaluator
+from grapevine.training.evaluate import EvaluationResult, Evaluator
 from grapevine.training.events.delivery import Events
 from grapevine.transport.client import PeerUnreachable
 
@@ -97,23 +98,35 @@ class TaskEvents:
         return True
 
     async def finish(
-        self, evaluator: Evaluator | None, cancelled: Callable[[], bool], free: Callable[[], None]
+        self,
+        evaluator: Evaluator | None,
+        cancelled: IsCancelled,
+        free: Callable[[], None],
+        validate: Callable[[Evaluator, IsCancelled], Awaitable[EvaluationResult]],
     ) -> None:
-        """Deliver the end of the last epoch of a complete run, however long its validation takes. Raises TaskError.
+        """Deliver the end of the last epoch of a complete run, however slow its validation is. Raises TaskError and Cancelled.
 
         Args:
             evaluator: None if this peer has missed steps.
             free: Takes the module from a thread that has kept it for the timeout.
+            validate: Evaluates this peer's model.
         """
+        until = time.monotonic() + self._timeout
+        if not await self._with_model(lambda _: None, lambda: cancelled() or time.monotonic() > until):
+            if cancelled():
+                return
+            await self._runner.on_math_thread(free)
+        round, clock = self._runner.master.rounds, self._state.samples_clock
+        result = None
+        if evaluator is not None and self.events.awaits_last_entry(round, clock):
+            result = await validate(evaluator, cancelled)
 
         def finish(model: Tensor) -> None:
-            evaluate = None if evaluator is None else partial(evaluator.evaluate, model, cancelled, may_interrupt=True)
-            self.events.finish(self._runner.master.rounds, self._state.samples_clock, model, evaluate)
+            # The limits may have changed meanwhile, so that a validation is due only now.
+            evaluate = None if evaluator is None else lambda: result or evaluator.evaluate(model)
+            self.events.finish(round, clock, model, evaluate)
 
-        until = time.monotonic() + self._timeout
-        if not await self._with_model(finish, lambda: cancelled() or time.monotonic() > until) and not cancelled():
-            await self._runner.on_math_thread(free)
-            await self._with_model(finish, cancelled)
+        await self._with_model(finish, cancelled)
 
     async def restore(self, saved: object, clock: int) -> None:
         """See `Events.restore`."""

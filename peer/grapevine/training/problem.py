@@ -74,6 +74,7 @@ _GENERATORS: Final[Mapping[type, Callable[[int], object]]] = {
     np.random.RandomState: np.random.RandomState,
     torch.Generator: lambda seed: torch.Generator().manual_seed(seed),
 }
+_OF_DATA: Final = ("labels", "inputs", "samples", "start", "behaviour")
 _LABEL_KEY: Final = re.compile(r"label|target|class|^y$|input_ids", re.IGNORECASE)
 _HOST_KEY: Final = re.compile(r"path|file|hash|time|(^|_)u?id$", re.IGNORECASE)
 
@@ -105,6 +106,23 @@ def describe_problem(
 def describe_site(module: nn.Module) -> Problem:
     """Return what a site with private data may send. Frozen weights can derive from the data, so it has only short hashes of them."""
     return Problem(frozen=_frozen_sketches(module, _hashed))
+
+
+def masked(problem: Problem, secret: int) -> Problem:
+    """Hide the sketches of a site's data, which contain labels, so that it can share its checkpoints.
+
+    Each value gets a secret offset, which cancels in a comparison. The keys depend on the secret too, so sketches with other offsets are
+    not compared.
+    """
+
+    def mask(part: str, sketch: Sketch) -> Sketch:
+        stream = hashlib.shake_256(f"{secret} {part} {sketch.key}".encode()).digest(8 * (1 + len(sketch.values)))
+        key, *offsets = np.frombuffer(stream, "<u8").tolist()
+        values = tuple(value + offset / 2**32 for value, offset in zip(sketch.values, offsets, strict=True))
+        return Sketch(key, values, 2.0 ** math.ceil(math.log2(sketch.tolerance)), sketch.name)
+
+    parts: dict[str, Any] = {part: tuple(mask(part, each) for each in getattr(problem, part)) for part in _OF_DATA}
+    return problem._replace(**parts)
 
 
 def exact_sketches(name: str, value: Any) -> tuple[Sketch, ...]:

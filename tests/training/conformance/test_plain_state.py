@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import enum
 import json
 import random
@@ -9,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +23,10 @@ from torch import Tensor, nn
 import grapevine
 from grapevine.assembly.training import load_replica
 from grapevine.checkpoints.checkpoints import files_of
+from grapevine.system.exit_codes import Fatal
 from grapevine.tasks import task_events
+from grapevine.tasks.validation import last_validation
+from grapevine.tasks.validation.evaluation import EvaluationThread
 from grapevine.training.chunks.chunk import LocalGradientWorker
 from grapevine.training.chunks.gradient_process import GradientProcess, shared_vector
 from grapevine.training.evaluate import Evaluator
@@ -169,6 +173,24 @@ def test_a_slow_last_validation_skips_no_hook(monkeypatch: pytest.MonkeyPatch) -
     (saved,) = files(settings(Hooked, "dpsgd"))
     assert len(ended) == 6
     assert_same(saved, plain_loop(Hooked))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seconds", [15, 10**6], ids=["slow", "hung"])
+def test_only_a_hung_last_validation_fails_the_run(seconds: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+
+    class Late(EvaluationThread):
+        async def run(self, function: Any) -> Any:
+            calls.append(function)
+            await asyncio.sleep(seconds)
+            return await super().run(function)
+
+    monkeypatch.setattr(last_validation, "EvaluationThread", Late)
+    monkeypatch.setattr(last_validation, "HUNG_SECONDS", 20.0)
+    with pytest.raises(Fatal, match="last validation has made no progress") if seconds > 20 else nullcontext():
+        assert_same(files(settings(Hooked, "dpsgd", round_timeout=5.0))[0], plain_loop(Hooked))
+    assert len(calls) == 1
 
 
 def stepped(steps: int, task: Counting | None = None) -> Replica:

@@ -140,17 +140,25 @@ class Events:
         Args:
             evaluate: None if this peer has missed the last steps. It then only replays their events.
         """
-        if (
-            limit := self._length.sample_limit
-        ) - clock < self._length.epoch_samples / 2:  # the clock may be an estimate
-            clock = int(limit)
         if self.saved["is_last"]:  # it has copied the state of a peer that has finished
             return
-        self._replica.is_trained = True
-        self.log = ValidationLog(self.log.entries[: max(self._order.num_entries, self.log.count_until(clock))])
-        if VALIDATION_END in self._hooks and evaluate is not None:
+        self._replica.is_trained, clock = True, self._last_clock(clock)
+        if self.awaits_last_entry(round, clock) and evaluate is not None:
             self.validate_if_due(round, clock, evaluate)
         self.deliver(clock, model, is_last=True, is_replay=evaluate is None)
+
+    def awaits_last_entry(self, round: int, clock: int) -> bool:
+        """Drop the entries after the end of the run, and return whether `finish` needs a validation."""
+        if self.saved["is_last"]:
+            return False
+        clock = self._last_clock(clock)
+        self.log = ValidationLog(self.log.entries[: max(self._order.num_entries, self.log.count_until(clock))])
+        return VALIDATION_END in self._hooks and self.awaits_entry(round, clock)
+
+    def _last_clock(self, clock: int) -> int:
+        """Round the clock to a limit that is near, because it may be an estimate."""
+        limit = self._length.sample_limit
+        return int(limit) if limit - clock < self._length.epoch_samples / 2 else clock
 
     def restore(self, saved: object, clock: int, model: Tensor) -> None:
         """Replay the events that a snapshot at this clock has had. Load its optimizer and its local state afterwards. Raises ValueError."""
