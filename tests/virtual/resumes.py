@@ -175,7 +175,7 @@ def check(resume: Resume, log: Callable[[str], object] = lambda line: None) -> N
                 began = loop.time()
                 await play(resume, cluster)
                 for i, each in cluster.ended.items():
-                    log(f"host {i}, exit code {each.code}:\n{each.output}")
+                    log(f"host {i}, exit code {each.code}, {each.tensors() and each.metadata}:\n{each.output}")
                     _check_host(resume, cluster, i, states, began)
 
     with TemporaryDirectory() as folder:
@@ -200,9 +200,9 @@ def _check_host(resume: Resume, cluster: Hosts, i: int, states: Mapping[int, Che
         if not is_expected.get(ExitCode(ended.code)):
             raise InvariantViolated(f"host {i} exits with {ended.code}: {ended.output}")
     elif ended.tensors():
-        is_final = ended.metadata["model"] == "final"
-        samples = int(ended.metadata["samples"]) if is_final else peer.parts.algorithm.state.samples_clock
-        if resume.ages[i] == DAMAGED and not peer.resumed:
+        is_mean = "contributors" in ended.metadata  # a host that arrives during the end gets it without any training
+        samples = int(ended.metadata["samples"]) if is_mean else peer.parts.algorithm.state.samples_clock
+        if resume.ages[i] == DAMAGED and not peer.resumed and (peer.totals.rounds or not is_mean):
             raise InvariantViolated(f"host {i} has begun at round 0, because its checkpoints are damaged")
         for j, state in states.items():
             is_running = j in cluster.ended and cluster.ended[j].at - began > resume.starts[i] + NOTICE_SECONDS
