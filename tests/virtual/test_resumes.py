@@ -49,6 +49,10 @@ def test_hosts_resume_in_any_order(seed: int) -> None:
     resumes.check(resumes.draw(seed, "dpsgd" if seed % 2 else "shared-batch"))
 
 
+def test_a_host_has_time_to_copy_a_state_that_begins_just_before_its_deadline() -> None:
+    resumes.check(resumes.Resume(258, "ad-psgd", ages=(90, 6, 48), starts=(1.78, 6.02, 0.0), max_rounds=96, stop=26.0))
+
+
 def test_a_late_host_gives_the_same_model_as_a_punctual_one(tmp_path: Path) -> None:
     models = []
     for name, starts in (("late", LATE), ("punctual", (0.0, 0.0))):

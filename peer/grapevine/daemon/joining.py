@@ -152,7 +152,7 @@ class Joining:
         self._copied_at = -math.inf  # when a copy of the start state last made progress, at any peer
         self._linked_at: float | None = None
         self._refusal = ""  # why the latest attempt to copy the state of a neighbour failed
-        self._state_lost = False
+        self._state_lost = self._was_late = False
         self._last_unknown = self._peer
         self._is_alone = False  # whether no neighbour responds at any known address
 
@@ -288,6 +288,8 @@ class Joining:
         now = self._loop.time()
         if self._coordination.is_any_copying():
             self._copied_at = now
+        if self._coordination.is_late and not self._was_late:  # the others may have begun just before the deadline
+            self._was_late, self._copied_at = True, now
         if now < self._copied_at + self.timeout or now < self._started_at + self.timeout:
             return
         # Peers beyond `--peers` get their links only when the graph begins to heal, which may be at the deadline.
