@@ -152,7 +152,9 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
 
     result = grapevine("export", str(tmp_path / "saved"), "--save", str(tmp_path / "mean.safetensors"))
     assert result.code == 0, result
-    torch.testing.assert_close(load_file(tmp_path / "mean.safetensors"), torch.load(tmp_path / "model-0.pt"))
+    exported = load_file(tmp_path / "mean.safetensors")
+    assert exported.pop("1.num_batches_tracked") > 0  # the script saves only its float tensors
+    torch.testing.assert_close(exported, torch.load(tmp_path / "model-0.pt"))
 
 
 @RARE

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from grapevine.daemon.piece_streams import PREFIX
+from grapevine.daemon.run_id_links import PREFIX as OF_RUN_ID
 from grapevine.transport.handshake import parse_control
 from tests.ports import free_address
 from tests.scripts.gossip.runs import QUIET, RECORDING, recorded
@@ -104,8 +105,8 @@ def test_only_the_model_leaves_a_machine(partition: str, machine: Start, tmp_pat
         assert any(name in each for each in sent["snapshot"]) == (partition == "iid")
     model = struct.pack("<f", 1.0)
     assert set(sent["vector"]) == {model}
-    # Calls, logs and fingerprints would travel as parts. Only the pieces of the final mean do.
-    parts = [each.part.data for each in messages if each.HasField("part")]
+    # Calls, logs and fingerprints would travel as parts. Only the pieces of the final mean do, and the run's random id.
+    parts = [each.part.data for each in messages if each.HasField("part") and not each.part.data.startswith(OF_RUN_ID)]
     assert {(each[:1], each.partition(b"\n")[2]) for each in parts} == {(PREFIX, b""), (PREFIX, model)}
     assert not any(
         struct.pack(kind, SECRET) in each for kind in ("<f", "<d") for each in sent["control"] if partition == "own"
