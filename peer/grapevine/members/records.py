@@ -200,6 +200,10 @@ class Member(NamedTuple):
         return round < self.round if self.has_left else self.state is not State.STARTING
 
     @property
+    def is_ready_or_training(self) -> bool:
+        return self.state in (State.READY, State.TRAINING)
+
+    @property
     def has_left(self) -> bool:
         return self.state > State.TRAINING
 

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Collection, Iterable
-from typing import Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
-from grapevine.members.records import Member, State
+if TYPE_CHECKING:  # a user's loop imports this module, and must not import `statistics` with it (balancing/medians.py)
+    from grapevine.members.records import Member
 
 Tokens: TypeAlias = frozenset[int]
 
@@ -79,7 +80,7 @@ class RunId:
         """
         if self.tokens or any(not (each.token or each.has_left) for each in records):
             return
-        ready = [each for each in records if each.slot in reachable and each.state in (State.READY, State.TRAINING)]
+        ready = [each for each in records if each.slot in reachable and each.is_ready_or_training]
         has_majority = 2 * sum(each.slot < num_peers for each in ready) > num_peers
         if len(ready) >= self.min_founders if self.min_founders else has_majority:
             self.meet(id_of(each.token for each in ready))
