@@ -143,7 +143,7 @@ def _assemble(
         initialize(config, replica, shares)
         layout, min_samples = replica.model.layout, _min_samples(config, module)
         _try_device(config, replica, worker, own_data(data, peer), min_samples, device)
-        problem = with_behaviour(problem, replica, batch)
+        problem = with_behaviour(problem, replica, batch[: config.pass_samples])
         release_free_memory()  # that of the module's own parameters
         pool, place = _places(config, peer, replica, worker, own_data(data, peer), min_samples)
         vector = replica.model.read_vector(torch.empty(layout.dim, dtype=torch.float32, device=place))
