@@ -20,12 +20,13 @@ from torch import Tensor
 
 from grapevine.training.devices import selected
 from grapevine.training.model.cache_keys import stored_by
-from grapevine.training.model.plain_state import PARAMETERS, Entry, Path, name_of
+from grapevine.training.model.plain_state import Entry, Path, name_of
 from grapevine.training.model.references import attributes_of, reachable
 from grapevine.training.model.replica import Replica
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import Batch, TaskError, share_attribute, uses
+from grapevine.training.torch_internals import PARAMETERS
 
 #: The loss of this many samples is compared.
 NUM_SAMPLES: Final = 4

@@ -63,6 +63,8 @@ plain_call_of: Final[Callable[[nn.Module], Callable[..., Any]]] = attrgetter(mem
 #: A module has this attribute after `Module.__init__`.
 CHILDREN: Final = field("torch.nn:Module._modules")
 own_children: Final[Callable[[nn.Module], dict[str, nn.Module | None]]] = attrgetter(CHILDREN)
+PARAMETERS: Final = field("torch.nn:Module._parameters")
+BUFFERS: Final = field("torch.nn:Module._buffers")
 
 # the compiler
 

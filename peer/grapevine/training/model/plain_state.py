@@ -32,6 +32,7 @@ from grapevine.training.model.cache_keys import is_cache_key
 from grapevine.training.model.references import has_state
 from grapevine.training.model.rollback import refill
 from grapevine.training.task import Task
+from grapevine.training.torch_internals import BUFFERS, CHILDREN, PARAMETERS
 from grapevine_topology.declared_option import DeclaredOption
 
 #: A container with more items is data. Nested containers count together.
@@ -43,12 +44,10 @@ MAX_DEPTH: Final = 64
 
 #: Who has written a value last: a hook, which a replay calls again, or other code.
 HOOK, TRAINING = "hook", "training"
-#: The path of a module's parameters, whose plain value is `requires_grad`.
-PARAMETERS: Final = "_parameters"
 
 _SCALARS: Final = (bool, int, float, type(None))
 _SEQUENCES: Final = (list, tuple, set, frozenset, deque)
-_OF_TORCH: Final = ("_modules", "_buffers", PARAMETERS)
+_OF_TORCH: Final = (CHILDREN, BUFFERS, PARAMETERS)  # the plain value of a parameter is `requires_grad`
 _OF_MODULE: Final = vars(nn.Module()).keys() - {"training", *_OF_TORCH}
 _OF_TASK: Final = frozenset(vars(Task))
 _DICT: Final = json.dumps(encode({}, id))
@@ -192,7 +191,7 @@ class PlainState:
     def _may_hold(self, owner: Any, path: Path) -> bool:
         """Return whether a plain value may be stored at this place of an object."""
         if isinstance(owner, dict):
-            return path[-2] not in ("_modules", "_buffers")
+            return path[-2] not in (CHILDREN, BUFFERS)
         if isinstance(owner, list):
             return isinstance(path[-1], int) and 0 <= path[-1] < len(owner)
         if owner is None or isinstance(owner, tuple) or self._is_hidden(owner, path[-1]):
@@ -329,7 +328,7 @@ def _value_of(text: str, like: object) -> Any:
 
 def name_of(path: Path) -> str:
     """Return a path as the code of a task would write it."""
-    root, *keys = (str(key) for key in path if key not in ("_modules", PARAMETERS))
+    root, *keys = (str(key) for key in path if key not in (CHILDREN, PARAMETERS))
     return ".".join(["self" if root == "task" else root, *keys, *["requires_grad"] * (path[-2] == PARAMETERS)])
 
 
