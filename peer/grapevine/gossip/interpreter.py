@@ -79,6 +79,7 @@ from grapevine.gossip.core.effects import (
 from grapevine.gossip.core.link_model import SHORT_SECONDS, longest_wait, short_seconds
 from grapevine.gossip.core.round import RoundReport, Timing
 from grapevine.gossip.core.sample_clock import SampleClock
+from grapevine.gossip.core.site_paces import SitePaces
 from grapevine.gossip.core.weighing import Weighing
 from grapevine.gossip.exchange.carrying import CarriedExchanges
 from grapevine.gossip.exchange.exchanges import Carrier, Exchanger, PeerExchange
@@ -204,6 +205,8 @@ class RoundInterpreter:
             self.clock = SampleClock(
                 coordination, state.num_peers, state.batch_size * state.local_steps, state.own_batch_size
             )
+        has_weights = state.has_script and (state.plan.model_weights or state.plan.scale_lr)
+        self._sites = SitePaces(coordination, state) if has_weights else None
         self.catching_up = coordination.catching_up = CatchingUp(
             coordination.members,
             coordination.connected,
@@ -300,6 +303,9 @@ class RoundInterpreter:
             algorithm.state.expect_clock(plan.round, self.clock.after(plan.round))
             algorithm.state.mean_samples = self.clock.mean_samples
             self._weighing.begin_round(plan.round, self.clock.paces)
+        elif self._sites is not None:
+            self._sites.begin_round(plan.round)
+            self._weighing.begin_round(plan.round, self._sites.paces)
         self.began = self.waits.now
         self.exchanger.completed.clear()
         self.computing = self.accumulating = self.waits.seconds = self.mixing = 0.0
@@ -333,6 +339,8 @@ class RoundInterpreter:
             self.clock.end_round(step.accumulated.num_samples, self._weighing.end_round(step.accumulated))
             if algorithm.state.samples_clock >= algorithm.state.length.sample_limit:
                 self.clock.finish(algorithm.state.samples_clock)
+        elif self._sites is not None:
+            self._sites.end_round(step.accumulated, self._weighing.end_round(step.accumulated))
         self.catching_up.end_round(self.exchanger.completed, step.lost, total if step.accumulated.num_samples else None)
         coordination.round += 1
         coordination.publish_giving(self.waits.now)
@@ -472,6 +480,8 @@ class RoundInterpreter:
         if self.clock is not None:
             self.clock.close_round(coordination.round)
             self._algorithm.state.expect_clock(coordination.round, self.clock.after(coordination.round))
+        elif self._sites is not None:
+            self._sites.close_round(coordination.round)
         if effect.keeps_open:
             self.computing += computed_until - opened_at
             self._close_reason = str(reason)

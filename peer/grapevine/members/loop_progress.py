@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from grapevine.members.digest import MAX_COUNT
@@ -63,3 +64,10 @@ class LoopProgress(NamedTuple):
 
 #: The progress of a peer that runs no gossip script.
 NO_LOOP: Final = LoopProgress()
+
+
+def batch_sizes(loops: Mapping[int, LoopProgress]) -> dict[int, int]:
+    """Return the samples in a step of each site. If one of them does not know these, the ranks of all sites count instead."""
+    sites = {j: each for j, each in loops.items() if each.ranks}
+    are_known = all(each.batch_size for each in sites.values())
+    return {j: each.batch_size if are_known else each.ranks for j, each in sites.items()}

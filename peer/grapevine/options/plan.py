@@ -46,7 +46,8 @@ class Workload(NamedTuple):
         shares_parameters: Whether a parameter has several of these Adams.
         is_opaque: Whether an optimizer must step with its local gradients, which must not leave the peer.
         fits_device: Whether an accelerator can hold the peer's model.
-        normalizes_steps: Whether all optimizers of a task are Adam, AdamW or Muon, whose steps do not grow with the gradient.
+        normalizes_steps: Whether all optimizers are Adam, AdamW or Muon, whose steps do not grow with the gradient.
+        is_site: Whether the script uses `grapevine.Gossip`.
     """
 
     is_script: bool = False
@@ -56,6 +57,7 @@ class Workload(NamedTuple):
     is_opaque: bool = False
     fits_device: bool = False
     normalizes_steps: bool = False
+    is_site: bool = False
 
 
 class Traits(NamedTuple):
@@ -163,6 +165,9 @@ def _script_default_with_iid_data(requirement: Requirement) -> Requirement:
 
 _DECENTRALIZED = Requirement("`dpsgd` or `matcha`", "algorithm", lambda run: run.algorithm in MIXING_GRADIENTS)
 _TASK = Requirement("a task", "", lambda run: not run.workload.is_script, "a script steps its own optimizer")
+_IID_SITE = Requirement("IID data", "partition", lambda run: run.is_iid).unless(
+    lambda run: not run.workload.is_site, "for `Gossip`"
+)
 _ONE_STEP = Requirement("no `--local-steps`", "local_steps", lambda run: run.local_steps == 1)
 _NO_OUTER_STEP = Requirement("no outer optimizer", "algorithm", lambda run: not run.traits.steps_locally)
 _NON_IID = Requirement("non-IID data", "partition", lambda run: not run.is_iid)
@@ -207,6 +212,15 @@ _GRADIENTS: tuple[Requirement, ...] = (
     # With IID data, the second moments of Adam agree by themselves, and the second wait costs more than it gains.
     _script_default_with_iid_data(
         Requirement("neither Adam nor AdamW", "", lambda run: not run.workload.is_adam, "Adam has IID data")
+    ),
+    # Like a task, it would have to wait for them in each step, and their agreement would hide how far its rate can be raised.
+    _script_default_with_iid_data(
+        Requirement(
+            "for `Gossip`, `--closing barrier`",
+            "",
+            lambda run: not run.workload.is_site or run.closing == "barrier",
+            "the sites have IID data",
+        )
     ),
     # These options show that traffic matters.
     _script_default_with_iid_data(Requirement("not `matcha`", "algorithm", lambda run: run.algorithm != "matcha")),
@@ -324,7 +338,13 @@ FEATURES: Final[Mapping[str, Feature]] = {
             Requirement(
                 "`dpsgd`, `matcha`, `choco-sgd` or `qg-dsgdm`", "algorithm", lambda run: run.algorithm in _WITH_MASSES
             ),
-            Requirement("`--weighting relative`", "weighting", lambda run: run.weighting == "relative"),
+            Requirement(
+                "`--weighting relative`, or `samples` for `Gossip`",
+                "weighting",
+                lambda run: run.weighting == ("samples" if run.workload.is_site else "relative"),
+            ),
+            _IID_SITE,
+            _NO_WAITING[0].unless(lambda run: not run.workload.is_site, "for `Gossip`"),
             _NO_CLIPPING,  # a peer that claims many samples would outweigh the others
         ),
     ),
@@ -333,9 +353,10 @@ FEATURES: Final[Mapping[str, Feature]] = {
         "scale_lr",
         (
             _DECENTRALIZED,
-            _TASK,
+            _TASK._replace(text="a task or `Gossip`", holds=lambda run: run.workload.is_site or _TASK.holds(run)),
             Requirement("no `--no-scale-lr`", "scale_lr", lambda run: run.scale_lr is not False),
-            _ONE_STEP,
+            _ONE_STEP.unless(lambda run: run.workload.is_site, "for a task"),
+            _IID_SITE,
             # With large batches, SGD can diverge before the factor falls.
             Requirement(
                 "only Adam, AdamW and Muon",

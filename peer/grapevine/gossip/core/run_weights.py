@@ -51,7 +51,7 @@ class Pace(NamedTuple):
 
     Attributes:
         samples: Its samples in a round.
-        steps: The fraction of the rounds in which it has any.
+        steps: Its steps in a round. For a task, that is the fraction of the rounds in which it has any samples.
         delay: The `delay` of its gradients.
         mixing: The fraction of its model that the mixing of a round would replace with equal masses.
         shortening: The length of its steps, divided by that of its model's move.
@@ -66,7 +66,7 @@ class Pace(NamedTuple):
     def differs_from(self, published: Pace) -> bool:
         """Return whether the other peers need the new values. The sample clock decides that for `samples`."""
         return (
-            abs(self.steps - published.steps) > 0.125
+            abs(self.steps - published.steps) > 0.125 * max(published.steps, 1.0)
             or abs(stale_worth(self.delay) / stale_worth(published.delay) - 1) > 0.25
             or abs(_power(self.mixing) - _power(published.mixing)) > 0.25
             or abs(self.shortening - published.shortening) > 0.1 * published.shortening
@@ -105,7 +105,7 @@ class RunWeights(NamedTuple):
         return min(other / own, 1.0)
 
 
-def delay(staleness: Collection[int], descent: Descent) -> float:
+def delay(staleness: Collection[float], descent: Descent) -> float:
     """Return the mean staleness of some chunks, in units of what the optimizer bears. Momentum turns a late gradient into oscillations."""
     return fmean(staleness) * math.sqrt(descent.gain) if staleness else 0.0
 

@@ -19,11 +19,11 @@ from typing import Final
 import torch
 from torch import Tensor
 
-#: The moving averages cover about this many rounds.
+#: The moving averages cover about this many steps of the run.
 WINDOW: Final = 20
-#: `shortening` follows their ratio within about this many rounds.
+#: `shortening` follows their ratio within about this many steps.
 SMOOTHING: Final = 10
-#: The lengths are computed once in this many rounds, because the host has to wait for them.
+#: The lengths are computed once in this many steps, because the host has to wait for them.
 INTERVAL: Final = 4
 #: The sample needs 24 bytes for each of these elements on the device.
 SAMPLES: Final = 2048
@@ -41,7 +41,7 @@ class StepLength:
 
     def reset(self) -> None:
         """Begin again, because the model has been replaced."""
-        self.shortening, self._rounds = 1.0, 0
+        self.shortening, self._steps = 1.0, 0.0
         self._last = self._sample()
         self._sums = self._last.new_zeros(2, len(self._last))  # of the steps, and of all changes
 
@@ -53,19 +53,23 @@ class StepLength:
         if weight:
             self._sums[0].sub_(before.sub_(self._sample()), alpha=1 / weight)
 
-    def end_round(self) -> None:
-        self._rounds += 1
-        if self._rounds % INTERVAL:
+    def end_round(self, num_steps: float = 1.0) -> None:
+        """End a round that holds this many steps of the run."""
+        self._steps += num_steps
+        if self._steps < INTERVAL:
             return
+        # Even long rounds are averaged, because a step may be mixed only in the next one.
+        intervals, self._steps = min(self._steps, WINDOW / 2) / INTERVAL, 0.0
         now = self._sample()
         self._sums[1].add_(now).sub_(self._last)
         steps, move = self._sums.norm(dim=1).tolist()
         self._last = now
-        self._sums.mul_(1 - INTERVAL / WINDOW)
+        self._sums.mul_((1 - INTERVAL / WINDOW) ** intervals)
         if not math.isfinite(steps + move):
             self.reset()
         elif move:
-            self.shortening += (max(steps / move, 1.0) - self.shortening) * INTERVAL / SMOOTHING
+            gain = 1 - (1 - INTERVAL / SMOOTHING) ** intervals
+            self.shortening += (max(steps / move, 1.0) - self.shortening) * gain
 
     def _sample(self) -> Tensor:
         return self._params.index_select(0, self._chosen)

@@ -34,11 +34,11 @@ class Weighing:
         self._steps = self._delay = self._mixing = self._mixed_in_round = 0.0
 
     def begin_round(self, round: int, paces: Callable[[], Mapping[int, Pace]]) -> None:
-        """Update the state. `paces` returns the same object until a pace changes."""
+        """Update the state. `paces` returns the same object until a pace changes. Without any, all peers count the same."""
         state = self._state
         if not (self._has_masses or state.plan.scale_lr):
             return
-        state.step_limit = step_limit(self._mixing)
+        state.step_limit = step_limit(self._mixing / state.steps_in_round)
         is_due = not self._num_rounds or not round % (1 + len(self._paces) // PEERS_PER_ROUND)
         if not is_due:
             return
@@ -49,8 +49,9 @@ class Weighing:
             self._weights = weigh(self._paces, partial(self._links, round))
             own = self._weights.peers.get(state.peer)
             state.sample_weight = own.per_sample if own else 0.0
-            state.model_mass = own.mass if own else MIN_MASS
-            state.weight_in_mean = own.in_mean if own else MIN_MASS
+            idle = MIN_MASS if self._paces else 1.0
+            state.model_mass = own.mass if own else idle
+            state.weight_in_mean = own.in_mean if own else idle
             state.num_averaged = self._weights.num_averaged
             factor = self._weights.rate_factor
         else:
@@ -79,7 +80,8 @@ class Weighing:
         """Return this peer's pace. The sample clock measures its `samples`."""
         self._num_rounds += 1
         window = min(self._num_rounds, RATE_ROUNDS)
-        self._steps += ((done.num_samples > 0) - self._steps) / window
+        steps = done.num_chunks if self._state.has_script else done.num_samples > 0
+        self._steps += (steps - self._steps) / window
         if done.num_samples:
             self._num_steps += 1
             latest = delay(done.staleness, self._state.descent)
@@ -87,5 +89,5 @@ class Weighing:
         self._mixing += (self._mixed_in_round - self._mixing) / window
         self._mixed_in_round = 0.0
         if not self._has_masses:
-            return Pace(0.0, shortening=self._state.shortening)
+            return Pace(0.0, self._steps if self._state.has_script else 1.0, shortening=self._state.shortening)
         return Pace(0.0, self._steps, self._delay, self._mixing, self._state.shortening)

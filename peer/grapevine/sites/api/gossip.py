@@ -60,6 +60,9 @@ class Gossip:
     neighbouring sites. At the end of the block, all ranks of all sites hold the same mean. The sites may differ in their number of ranks,
     and in whether they use a plain module, DDP or FSDP2. Nothing is patched. See docs/scripts/sites.md.
 
+    Keep the learning rate of one machine. During each step, it is multiplied by the weight of the site's samples, and for Adam, AdamW and
+    Muon by a measured factor of the run, which `scale_lr=False` turns off.
+
     Args:
         model: The module, after `fully_shard` or DDP. All sites start with the weights of one of them.
         optimizer: The optimizer, or a list of them. A step ends when each has run.
@@ -67,7 +70,7 @@ class Gossip:
         scheduler: The learning-rate scheduler, or a list of them. Step it after each optimizer step, as usual. It follows if `step` jumps.
         batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
             measured in the first steps, from the first dimension of the model's input.
-        weight: A factor for this site's updates, which replaces the one from the batch sizes.
+        weight: A factor for this site's updates, which replaces the one from the batch sizes and speeds.
         step: The step of your own checkpoint, if you have loaded one. A run starts from the site with the highest one. A run that is
             already training takes precedence, also with its weights.
         config: TOML file with options. Keyword arguments take precedence over it.
@@ -312,11 +315,13 @@ class Gossip:
                 "the scheduler follows the step of the run, which can jump, so this loop could pass the end of its "
                 "schedule; iterate over gossip.steps(total), or call gossip.set_total and stop when gossip.step reaches it"
             )
+        self._settings.restore()  # a closure can run several times
         if not self._ranks.rank:
             self._leader.before_step(optimizer, number)
         groups = optimizer.param_groups
         if rate := common_rate(self._reply, number, rate_of(groups), SitePlan()):
             self._settings.apply(groups, with_rate(groups, rate))
+        self._settings.scale_rates(groups, self._reply.standing.rate_scale(1.0))
         if not self._num_own:
             self._replica.check_gradients(self._ranks, optimizer)
         if self._mixes_gradients and not self._reply.is_over:

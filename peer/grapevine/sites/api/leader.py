@@ -11,13 +11,14 @@ from typing import Final, NamedTuple, NoReturn
 from torch.optim import LBFGS, Optimizer
 
 from grapevine.allreduce.pending import ABSENT, PRESENT
-from grapevine.gossip.core.descent import descent_of
+from grapevine.gossip.core.descent import descent_of, normalizes_steps
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.observations import Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.replica import Replica, refusal
 from grapevine.sites.api.shards import local_of
+from grapevine.sites.api.step_rates import RateScales
 from grapevine.sites.channel.gossip import (
     LATER_PHASE,
     Evidence,
@@ -44,8 +45,6 @@ from grapevine.system.own_process import print_notice, print_warning
 
 #: The interval between two reports of the progress, in seconds.
 PROGRESS_SECONDS: Final = 1.0
-#: A site prints its weight once that has been the same for this many seconds. At the start, it lacks the batch sizes of the others.
-WEIGHT_SECONDS: Final = 3.0
 SAME_BATCHES: Final = (
     "this site began with the same sample as other sites, so they probably all draw the same batches, and more sites add "
     "nothing; seed the sampler with gossip.seed, or give each site its own seed (data_seed in TrainingArguments)"
@@ -57,10 +56,6 @@ OTHER_RATES: Final = (
 OLDER_RUN: Final = (
     "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
     "resume from them, stop all sites before this one saves, and start this one first"
-)
-FASTER_SITE: Final = (
-    "a faster site has set the pace, so this one trained on less than half of its batches; give faster sites larger batches, or "
-    'set closing="barrier"'
 )
 NO_STEP: Final = (
     "the weights have changed, but the optimizer that grapevine.Gossip got has made no step; if another object wraps that "
@@ -102,7 +97,7 @@ class Leader:
         self._daemon, self._request = daemon, request
         self._replica, self._transfers, self._states, self._losses = parts
         self._times, self._frozen = StepTimes(request, _WholeBatches()), FrozenWeights(daemon, parts.transfers)
-        self._loss, self._progress_at, self._weight = math.nan, 0.0, (1.0, math.inf)
+        self._loss, self._progress_at, self._scales = math.nan, 0.0, RateScales()
         self._warn_once = cache(print_warning)
         daemon.on_lost = _raise_lost
 
@@ -110,10 +105,11 @@ class Leader:
         """Join the run, and load its state. Also return whether the site mixes its gradients."""
         request, replica = self._request, self._replica
         make_vector = partial(replica.make_vector, self._transfers, has_own_data=request.has_own_data)
-        with shared_model(make_vector, request, replica.optimizers, self._opaque()) as shared:
+        with shared_model(make_vector, request, replica.optimizers, self._opaque(), is_site=True) as shared:
             self._model, self._gradients = shared.model, shared.gradients
             self._site = Site(self._daemon, request, self._times, shared, self)
             message = self._frozen.describe(self._for_one_rank(shared.message), self._untrained())
+            message = message._replace(normalizes_steps=self._normalizes(), descent=descent_of(*replica.optimizers))
             self._daemon.send(message._replace(site=self.facts, steps=step))
             joined = self._daemon.join()
         if joined.has_other_buffers:
@@ -130,6 +126,9 @@ class Leader:
         elif self.steps > step:
             print_notice(f"the run is at step {self.steps}; this site continues from there, with the run's weights")
         return joined, self._site.reply, self._gradients is not None
+
+    def _normalizes(self) -> bool:
+        return all(map(normalizes_steps, self._replica.optimizers))
 
     def _opaque(self) -> str | None:
         """Return the name of an optimizer whose gradients must stay here. With private data, an unknown one may add noise to them."""
@@ -181,6 +180,7 @@ class Leader:
         self._num_own, self._last_own = self._num_own + 1, steps
         self._replica.check_trained(self._model)
         site.has_update = not self.skips
+        self._scales.add_step(site.reply, 1.0)
         site.add_step(site.has_update * (self.facts.batch_size or self.facts.ranks), counts=site.has_update)
         site.report_if_due(is_asked=site.poll() or is_first)
         if (
@@ -191,20 +191,15 @@ class Leader:
             self._progress_at = now + PROGRESS_SECONDS
             progress = ("steps", min(steps / total, 1.0)) if 0 < total < math.inf else ()
             self._daemon.send(ProgressReport(devices_text(self._model.parameters), *progress))
-            self._print_standing(now)
+            self._print_standing()
         return site.reply
 
-    def _print_standing(self, now: float) -> None:
+    def _print_standing(self) -> None:
         standing = self._site.reply.standing
         if standing.has_same_batches:
             self._warn_once(SAME_BATCHES)
         if standing.has_other_rates:
             self._warn_once(OTHER_RATES)
-        if standing.weight != self._weight[0]:
-            self._weight = standing.weight, now + WEIGHT_SECONDS
-        elif now >= self._weight[1] and not self.facts.weight:
-            self._weight = standing.weight, math.inf
-            print_notice(f"this site's updates have the weight {standing.weight:.3g}, in proportion to its batch size")
 
     def show_mean(self, steps: int, seconds: float) -> bool:
         """Load the mean of all sites, until `show_replica`. Return False if it takes longer than `seconds`."""
@@ -243,8 +238,8 @@ class Leader:
     def _summarize(self) -> None:
         num_own, total = self._num_own, self.steps - self._first_step
         print_notice(f"this site made {num_own} of the {total} steps of the run since its start")
-        if 2 * num_own < total and self._site.reply.standing.weight >= 1:
-            print_warning(FASTER_SITE)
+        reply, options = self._site.reply, self._request.options
+        self._times.pace.rate_advice = self._scales.summary(reply, options, normalizes_steps=self._normalizes())
         for message in [*self._times.pace.summary()][1:]:  # the first one has no steps that were skipped
             print_notice(message)
 
@@ -262,6 +257,7 @@ class Leader:
         return self._replica.optimizers
 
     def complete(self, report: StepsReport) -> StepsReport:
+        report = self._scales.complete(report)
         # After a jump, the last rates belong to an earlier step, and would look like another schedule.
         report = report._replace(site=self.facts, rates=report.rates if self.steps == self._last_own else ())
         if self._request.has_own_data:  # the loss is private

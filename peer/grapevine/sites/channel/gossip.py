@@ -15,7 +15,7 @@ from grapevine.gossip.core.descent import UNKNOWN, Descent
 from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.memory import Footprint
-from grapevine.options.plan import Choice, TrainingPlan
+from grapevine.options.plan import Choice, TrainingPlan, Workload
 
 #: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
 LATER_PHASE: Final = 1 << 40
@@ -81,15 +81,23 @@ class SiteStanding(NamedTuple):
 
     Attributes:
         step: The highest step that any of them has reached; 0 if the sites wait for each other.
-        weight: The factor for its updates.
+        batch_weight: The weight of a step with its whole batch. 0 means that the daemon weighs its updates instead.
+        step_limit: The largest weight of a step.
+        rate_factor: The run's factor of the learning rate.
         has_same_batches: Whether at least half of the others began with the same sample.
         has_other_rates: Whether another site has used a different learning rate at the same step.
     """
 
     step: int = 0
-    weight: float = 1.0
     has_same_batches: bool = False
     has_other_rates: bool = False
+    batch_weight: float = 0.0
+    step_limit: float = 1.0
+    rate_factor: float = 1.0
+
+    def rate_scale(self, share: float) -> float:
+        """Return the factor for the learning rate of a step with this share of a batch."""
+        return self.rate_factor * (min(share * self.batch_weight, self.step_limit) if self.batch_weight else 1.0)
 
 
 class PhaseModel(NamedTuple):
@@ -112,6 +120,7 @@ class PhaseModel(NamedTuple):
         mix_moments: Likewise.
         outer_momentum: Likewise.
         is_adam: See `Workload`.
+        normalizes_steps: Likewise. Only `grapevine.Gossip` sets it, and `descent`.
         sizes: The number of elements of each tensor in the vector.
         footprint: The sizes of the trained parameters and of the optimizers, for the estimate of the memory.
         steps: The step at which the script has loaded its own checkpoint.
@@ -133,6 +142,8 @@ class PhaseModel(NamedTuple):
     mix_moments: Choice = Choice(value=False)
     outer_momentum: Choice = Choice(value=False)
     is_adam: bool = False
+    normalizes_steps: bool = False
+    descent: Descent = UNKNOWN
     sizes: tuple[int, ...] = ()
     footprint: Footprint = Footprint()
     site: SiteFacts = SiteFacts()
@@ -142,6 +153,10 @@ class PhaseModel(NamedTuple):
         """Return this message with the parts of the script's plan that depend on its optimizers."""
         model = self._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
         return model._replace(outer_momentum=plan.outer_momentum, is_adam=plan.workload.is_adam)
+
+    @property
+    def workload(self) -> Workload:
+        return Workload(is_adam=self.is_adam, normalizes_steps=self.normalizes_steps, is_site=bool(self.site.ranks))
 
     @property
     def decided(self) -> dict[str, Choice]:
@@ -270,6 +285,7 @@ class StepsReport(NamedTuple):
         num_ahead: How many batches its loaders have requested in advance.
         gradient_norm: If it wrote a part of Adam's second moments, the norm of the first moments. Otherwise 0.
         evidence: What may justify a large change of the model.
+        rate_scale: The mean `SiteStanding.rate_scale` of these steps.
     """
 
     steps: int = 0
@@ -294,6 +310,7 @@ class StepsReport(NamedTuple):
     num_ahead: int = 0
     gradient_norm: float = 0.0
     evidence: Evidence = Evidence()
+    rate_scale: float = 1.0
     site: SiteFacts = SiteFacts()
 
 

@@ -26,7 +26,7 @@ ONLY_MODELS: Final = (
 )
 
 
-def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None = None) -> TrainingPlan:
+def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None = None, *, is_site: bool = False) -> TrainingPlan:
     """Return the plan for the optimizers of a script's first step. `exchanges_gradients` describes `opaque`."""
     adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
     ids = [key for each in filter(has_second_moments, optimizers) for key in {*map(id, parameters_of(each))}]
@@ -35,11 +35,12 @@ def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaq
         is_adam=bool(adaptive) and all(map(has_second_moments, adaptive)),
         shares_parameters=len(ids) != len({*ids}),
         is_opaque=opaque is not None,
+        is_site=is_site,
     )
     return resolve_request(request, workload)
 
 
-def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
+def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None, *, is_site: bool = False) -> bool:
     """Return whether this peer sends its gradients.
 
     Args:
@@ -48,7 +49,7 @@ def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer]
     Raises:
         ClusterError: An option needs gradients that must stay private.
     """
-    is_wanted = request.sums_gradients or bool(complete_plan(request, optimizers).mix_gradients)
+    is_wanted = request.sums_gradients or bool(complete_plan(request, optimizers, is_site=is_site).mix_gradients)
     if opaque is None or not is_wanted:
         return is_wanted
     needs_loss = any(isinstance(each, LBFGS) for each in optimizers)

@@ -48,14 +48,15 @@ class SharedModel(NamedTuple, Generic[V_co]):
 
 @contextmanager
 def shared_model(
-    make_vector: Callable[[], V_co], request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None
+    make_vector: Callable[[], V_co], request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None, *, is_site: bool = False
 ) -> Iterator[SharedModel[V_co]]:
     """Yield the memory for the plan of these optimizers. The daemon must map its files inside the block. Raises ClusterError.
 
     Args:
         opaque: The name of an optimizer that must step with local gradients, or None.
     """
-    plan, exchanges = complete_plan(request, optimizers, opaque), exchanges_gradients(request, optimizers, opaque)
+    plan = complete_plan(request, optimizers, opaque, is_site=is_site)
+    exchanges = exchanges_gradients(request, optimizers, opaque, is_site=is_site)
     with ExitStack() as files:
         try:
             model = make_vector()

@@ -44,14 +44,24 @@ class StepSettings:
         if text in ("", self._text):
             return
         if (changes := _differences(groups, text)) is not None:
-            self._changes += [(group, name, replace(group, name, value), value) for group, name, value in changes]
+            self._change(changes)
         elif not self._has_warned:
             self._has_warned = True
             print_warning(INVALID)
 
+    def scale_rates(self, groups: list[Group], factor: float) -> None:
+        """Multiply the learning rates until `restore` is called."""
+        if factor != 1:
+            self._change([(group, "lr", rate * factor) for group in groups if (rate := rate_of([group]))])
+
+    def _change(self, changes: list[tuple[Group, str, Any]]) -> None:
+        for group, name, value in changes:
+            own = replace(group, name, value)
+            self._changes.append((group, name, own, _plain(group[name])))  # a tensor rounds the value
+
     def restore(self) -> None:
         """Return to the script's own settings. Values that the step itself has changed stay, such as a count of steps."""
-        for group, name, own, value in self._changes:
+        for group, name, own, value in reversed(self._changes):  # groups can share a tensor
             if _plain(group[name]) == value:
                 replace(group, name, own)
         self._changes.clear()

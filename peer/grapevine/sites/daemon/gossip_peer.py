@@ -28,7 +28,6 @@ from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.options.config import Config
-from grapevine.options.plan import Workload
 from grapevine.sites.channel.gossip import PhaseModel
 from grapevine.sites.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
 from grapevine.sites.daemon.frozen_copy import FrozenCopy
@@ -157,7 +156,7 @@ class GossipPeer(ScriptPeer, Peer):
 
     def _make_parts(self, model: PhaseModel, vector: Tensor, config: Config, peer: int) -> Parts:
         notify = self._on_trainer_event
-        plan = plan_of(config, Workload(is_adam=model.is_adam), model.decided)
+        plan = plan_of(config, model.workload, model.decided)
         self._trainer: ScriptTrainer
         if not model.gradient_path:
             self._trainer = ScriptTrainer(vector, model.names, config.local_steps, notify)
@@ -181,7 +180,7 @@ class GossipPeer(ScriptPeer, Peer):
             second_moments=None if moments is None else moments.second_moments,
             moment_part=None if moments is None else moments.part,
         )
-        state.has_free_core = model.footprint.device != "cpu"
+        state.has_free_core, state.descent = model.footprint.device != "cpu", model.descent
         algorithm = make_algorithm(config, state)
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)

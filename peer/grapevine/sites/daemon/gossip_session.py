@@ -30,7 +30,7 @@ from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
 from grapevine.options.config import Config, validated
 from grapevine.options.memory import MemoryNeed
-from grapevine.options.plan import Origins, TrainingPlan, Workload
+from grapevine.options.plan import Origins, TrainingPlan
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.channel.gossip import PhaseModel
 from grapevine.sites.channel.messages import Joined, LeftCluster
@@ -190,7 +190,7 @@ class GossipSession(Session):
 
     def _show_memory(self, config: Config, peer: int, model: PhaseModel) -> None:
         """Print the estimate before the daemon allocates its vectors, and warn if the peers of this host can't fit."""
-        plan = plan_of(config, Workload(is_adam=model.is_adam), model.decided)
+        plan = plan_of(config, model.workload, model.decided)
         frozen = sum(each.num_bytes for each in model.frozen)
         footprint = model.footprint._replace(trained=model.num_elements, frozen_bytes=frozen)
         need = memory_of(config, footprint, plan, make_schedule(config), peer)

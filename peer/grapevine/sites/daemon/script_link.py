@@ -24,7 +24,7 @@ from grapevine.daemon.peer import Peer
 from grapevine.daemon.watches.link_watch import longest_round_trip
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.members.digest import publish_every
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import LoopProgress, batch_sizes
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.sites.channel.connection import Message
 from grapevine.sites.channel.gossip import (
@@ -44,7 +44,7 @@ from grapevine.sites.daemon.script_trainer import ScriptTrainer
 from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.pacing import Pacing
 from grapevine.sites.protocol.rates import Rates
-from grapevine.sites.protocol.site_standing import batch_sizes, batch_weight, has_same_batches, highest_step
+from grapevine.sites.protocol.site_standing import batch_weight, has_same_batches, highest_step
 from grapevine.system.event_loop import first_of
 
 log = logging.getLogger("grapevine.peer")
@@ -230,11 +230,17 @@ class ScriptLink:
     def _standing(self, others: Mapping[int, LoopProgress]) -> SiteStanding:
         own, loops = self.progress, others.values()
         if self._is_site:  # such sites stay in step by waiting, and share one learning rate
-            return SiteStanding(weight=self._batch_weight())
+            return SiteStanding()
         self._rates.highest(own, others)
         same = has_same_batches(own, loops)
         step = 0 if self._peer.config.closing == "barrier" else highest_step(own, loops)
-        return SiteStanding(step, self._batch_weight(), same, self._rates.have_diverged)
+        state = self._peer.parts.algorithm.state
+        weight = (state.sample_weight or self._batch_weight()) if self._weighs_own_steps() else 0.0
+        return SiteStanding(step, same, self._rates.have_diverged, weight, state.step_limit, state.rate_factor)
+
+    def _weighs_own_steps(self) -> bool:
+        """Return whether the site's learning rate has the weight of its steps. Otherwise `_batch_weight` scales its updates."""
+        return bool(self._peer.parts.algorithm.state.plan.model_weights) and not self.last.site.weight
 
     def _batch_sizes(self) -> dict[int, int]:
         return batch_sizes({**other_loops(self._peer.control), self._peer.peer: self.progress})
@@ -275,7 +281,7 @@ class ScriptLink:
         self._pacing.measure(report.fraction, report.step_seconds)
         weight = 1.0
         if report.site.ranks:
-            weight = self._batch_weight()
+            weight = 1.0 if self._weighs_own_steps() else self._batch_weight()
         elif config.weighting == "samples" and self._is_site:
             weight = self._site_weight()
         elif config.weighting == "samples":  # the weights of all peers must sum to the number of peers

@@ -131,7 +131,7 @@ class ScriptTrainer:
         """
         change = self._vector
         if is_valid := is_finite(change):
-            self._pending.weight = max(self._pending.weight, weight)
+            self._pending.weight = max(self._pending.weight, weight * report.rate_scale)
             if self.has_steps and self._update is not None:
                 self._update.add_(change, alpha=weight)
             else:

@@ -1,20 +1,14 @@
 """Compares a site of `grapevine.Gossip` with the others, from the progress that they publish.
 
-Each site computes whole batches of its own size. So a small site has noisy gradients, and they must count less.
+A small site has noisy gradients, and they must count less. `batch_weight` does that for sites without the weights of
+gossip/core/run_weights.py, such as those that wait for each other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 from grapevine.members.loop_progress import LoopProgress
-
-
-def batch_sizes(loops: Mapping[int, LoopProgress]) -> dict[int, int]:
-    """Return the samples in a step of each site. If one of them does not know these, the ranks of all sites count instead."""
-    sites = {j: each for j, each in loops.items() if each.ranks}
-    are_known = all(each.batch_size for each in sites.values())
-    return {j: each.batch_size if are_known else each.ranks for j, each in sites.items()}
 
 
 def batch_weight(own: int, sizes: Collection[int], *, is_global: bool) -> float:
