@@ -189,7 +189,9 @@ class DecentralizedSGD(GradientMixingOptions):
         description="Momentum of the outer optimizer. With dpsgd and matcha, it applies to quantized edges, and 0 turns it off (default: "
         "up to 0.85 on very slow links; 0.7 for slowmo; 0.9 for diloco; 0.5 for noloco)",
     )
-    scale_lr: Annotated[Alike[bool | None], Without((RUN, LOOP), "only tasks and grapevine.Gossip have this option")] = Field(
+    scale_lr: Annotated[
+        Alike[bool | None], Without((RUN, LOOP), "only tasks and grapevine.Gossip have this option")
+    ] = Field(
         default=None,
         description="Multiply the learning rate by a measured factor, from 1 to the square root of the number of peers, so that the "
         "rate of one machine suits the run. With SGD, this can diverge. --no-scale-lr keeps the rate "

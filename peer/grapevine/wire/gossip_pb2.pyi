@@ -519,7 +519,7 @@ class Tally(_message.Message):
     final_clock: _builtins.int
     """If not 0, the peer has reached --max-samples with this sample clock. Such a message is not forwarded."""
     steps: _builtins.float
-    """The fraction of its recent rounds with any samples. See peer/grapevine/gossip/core/run_weights.py for the last four fields."""
+    """Its mean steps in a recent round. See peer/grapevine/gossip/core/run_weights.py for the last four fields."""
     delay: _builtins.float
     """The mean staleness of its gradients, weighted by the momentum of its optimizer."""
     mixing: _builtins.float

@@ -84,4 +84,5 @@ def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(group: Sta
     (model := Classifier()).load_state_dict(load_file(tmp_path / f"out/checkpoint-{trainer_steps}/model.safetensors"))
     assert torch.equal(flat(model), weights)
     assert (model.net(X).argmax(1) == Y).float().mean() > 0.9
-    assert [re.findall("grapevine: warning: (.{13})", site.output) for site in sites] == [["a faster site"], []]
+    assert not any("grapevine: warning" in site.output for site in sites)
+    assert all(re.search("plan: .*model weights, learning-rate scaling", site.output) for site in sites)

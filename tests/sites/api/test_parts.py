@@ -17,7 +17,7 @@ from grapevine import ClusterError, Gossip
 from grapevine.checkpoints.checkpoints import CheckpointFolder, adopt_checkpoints, files_of
 from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.checkpoints.state_files import move_to_file
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import LoopProgress, batch_sizes
 from grapevine.scripts.gossip.hooks.saved_state import Received
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.sites.api.observations import FirstBatches, Losses
@@ -31,7 +31,7 @@ from grapevine.sites.core.saved_state import IN_VECTOR_ORDER
 from grapevine.sites.core.transfers import Transfers
 from grapevine.sites.daemon.frozen_copy import differing
 from grapevine.sites.daemon.site_daemon import request_of_join
-from grapevine.sites.protocol.site_standing import batch_sizes, batch_weight, has_same_batches, highest_step
+from grapevine.sites.protocol.site_standing import batch_weight, has_same_batches, highest_step
 from tests.sites.api.groups import X, network, train_on
 
 

@@ -6,6 +6,7 @@ import re
 import time
 import urllib.request
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import pytest
@@ -100,14 +101,13 @@ def _careless_site(number: int, address: str, page: str, stop: Path) -> None:
                 break
 
 
-def test_a_site_shows_its_ranks_loss_and_weight_and_warns_about_its_setup(group: StartGroup, tmp_path: Path) -> None:
+def test_a_site_shows_its_ranks_and_loss_and_warns_about_its_setup(group: StartGroup, tmp_path: Path) -> None:
     address, page, stop = free_address(), free_address(), tmp_path / "stop"
     small, large = (group(2 * number, _careless_site, number, address, page, stop) for number in range(2))
 
     for site in (small, large):
         site.wait_for("warning: this site began with the same sample")
         site.wait_for("warning: the sites have different learning rates")
-    small.wait_for("this site's updates have the weight 0.5")
     with urllib.request.urlopen(f"http://{page}/metrics", timeout=30) as reply:
         metrics = reply.read().decode()
     stop.touch()
@@ -116,6 +116,25 @@ def test_a_site_shows_its_ranks_loss_and_weight_and_warns_about_its_setup(group:
     assert re.search(r"^grapevine_train_loss\S* 1.5$", metrics, re.MULTILINE)
     assert small.results() + large.results() == [None] * 3
     assert "the other sites have ended the run" in large.output
+
+
+def _rates_of_site(batch_size: int, address: str) -> tuple[list[float], float]:
+    """Return the learning rate during each step, and the one that the loop sees afterwards."""
+    optimizer, used = torch.optim.SGD((model := network()).parameters(), 0.01), []
+    optimizer.register_step_post_hook(lambda *_: used.append(optimizer.param_groups[0]["lr"]))
+    with Gossip(model, optimizer, address, peers=2, metrics_port=-1) as gossip:
+        for step in gossip.steps(80):
+            time.sleep(0.02)
+            train_on(model, optimizer, random_rows(gossip.seed, step, batch_size))
+    return used, optimizer.param_groups[0]["lr"]
+
+
+def test_the_rate_during_a_step_follows_the_measured_batch_size(group: StartGroup) -> None:
+    address = free_address()
+    sites = [group(0, _rates_of_site, size, address) for size in (4, 64)]
+    (small, afterwards), (large, _) = (site.results()[0] for site in sites)
+    assert 0 < median(small) < median(large) / 2
+    assert afterwards == 0.01
 
 
 def _private_site(number: int, address: str) -> Tensor:

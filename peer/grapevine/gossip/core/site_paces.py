@@ -11,6 +11,7 @@ from typing import Final
 
 from grapevine.gossip.core.algorithm import PeerState
 from grapevine.gossip.core.coordination import Coordination
+from grapevine.gossip.core.descent import Descent
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.gossip.core.run_weights import MIN_MASS, Pace, delay
 from grapevine.gossip.core.sample_clock import SampleClock
@@ -46,7 +47,7 @@ class SitePaces:
         if (tallied, sizes) != self._sources:
             self._sources = tallied, sizes
             relative = {j: size / sizes[coordination.peer] for j, size in sizes.items()}
-            self._paces, self._state.steps_in_round = per_step(tallied, relative, self._state)
+            self._paces, self._state.steps_in_round = per_step(tallied, relative, self._state.descent)
         return self._paces
 
     def close_round(self, round: int) -> None:
@@ -59,7 +60,7 @@ class SitePaces:
 
 
 def per_step(
-    tallied: Mapping[int, Pace], sizes: Mapping[int, float], state: PeerState
+    tallied: Mapping[int, Pace], sizes: Mapping[int, float], descent: Descent
 ) -> tuple[dict[int, Pace], float]:
     """Return the paces for a step of the run, and the number of these steps in a round.
 
@@ -69,7 +70,9 @@ def per_step(
     """
     paces = {j: pace for j, pace in tallied.items() if j in sizes}
     # The rounding makes a whole batch exactly 1, so that a lone site keeps its learning rate.
-    batches = {j: round(min(pace.samples / pace.steps, BATCH)) / BATCH for j, pace in paces.items() if pace.steps > MIN_MASS}
+    batches = {
+        j: round(min(pace.samples / pace.steps, BATCH)) / BATCH for j, pace in paces.items() if pace.steps > MIN_MASS
+    }
     samples = {j: share * sizes[j] * paces[j].steps for j, share in batches.items() if share}
     if not samples:
         return dict.fromkeys(paces, Pace(0.0)), 1.0
@@ -79,6 +82,6 @@ def per_step(
     result = dict.fromkeys(paces, Pace(0.0))
     for j in samples:
         steps = paces[j].steps / unit
-        late = delay([max(1 / steps - 1, 0.0)], state.descent)  # the run moves on while a step is computed
+        late = delay([max(1 / steps - 1, 0.0)], descent)  # the run moves on while a step is computed
         result[j] = Pace(batches[j] * sizes[j] * steps, steps, late, paces[j].mixing / unit, paces[j].shortening)
     return result, unit

@@ -26,7 +26,9 @@ ONLY_MODELS: Final = (
 )
 
 
-def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None = None, *, is_site: bool = False) -> TrainingPlan:
+def complete_plan(
+    request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None = None, *, is_site: bool = False
+) -> TrainingPlan:
     """Return the plan for the optimizers of a script's first step. `exchanges_gradients` describes `opaque`."""
     adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
     ids = [key for each in filter(has_second_moments, optimizers) for key in {*map(id, parameters_of(each))}]
@@ -40,7 +42,9 @@ def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaq
     return resolve_request(request, workload)
 
 
-def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None, *, is_site: bool = False) -> bool:
+def exchanges_gradients(
+    request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None, *, is_site: bool = False
+) -> bool:
     """Return whether this peer sends its gradients.
 
     Args:

@@ -48,7 +48,12 @@ class SharedModel(NamedTuple, Generic[V_co]):
 
 @contextmanager
 def shared_model(
-    make_vector: Callable[[], V_co], request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None, *, is_site: bool = False
+    make_vector: Callable[[], V_co],
+    request: ClusterRequest,
+    optimizers: Sequence[Optimizer],
+    opaque: str | None,
+    *,
+    is_site: bool = False,
 ) -> Iterator[SharedModel[V_co]]:
     """Yield the memory for the plan of these optimizers. The daemon must map its files inside the block. Raises ClusterError.
 
