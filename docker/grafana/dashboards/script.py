@@ -24,7 +24,7 @@ from dashboards.panels import (
     value_table,
 )
 from dashboards.promql import applied_samples, copy_label, idle, rate, share
-from dashboards.training import checkpoint_age
+from dashboards.training import checkpoint_age, evaluation_section
 from grapevine.members.script_status import BOTTLENECKS, PROBLEMS, STATES, TIME_PARTS
 
 RUN = 'run="$run"'
@@ -47,7 +47,16 @@ def script_overview() -> Dashboard:
                 False,
             )
         ],
-        [_now(), _machines(), _speed(), links_section(RUN), _training(), edges_section(RUN), _sites()],
+        [
+            _now(),
+            _machines(),
+            _speed(),
+            links_section(RUN),
+            _training(),
+            evaluation_section(RUN),
+            edges_section(RUN),
+            _sites(),
+        ],
     )
 
 

@@ -38,7 +38,7 @@ def evaluation_section(selector: str) -> Section:
             ),
             time_series(
                 "Metrics of the task",
-                f"The values that `evaluate` of the task returns. Click on a name in the legend to show only that one. {MODELS}",
+                f"The values of a task's `evaluate` or of `log_metrics`. Click on a name in the legend to show only that one. {MODELS}",
                 Query(by_model("grapevine_eval_metric", "metric"), "{{metric}} ({{model}})"),
                 unit="none",
                 from_zero=False,

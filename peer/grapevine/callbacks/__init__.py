@@ -12,7 +12,8 @@ def for_trainer(address: str | Sequence[str], **options: Any) -> Any:
     """Return a callback with which a Hugging Face `Trainer` is a site of a gossip run.
 
     The `Trainer` evaluates and saves the mean of all sites. It stops when the run has reached its `max_steps`. The loss on the web page is
-    updated every `logging_steps`. Give each site its own `data_seed`, or all sites train on the same batches.
+    updated every `logging_steps`, and the page shows the metrics of each evaluation.
+    Give each site its own `data_seed`, or all sites train on the same batches.
 
     Args:
         address: `HOST:PORT` of one or several sites.
@@ -30,7 +31,8 @@ def for_lightning(address: str | Sequence[str], **options: Any) -> Any:
     """Return a callback with which a Lightning `Trainer` is a site of a gossip run.
 
     The `Trainer` validates the mean of all sites, and saves it at the end of an epoch. It stops when the run has reached its number of
-    steps. Call `seed_everything` with another seed at each site, or all sites train on the same batches.
+    steps. The web page shows what the module logs in a validation.
+    Call `seed_everything` with another seed at each site, or all sites train on the same batches.
 
     Args:
         address: `HOST:PORT` of one or several sites.

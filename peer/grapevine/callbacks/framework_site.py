@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from grapevine.sites.api.gossip import Gossip
+from grapevine.sites.api.results import usable_metrics
 from grapevine.sites.api.schedule import position_of
 
 
@@ -25,7 +26,7 @@ class FrameworkSite:
         self.gossip: Gossip | None = None
         self._address, self._options = address, options
         self._mean: ExitStack | None = None
-        self._is_open = False
+        self._is_open = self._is_in_run = False
 
     def _begin(self, model: nn.Module, optimizers: Any, schedulers: Sequence[Any], steps: int, total: float) -> None:
         """Join the run. `steps` counts only this site's own steps, so the position of a scheduler takes precedence."""
@@ -33,7 +34,7 @@ class FrameworkSite:
         step = min(map(position_of, schedulers), default=steps) if steps else 0
         self.gossip = Gossip(model, optimizers, self._address, scheduler=schedulers, step=step, **self._options)
         self.gossip.__enter__().set_total(total)
-        self._is_open, self._total = True, total
+        self._is_open, self._is_in_run, self._total = True, True, total
 
     @property
     def _is_finished(self) -> bool:
@@ -42,6 +43,11 @@ class FrameworkSite:
     def _log_loss(self, loss: Tensor | float) -> None:
         if self.gossip is not None:
             self.gossip.log_loss(loss)
+
+    def _log_metrics(self, metrics: Mapping[str, object]) -> None:
+        """Report the results of an evaluation. Those of a site with private data stay in its process."""
+        if self.gossip is not None and self._is_in_run and not self.gossip._request.has_own_data:
+            self.gossip.log_metrics(usable_metrics(metrics))
 
     def _show_mean(self) -> None:
         if self.gossip is not None and self._is_open and self._mean is None:
@@ -53,9 +59,20 @@ class FrameworkSite:
         if mean is not None:
             mean.close()
 
-    def _end(self, *, is_complete: bool = True) -> None:
+    def _end_training(self) -> None:
+        """Load the final mean, and stay in the run to report its evaluation."""
         if self.gossip is not None and self._is_open:
             self._is_open = False
+            try:
+                self._show_replica()
+                self.gossip._end_training()
+            except BaseException:
+                self._end(is_complete=False)
+                raise
+
+    def _end(self, *, is_complete: bool = True) -> None:
+        if self.gossip is not None and self._is_in_run:
+            self._is_open = self._is_in_run = False
             if is_complete:
                 self._show_replica()
             self.gossip.close(is_complete=is_complete)

@@ -47,10 +47,17 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
     def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
         trainer.should_stop |= self._is_finished
         if self._is_finished:  # `on_train_end` would follow the last validation and checkpoint
-            self._end()
+            self._end_training()
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         self._show_mean()
+        self._earlier = dict(trainer.callback_metrics)
+
+    def on_validation_end(self, trainer: Any, module: Any) -> None:
+        # `callback_metrics` also has those of the training. Reading either may reduce them over the ranks, so all ranks do.
+        if not trainer.sanity_checking:
+            metrics = trainer.callback_metrics
+            self._log_metrics({name: value for name, value in metrics.items() if value is not self._earlier.get(name)})
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         if trainer.checkpoint_callbacks:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from transformers import TrainerCallback
 
 from grapevine.callbacks.framework_site import FrameworkSite
+
+#: The `Trainer` adds entries with these endings to the metrics of an evaluation.
+NO_RESULTS: Final = ("epoch", "_runtime", "_per_second", "_time", "num_input_tokens_seen")
 
 
 class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
@@ -29,13 +32,17 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if control.should_training_stop:  # `on_train_end` would follow the last evaluation and checkpoint
-            self._end()
+            self._end_training()
         elif control.should_evaluate or control.should_save:
             self._show_mean()
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         if "loss" in logs:
             self._log_loss(float(logs["loss"]))
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, *, metrics: Any, **_: Any) -> None:
+        results = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
+        self._log_metrics({name.removeprefix("eval_"): value for name, value in results.items()})
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._end()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 import numpy
@@ -44,22 +45,25 @@ def stored(tensors: Sequence[Tensor], entry: Sequence[Any]) -> Tensor:
     return values
 
 
-def encode(value: Any, store: Callable[[Tensor], object]) -> Any:
-    """Return a value in a form for JSON. `store` takes each dense tensor, and returns its entry. Raises Unsupported."""
-    kind = type(value)
+def encode(value: Any, store: Callable[[Tensor], object], storable: Callable[[Tensor], Tensor | None] = dense) -> Any:
+    """Return a value in a form for JSON. Raises Unsupported.
+
+    Args:
+        store: Takes each result of `storable`, and returns its entry.
+        storable: Returns the values of a tensor, or None if they can't be stored.
+    """
+    kind, inner = type(value), partial(encode, store=store, storable=storable)
     if kind in _PLAIN:
         return value
     if kind in _SEQUENCES.values() or kind is deque:
-        return [kind.__name__, [encode(each, store) for each in list(value)], getattr(value, "maxlen", None)]
+        return [kind.__name__, [inner(each) for each in list(value)], getattr(value, "maxlen", None)]
     if kind in _MAPPINGS.values() or (kind is defaultdict and value.default_factory in _FACTORIES.values()):
-        pairs = [[encode(key, store), encode(each, store)] for key, each in list(value.items())]
+        pairs = [[inner(key), inner(each)] for key, each in list(value.items())]
         # `Module.load_state_dict` reads the versions of the layers from this attribute.
-        extra = (
-            value.default_factory.__name__ if kind is defaultdict else encode(getattr(value, "__dict__", None), store)
-        )
+        extra = value.default_factory.__name__ if kind is defaultdict else inner(getattr(value, "__dict__", None))
         return [kind.__name__, pairs, extra]
     if issubclass(kind, Tensor):
-        if (tensor := resolved(value)) is None or (values := dense(tensor)) is None:
+        if (tensor := resolved(value)) is None or (values := storable(tensor)) is None:
             raise Unsupported("a tensor that is not dense, or has an unusual dtype")
         return ["tensor", store(values), not values.is_cpu]
     if kind is bytes:

@@ -42,7 +42,8 @@ from grapevine_topology import Schedule
 class Validates(Protocol):
     """What the metrics read of a `Validator` (tasks/validation/validator.py)."""
 
-    seconds: tuple[float, int]
+    @property
+    def seconds(self) -> tuple[float, int] | None: ...
 
     @property
     def best(self) -> Best | None: ...
@@ -451,13 +452,13 @@ SECTIONS["Work"] = [
     ),
     Metric(
         "grapevine_eval_metric",
-        "A value that `evaluate` of the task has returned in the latest validation",
+        "A value of the latest validation, from `evaluate` of the task or from `log_metrics`",
         {"metric": "name of the task's own metric"},
         read=lambda peer: peer.evaluated and dict(peer.evaluated.metrics),
     ),
     Metric(
         "grapevine_eval_round",
-        "How many rounds the evaluating peer had finished at the latest validation",
+        "How many rounds the evaluating peer had finished at the latest validation. With `log_metrics`, the step",
         read=lambda peer: peer.evaluated and peer.evaluated.round,
     ),
     Metric(

@@ -31,6 +31,7 @@ BUSY = "GrapevineLoopLag|GrapevineStraggler"
 QUERIES = list(queries("script.json", boards()["script.json"]))
 OF_SITES = [each for each in QUERIES if "site" in each.labels]
 OF_EDGES = [each for each in QUERIES if each.where.startswith("script.json: Exchange ")]
+OF_RESULTS = [each for each in QUERIES if re.search("grapevine_(eval|best)_", each.expr)]
 OF_CHECKPOINTS = [each for each in QUERIES if "checkpoint" in each.where]
 
 
@@ -70,7 +71,7 @@ def test_every_panel_has_data_and_every_alert_ends_with_its_cause(tmp_path: Path
         wait_for_alerts(prometheus)
 
         def problems() -> list[str]:
-            every = [each for each in QUERIES if each not in OF_SITES + OF_EDGES + OF_CHECKPOINTS]
+            every = [each for each in QUERIES if each not in OF_SITES + OF_EDGES + OF_CHECKPOINTS + OF_RESULTS]
             return [
                 text for each in every for text in query_problems(monitoring, each, with_variables(each.expr, values))
             ]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import sys
 import tempfile
 import time
 import traceback
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -100,6 +102,18 @@ def _run(folder: Path, number: int, ranks: int, work: Callable[..., object], arg
         traceback.print_exc()
         exit_at_once(1)
     exit_at_once(0)
+
+
+def wait_for_state(port: int, is_done: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    """Return the first state of a site's web page for which `is_done` holds."""
+    until = time.monotonic() + PATIENCE_SECONDS
+    while True:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/state", timeout=60) as reply:
+            state: dict[str, Any] = json.load(reply)
+        if is_done(state):
+            return state
+        assert time.monotonic() < until, state
+        time.sleep(0.1)
 
 
 def rank() -> int:

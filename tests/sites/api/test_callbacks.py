@@ -15,7 +15,8 @@ from torch import Tensor, nn
 
 from grapevine.callbacks import for_lightning, for_trainer
 from grapevine.launch.addresses import free_address
-from tests.sites.api.groups import StartGroup, X, Y, flat, network, rank
+from tests.ports import free_block
+from tests.sites.api.groups import StartGroup, X, Y, flat, network, rank, wait_for_state
 
 STEPS: Final = 60
 DATA: Final = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
@@ -29,6 +30,11 @@ class Classifier(nn.Module):
     def forward(self, x: Tensor, labels: Tensor) -> dict[str, Tensor]:
         time.sleep(0.1 * self.training)
         return {"loss": nn.functional.cross_entropy(self.net(x), labels)}
+
+
+def _shown(port: int, loss: float) -> dict[str, Any]:
+    """Wait until the page of a site shows this validation loss, and return its state."""
+    return wait_for_state(port, lambda state: state["evaluation"].get("loss") == pytest.approx(loss, rel=1e-4))
 
 
 def _with_trainer(address: str) -> tuple[Tensor, int]:
@@ -86,3 +92,69 @@ def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(group: Sta
     assert (model.net(X).argmax(1) == Y).float().mean() > 0.9
     assert not any("grapevine: warning" in site.output for site in sites)
     assert all(re.search("plan: .*model weights, learning-rate scaling", site.output) for site in sites)
+
+
+def _evaluating_trainer(port: int, options: dict[str, Any]) -> list[dict[str, Any]]:
+    import transformers
+
+    class Reader(transformers.TrainerCallback):  # type: ignore[misc]
+        def on_evaluate(self, *_: Any, metrics: dict[str, float], **__: Any) -> None:
+            states.append(wait_for_state(port, bool) if options else _shown(port, metrics["eval_loss"]))
+
+    states: list[dict[str, Any]] = []
+    common = {"use_cpu": True, "disable_tqdm": True, "eval_strategy": "steps", "save_strategy": "no"}
+    transformers.Trainer(
+        Classifier(),
+        transformers.TrainingArguments("out", max_steps=4, eval_steps=2, learning_rate=0.02, **common),
+        train_dataset=DATA,
+        eval_dataset=DATA[:16],
+        compute_metrics=lambda _: {"accuracy": 0.5, "f1/macro": 0.25, "report": "text"},
+        callbacks=[for_trainer(free_address(), peers=2, min_peers=1, metrics_port=port, **options), Reader()],
+    ).train()
+    return states
+
+
+def _evaluating_lightning(port: int, options: dict[str, Any]) -> list[dict[str, Any]]:
+    import lightning
+
+    class Module(lightning.LightningModule):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.classifier = Classifier()
+
+        def training_step(self, batch: dict[str, Tensor]) -> Any:
+            self.log("of_training", 1.0)
+            return self.classifier(**batch)
+
+        def validation_step(self, batch: dict[str, Tensor]) -> None:
+            self.log_dict({"val_loss": self.classifier(**batch)["loss"], "val_acc": 0.5, "f1/macro": 0.25})
+
+        def on_validation_end(self) -> None:
+            states.append(_shown(port, float(self.trainer.callback_metrics["val_loss"])))
+
+        def configure_optimizers(self) -> Any:
+            return torch.optim.AdamW(self.parameters(), 0.02)
+
+    states: list[dict[str, Any]] = []
+    common = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False, "num_sanity_val_steps": 0}
+    callback, data = for_lightning(free_address(), peers=2, min_peers=1, metrics_port=port), DATA[:16]
+    loader = torch.utils.data.DataLoader[Any](data, 8)  # type: ignore[arg-type]
+    lightning.Trainer(max_steps=4, callbacks=[callback], **common).fit(Module(), loader, loader)
+    return states
+
+
+@pytest.mark.scripts
+@pytest.mark.parametrize("train", [_evaluating_trainer, _evaluating_lightning])
+def test_a_callback_reports_each_evaluation_and_that_of_the_final_mean(train: Any, group: StartGroup) -> None:
+    (states,) = group(0, train, free_block(1), {}).results()
+
+    assert [(each["evaluated"]["round"], each["evaluated"]["model"]) for each in states] == [(2, "mean"), (4, "mean")]
+    for each in states:
+        assert each["evaluation"] | {"loss": 0} == {"loss": 0, "accuracy": 0.5, "f1/macro": 0.25}
+
+
+@pytest.mark.scripts
+@pytest.mark.nightly
+def test_a_callback_reports_no_evaluation_of_private_data(group: StartGroup) -> None:
+    (states,) = group(0, _evaluating_trainer, free_block(1), {"partition": "own"}).results()
+    assert [each["evaluation"] for each in states] == [{}, {}]

@@ -110,7 +110,7 @@ function drawHeader() {
   const rounds = (online.length ? online : rows).map((row) => row.round), low = Math.min(...rounds), high = Math.max(...rounds);
   const point = curve[curve.length - 1], seen = current.evaluated;
   const MAX_RESULTS = 8, { epoch, best_value: best, best_round: bestRound } = current.progress;
-  const result = (name, value) => name === "accuracy" && value !== null ? `${(100 * value).toFixed(1)}\u00a0%` : loss(value);
+  const result = (name, value) => name === "accuracy" && value !== null && value <= 1 ? `${(100 * value).toFixed(1)}\u00a0%` : loss(value);
   const steps = about.rounds || sharesBatches() || low === high ? whole(about.rounds || high) : `${whole(low)} – ${whole(high)}`;
   const gain = script ? script.gain : own?.gain, reason = script ? script.reason : current.gain_reason;
   const running = [
@@ -129,7 +129,7 @@ function drawHeader() {
       : point || !isScript() ? [[sharesBatches() ? "training loss" : "loss, mean of the peers", point ? loss(point[1]) : "–"]] : []),
     ...Object.entries(current.evaluation).slice(0, MAX_RESULTS)
       .map(([name, value]) => [`test ${name}`, result(name, value)]),
-    ...(seen ? [[`validation of ${evaluatedModel(seen)}`, `round ${whole(seen.round)}`]] : []),
+    ...(seen ? [[`validation of ${evaluatedModel(seen)}`, `${isScript() ? "step" : "round"} ${whole(seen.round)}`]] : []),
   ];
   const list = $("facts");
   if (list.children.length !== facts.length || facts.some(([name], i) => list.children[i].firstChild.textContent !== name)) {
@@ -337,7 +337,7 @@ function drawLoss() {
   const width = Math.max(300, Math.min(640, svg.clientWidth || 600)), height = Math.round(0.2 * width + 210); /* in pixels, so that the text keeps its size */
   const plot = { left: 52, right: width - 14, top: 10, bottom: height - 30 };
   set(svg, { viewBox: `0 0 ${width} ${height}` });
-  if (points.length < 2) {
+  if (points.length < 2 && !testCurve.length) {
     svg.replaceChildren(element("text", { class: "axis", x: width / 2, y: height / 2, "text-anchor": "middle" }, `The curve starts after the first ${sharesBatches() ? "steps" : "rounds"}.`));
     return;
   }
@@ -360,7 +360,7 @@ function drawLoss() {
     parts.push(element("text", { class: "axis", x: x(seconds), y: plot.bottom + 20, "text-anchor": "middle" }, `${+seconds.toPrecision(6)} s`));
   }
   const minimum = line(2), maximum = points.slice().reverse().map((point) => `${x(point[0])} ${y(point[3])}`).join("L");
-  parts.push(element("path", { class: "band", d: `M${minimum}L${maximum}Z` }));
+  if (points.length) parts.push(element("path", { class: "band", d: `M${minimum}L${maximum}Z` }));
   if (!sharesBatches()) parts.push(element("path", { class: "own", d: path(line(4)) }));
   parts.push(element("path", { class: "mean", d: path(line(1)) }));
   if (testCurve.length) {
@@ -369,8 +369,9 @@ function drawLoss() {
     parts.push(element("circle", { class: "test", cx: x(seconds), cy: y(value), r: 2 }));
   }
   svg.replaceChildren(...parts);
-  setText($("h-loss"), testCurve.length ? "Training and test loss" : "Training loss");
-  set(svg, { "aria-label": `Training loss over time, now ${loss(points[points.length - 1][1])} after ${duration(last)}` });
+  setText($("h-loss"), !testCurve.length ? "Training loss" : points.length ? "Training and test loss" : "Test loss");
+  const [kind, drawn] = points.length ? ["Training", points] : ["Test", testCurve];
+  set(svg, { "aria-label": `${kind} loss over time, now ${loss(drawn[drawn.length - 1][1])} after ${duration(last)}` });
   setText($("own-name"), `peer ${about.peer}`);
 }
 
@@ -446,7 +447,7 @@ function drawPeers() {
 /* Hide what means nothing with the algorithm of this run. */
 function choosePanels() {
   const shared = sharesBatches(), relay = about.algorithm === "relay";
-  const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript(), lossless: isScript() && !curve.length,
+  const kind = { shared, relay, rounds: hasCommonRounds(), waits: !shared && !relay, script: isScript(), lossless: isScript() && !curve.length && !testCurve.length,
     replicas: !shared, tested: testCurve.length > 0, exchanges: [...current.links, ...current.routes].some(hasExchanged) };
   document.querySelector(".peers").classList.toggle("scripts", isScript());
   if (isScript()) setText($("exchanging"), "communication and waiting for peers");
@@ -533,8 +534,8 @@ function receive(data) {
   const last = curve[curve.length - 1];
   if (data.point && (!last || data.point[0] > last[0])) curve.push(data.point);
   if (curve.length > MAX_POINTS) curve = curve.filter((_, i) => i % 2 === 0 || i === curve.length - 1);
-  const tested = testCurve[testCurve.length - 1];
-  testCurve.push(...data.test_curve.filter(([seconds]) => !tested || seconds > tested[0]));
+  const [since] = data.test_curve[0] || [Infinity]; /* the last point may have been replaced */
+  testCurve = [...testCurve.filter(([seconds]) => seconds < since), ...data.test_curve];
   if (testCurve.length > MAX_POINTS) testCurve = testCurve.filter((_, i) => i % 2 === 0 || i === testCurve.length - 1);
   for (const event of data.events) events.set(event.id, event);
   draw();

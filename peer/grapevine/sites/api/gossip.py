@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import os
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
@@ -19,10 +20,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from grapevine.members.site_lengths import SitePlan
 from grapevine.options.interfaces import GOSSIP
 from grapevine.options.request import ClusterRequest
-from grapevine.sites.api.group_transfers import GroupTransfers
+from grapevine.sites.api.intervals import Intervals
 from grapevine.sites.api.leader import Leader, SiteParts
 from grapevine.sites.api.observations import FirstBatches, Losses
-from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.options import (
     as_list,
     check_numbers,
@@ -30,9 +30,11 @@ from grapevine.sites.api.options import (
 )
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica, refusal
+from grapevine.sites.api.results import TOO_LATE, checked_metrics
 from grapevine.sites.api.schedule import Schedule
+from grapevine.sites.api.site_state import SiteState
 from grapevine.sites.api.step_hooks import StepHooks
-from grapevine.sites.channel.gossip import MixedModel, SiteFacts
+from grapevine.sites.channel.gossip import MetricsReport, MixedModel, SiteFacts
 from grapevine.sites.channel.messages import Interrupt
 from grapevine.sites.core import daemon_connection
 from grapevine.sites.core.daemon_connection import DaemonConnection, connect
@@ -48,6 +50,10 @@ MAX_IDLE: Final = 1000
 UNKNOWN_BATCH: Final = (
     "this site can't measure its batch size, for instance inside a compiled function, so all sites count by their ranks; "
     "pass batch_size to grapevine.Gossip"
+)
+NOT_ALL_RANKS: Final = (
+    "only some ranks of this site have entered gossip.mean(); enter it on all ranks, and put `if rank == 0:` inside the block. "
+    "If the others only come much later than rank 0, call torch.distributed.barrier() first"
 )
 #: Numbers the `with` blocks of this process, so that a later one gets another seed.
 _BLOCKS: Final = count()
@@ -123,7 +129,8 @@ class Gossip:
         self._step, self._total, self._reply = step, math.inf, MixedModel()
         self._has_total = False
         self._site = self._seed = self._num_resets = self._num_own = 0
-        self._state = "new"  # then "training", "showing the mean" and "closed"
+        self._state = "new"  # then "training", "showing the mean", "ended" and "closed"
+        self._has_mean = self._is_iterating = self._is_exchange_due = False
         self._cleanup, self._pid = ExitStack(), os.getpid()
         self._daemon: DaemonConnection | None = None
 
@@ -144,10 +151,11 @@ class Gossip:
         self._cleanup.callback(ranks.close)
         replica = self._replica = Replica(self._model, self._optimizers)
         replica.check_layout(ranks)
+        states = self._states = SiteState(replica, ranks)
+        self._cleanup.callback(states.close)
         self._request = ranks.lead(self._start_daemon)
-        transfers = GroupTransfers(ranks, replica.tensors, replica.before_write)
         self._losses = Losses(ranks, self._request.local_steps + 1)
-        parts = SiteParts(replica, transfers, OptimizerStates(replica, ranks, transfers), self._losses)
+        parts = SiteParts(replica, states.transfers, states, self._losses)
         if self._daemon is not None:
             self._leader = Leader(self._daemon, self._request, parts, self._facts._replace(ranks=ranks.size))
         joined, self._reply, self._mixes_gradients = ranks.lead(lambda: self._leader.begin(self._step))
@@ -162,6 +170,7 @@ class Gossip:
         )
         if (lead := self._schedule.begin(self._step)) and not ranks.rank:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
+        self._intervals = Intervals(self._step)
         self._batches = FirstBatches(self._model)
         self._cleanup.callback(self._batches.close)
         is_ignored = partial(replica.is_initializing, ranks)
@@ -182,7 +191,7 @@ class Gossip:
     def step(self) -> int:
         """The number of steps that the run has completed.
 
-        It follows the fastest site, so it jumps at a slow or restarted one. Test for intervals with `>=`, not with `%`.
+        It follows the fastest site, so it jumps at a slow or restarted one. Test for intervals with `every`, not with `%`.
         """
         return self._step
 
@@ -213,9 +222,17 @@ class Gossip:
         """
         self._require_training("steps()")
         self.set_total(total)
-        num_idle = 0
-        while (step := self._step) < total and not self.is_over:
-            yield step
+        num_idle, is_over = 0, self.is_over
+        while (step := self._step) < total and not is_over:
+            self._is_iterating = True
+            try:
+                yield step
+            finally:
+                self._is_iterating = False
+            is_over = self.is_over  # if only the next exchange brings the end, the loop still gets to see the last step
+            self._ranks.pass_by()
+            self._catch_up()
+            self._intervals.end_iteration()
             self._losses.end_iteration()
             self._hooks.end_iteration()
             # After an overflow, a GradScaler skips the optimizer, but the script steps its scheduler.
@@ -249,11 +266,53 @@ class Gossip:
         if self._state == "training":
             self._losses.add(loss if isinstance(loss, Tensor) else float(loss))
 
+    def every(self, interval: int) -> bool:
+        """Return True once in each interval, like `step % interval == 0`, although `step` jumps.
+
+        It is True when `step` has reached another multiple of `interval` since this line last got True, or else since the site has joined.
+        Each line of the script counts separately. All ranks get the same answer, and no rank waits for another one.
+
+        Args:
+            interval: The number of steps. After `optimizer.step()`, the last step is included if `interval` divides the total.
+
+        Raises:
+            ValueError: If `interval` is not a positive integer.
+        """
+        if self._state == "new":
+            self._require_training("every()")
+        caller = (frame := inspect.currentframe()) and frame.f_back
+        return self._intervals.is_due(caller and (caller.f_code.co_filename, caller.f_lineno), interval, self._step)
+
+    def log_metrics(self, metrics: Mapping[str, Tensor | float] | None = None, /, **more: Tensor | float) -> None:
+        """Report validation metrics, for the web pages and the Prometheus metrics of all sites. Call this inside the `with` block.
+
+        Inside `mean`, they describe the mean, and otherwise this site's weights. All sites show the result with the highest step. Calls in
+        the same step add to each other. Only the values of rank 0 count, so the other ranks may leave out the call. With
+        `partition="own"`, the values are not sent to other sites.
+
+        Args:
+            metrics: At most 64 numbers or tensors with one element, by names of at most 100 bytes. `loss` or `val_loss` gets a curve, which
+                skips NaN. `accuracy` is a fraction.
+            **more: Further metrics.
+
+        Raises:
+            TypeError: If a name is not a string, or a value is not a real number.
+            ValueError: If there are too many metrics, a name is not valid, or a tensor has several elements.
+        """
+        values = checked_metrics({**(metrics or {}), **more})
+        if self._state == "new":
+            self._require_training("log_metrics()")
+        if values and self._daemon is not None and self._state == "closed":
+            print_warning(TOO_LATE)
+        elif values and self._daemon is not None:
+            self._daemon.send(MetricsReport(self._step, self._has_mean, (*values.items(),)))
+
     @contextmanager
     def mean(self, timeout: float = 600.0) -> Iterator[bool]:
         """Load the mean of all sites into the model inside a `with` block, to evaluate or save it.
 
-        All ranks of this site must call it. The other sites train on. After the block, the training continues from this site's weights.
+        All ranks of this site must call it, or it raises ClusterError. The other sites train on.
+        After the block, the training continues from this site's weights.
 
         Args:
             timeout: How long to wait for the mean, in seconds. It needs a transfer of the whole model in each direction.
@@ -262,18 +321,22 @@ class Gossip:
             Whether the model holds the mean. After a timeout, it has this site's weights, and Grapevine prints a warning.
         """
         self._require_training("mean()")
+        if self._step > 0 and not self._ranks.meet():
+            self.close(is_complete=False)
+            raise refusal(NOT_ALL_RANKS)
+        self._catch_up()
         # Before the first step of a run, all sites have the same weights.
         is_shown = self._step > 0 and self._ranks.lead(lambda: self._leader.show_mean(self._step, timeout))
-        self._state = "showing the mean"
+        self._state, self._has_mean = "showing the mean", is_shown or not self._step
         try:
-            yield is_shown or not self._step
+            yield self._has_mean
         except BaseException:
             if self._ranks.size > 1:  # the other ranks may not have failed, and would never come to restore the weights
                 self.close(is_complete=False)
             raise
         finally:
             if self._state == "showing the mean":
-                self._state = "training"
+                self._state, self._has_mean = "training", False
                 if is_shown:
                     self._ranks.lead(lambda: self._leader.show_replica())
 
@@ -286,11 +349,22 @@ class Gossip:
         """
         if self._state in ("new", "closed") or os.getpid() != self._pid:
             return
-        self._state = "closed"
         with self._cleanup:
-            if is_complete:
-                self._replica.before_write()
-                self._ranks.lead(lambda: self._leader.end(self._step))
+            try:
+                if is_complete:
+                    self._end_training()
+                    self._ranks.lead(lambda: self._leader.leave())
+            finally:
+                self._state = "closed"
+
+    def _end_training(self) -> None:
+        """Load the final mean. The site stays in the run until `close`, so that it can report the metrics of that mean."""
+        if self._state != "ended":
+            self._ranks.pass_by()
+            self._catch_up()
+            self._state, self._has_mean = "ended", True
+            self._replica.before_write()
+            self._ranks.lead(lambda: self._leader.end(self._step))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         if isinstance(error, KeyboardInterrupt | SystemExit) and self._daemon is not None:
@@ -310,6 +384,7 @@ class Gossip:
 
     def _before_update(self, optimizer: Optimizer, number: int) -> None:
         self._require_training("optimizer.step()")
+        self._catch_up()
         if self._schedule and not (self._has_total and self._step < self._total):
             raise refusal(
                 "the scheduler follows the step of the run, which can jump, so this loop could pass the end of its "
@@ -335,15 +410,32 @@ class Gossip:
         self._losses.end_step()
         if self._batches.is_open:
             self._describe_batches()
-        self._step, self._num_own, was_over = self._step + 1, self._num_own + 1, self.is_over
-        self._reply = self._ranks.lead(lambda: self._leader.after_step(self._step, self._total))
-        self._step = max(self._step, int(min(max(self._reply.standing.step, self._reply.position), self._total)))
-        self._schedule.advance(self._step - 1)  # the script makes the last step
+        was_over = self.is_over
+        self._step, self._num_own = self._step + 1, self._num_own + 1
+        # The daemon can ask for the state in an exchange, but the script updates its EMA and its scaler after the optimizer.
+        self._exchange(was_over=was_over, may_wait=self._is_iterating and self._states.has_objects and not was_over)
+
+    def _catch_up(self) -> None:
+        """Make the exchange that has waited for the rest of its iteration, if any."""
+        if self._is_exchange_due:
+            self._exchange(was_over=False)
+
+    def _exchange(self, *, was_over: bool, may_wait: bool = False) -> None:
+        """Report the last step, and follow the run. `may_wait` of rank 0 postpones that until `_catch_up`."""
+        is_late, self._is_exchange_due = self._is_exchange_due, False
+        reply = self._ranks.lead(lambda: None if may_wait else self._leader.after_step(self._step, self._total))
+        if reply is None:
+            self._is_exchange_due = True
+            return
+        self._reply, is_scheduled = reply, is_late and self._schedule.step >= self._step
+        # A late jump leaves the last step to the loop, so that `every` sees it.
+        self._step = max(self._step, int(min(max(reply.standing.step, reply.position), self._total - is_late)))
+        self._schedule.advance(self._step - (not is_scheduled))  # otherwise the script makes the last step
         if self._reply.num_resets > self._num_resets:  # it has returned from the quarantine
             self._num_resets = self._reply.num_resets
             for each in self._optimizers:
                 reset_state(each)
-        if self.is_over and not was_over and self._step < self._total and not self._ranks.rank:
+        if self.is_over and not was_over and self._step < self._total - is_late and not self._ranks.rank:
             print_notice(f"the other sites have ended the run, so the steps after step {self._step} do not count")
 
     def _describe_batches(self) -> None:

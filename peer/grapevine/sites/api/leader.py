@@ -216,7 +216,7 @@ class Leader:
         self._model.write()
 
     def end(self, steps: int) -> None:
-        """Wait for the other sites, load the final mean, and leave the run."""
+        """Wait for the other sites, and load the final mean."""
         self.steps, site, model = steps, self._site, self._model
         if not self._times.pace.num_steps and not self.skips and self._has_changed():
             raise refusal(NO_STEP)
@@ -228,10 +228,14 @@ class Leader:
             checksum_of(map(self._transfers.whole, model.tensors())),
             self._frozen.checksum(self._untrained()),
         )
-        _, difference = leave(self._daemon, LoopEnded(False, trained, untrained), self.save)
+        self._ended = LoopEnded(False, trained, untrained)
+
+    def leave(self) -> None:
+        """Leave the run, after `end`."""
+        _, difference = leave(self._daemon, self._ended, self.save)
         if difference:
             print_warning(difference)
-        Completeness(self._request).end_block(site.reply.averaged)
+        Completeness(self._request).end_block(self._site.reply.averaged)
         if self._times.pace.num_steps:
             self._summarize()
 

@@ -72,6 +72,13 @@ class OptimizerStates:
         """Load the state in a file of the daemon. After a warning, the optimizers keep their own."""
         try:
             state = unpack_tree(take_state(path) or b"", copy=False)
+        except BadSnapshot as error:
+            print_warning(NOT_RESTORED.format(error))
+        else:
+            self.restore(state)
+
+    def restore(self, state: Tree) -> None:
+        try:
             if IN_VECTOR_ORDER not in state and "optimizers" not in state:  # the daemon has dropped an outdated one
                 return
             if (classes := state.get("classes", self._classes)) != self._classes:
@@ -79,7 +86,7 @@ class OptimizerStates:
             states = [*states_by_parameter(state, self._parameters).values()]
             outlines = [*map(_outline, states, self._parameters)]
             groups = without_nan([[dict(group) for group in each] for each in state.get("groups", [])])
-        except (StateError, BadSnapshot, LookupError, TypeError, AttributeError, ValueError) as error:
+        except (StateError, LookupError, TypeError, AttributeError, ValueError) as error:
             print_warning(NOT_RESTORED.format(error))
             return
         self._ranks.everywhere(self._allocate_states, outlines, groups)

@@ -17,6 +17,8 @@ T = TypeVar("T")
 
 #: A rank waits this long for another one. While rank 0 waits for other sites, it shows regularly that it is alive.
 TIMEOUT: Final = timedelta(minutes=30)
+#: In `meet`, rank 0 waits this long for the others. They wait longer for it, because it often evaluates or saves alone.
+MEETING: Final = timedelta(minutes=1)
 
 
 class _Request(NamedTuple):
@@ -79,6 +81,27 @@ class Ranks:
         if self.size > 1:
             dist.all_gather_object(values, value, self._group)
         return values
+
+    def meet(self) -> bool:
+        """Return whether all ranks make this call. They don't if one calls `pass_by` instead, or keeps rank 0 waiting."""
+        if self.size == 1:
+            return True
+        count = torch.ones(1, device="cpu")
+        try:
+            self._add_up(count, TIMEOUT if self.rank else MEETING).wait()
+        except RuntimeError:
+            return False
+        return int(count) == self.size
+
+    def pass_by(self) -> None:
+        """Tell a rank that is in `meet` that this one does not come. All ranks call this at the same places, and it does not wait."""
+        if self.size > 1:
+            self._add_up(torch.zeros(1, device="cpu"), TIMEOUT)
+
+    def _add_up(self, count: Tensor, timeout: timedelta) -> Any:
+        options = dist.AllreduceOptions()
+        options.timeout = timeout
+        return self._group.allreduce([count], options)
 
     def close(self) -> None:
         """Free the group. This needs no other rank."""

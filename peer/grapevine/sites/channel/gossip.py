@@ -22,6 +22,8 @@ LATER_PHASE: Final = 1 << 40
 #: A report has one of this many parts of Adam's second moments, and its step count selects the part. The moments change slowly, so that
 #: is nearly as good as all of them. A prime shares no factor with the short period of a time-varying topology.
 MOMENT_PARTS: Final = 7
+#: In the saved state of a `Gossip` loop, the key of its registered objects.
+REGISTERED: Final = "registered"
 
 
 class FrozenWeight(NamedTuple):
@@ -401,6 +403,14 @@ class MeanReply(NamedTuple):
     has_mean: bool
 
 
+class MetricsReport(NamedTuple):
+    """From the loop: validation metrics by name, of the mean of all models or else of its own."""
+
+    step: int
+    is_mean: bool
+    values: tuple[tuple[str, float], ...]
+
+
 class ReportRequest(NamedTuple):
     """From the daemon: send a report after the current step, for instance because a round began."""
 
@@ -421,5 +431,6 @@ GossipMessage: TypeAlias = (
     | ReportRequest
     | MeanRequest
     | MeanReply
+    | MetricsReport
     | WritingState
 )

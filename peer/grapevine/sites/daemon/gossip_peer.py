@@ -26,14 +26,16 @@ from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
+from grapevine.members.validation import Validation
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.options.config import Config
-from grapevine.sites.channel.gossip import PhaseModel
+from grapevine.sites.channel.gossip import LoopEnded, PhaseModel
 from grapevine.sites.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
 from grapevine.sites.daemon.frozen_copy import FrozenCopy
 from grapevine.sites.daemon.gradient_link import GradientLink
 from grapevine.sites.daemon.gradient_ring import GradientRing
 from grapevine.sites.daemon.gradient_trainer import GradientTrainer
+from grapevine.sites.daemon.loop_validations import LoopValidations
 from grapevine.sites.daemon.neighbor_link import NeighborLink
 from grapevine.sites.daemon.neighbor_trainer import NeighborTrainer, ScriptGradientMixing
 from grapevine.sites.daemon.phase_end import PhaseEnd
@@ -120,7 +122,7 @@ class GossipPeer(ScriptPeer, Peer):
         own = self.config, self.parts, self.control, self.runner, self._checkpoints, self.seconds
         return ScriptSnapshots(*own, lambda is_own: self._link_to_script.optimizer_state(is_own))
 
-    def _build(self) -> None:
+    def _build(self) -> LoopValidations:
         script, trainer, is_stopped = self._script, self._trainer, self._is_stopped
         self._link_to_script: ScriptLink = (
             GradientLink(script, self, trainer, is_stopped)
@@ -139,7 +141,14 @@ class GossipPeer(ScriptPeer, Peer):
         site = self._model.site
         self.control.publish_loop(ranks=site.ranks, batch_size=site.batch_size, resumed_at=self._model.steps)
         self.phase_end = PhaseEnd(self.control)
-        script.on_advanced, script.on_ended = self._advance, self.phase_end.see
+        script.on_advanced, script.on_ended = self._advance, self._see_end
+        self._validations = LoopValidations(self.control, self.monitor, is_private=self.config.partition == "own")
+        script.on_metrics = lambda report: self._validations.add(report, self.seconds())
+        return self._validations
+
+    def _see_end(self, ended: LoopEnded) -> None:
+        self._validations.publish()  # while the other sites still wait for this one
+        self.phase_end.see(ended)
 
     @property
     def final_steps(self) -> int:
@@ -153,6 +162,7 @@ class GossipPeer(ScriptPeer, Peer):
         super().on_membership()
         self._link_to_script.see_records()
         self._link_to_script.interim.changed.set()
+        self._validations.update(self.seconds())
 
     def _make_parts(self, model: PhaseModel, vector: Tensor, config: Config, peer: int) -> Parts:
         notify = self._on_trainer_event
@@ -324,6 +334,9 @@ class GossipPeer(ScriptPeer, Peer):
             missing=self._sites.absences(),
             ranks=self._model.site.ranks,
         )
+
+    def _validation(self) -> Validation | None:
+        return self._validations.shown
 
     def _reason(self) -> str:
         return self._link_to_script.last.gain.reason or self.edge_advice()

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from grapevine.channel.shared_memory import take_bytes
 from grapevine.sites.channel.connection import ENCODING, Message
-from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, WritingState
+from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, MetricsReport, WritingState
 from grapevine.sites.channel.messages import Interrupt, ProgressReport, StateWritten
 from grapevine.sites.daemon.script_socket import ScriptSocket
 
@@ -36,6 +36,7 @@ class ScriptConnection:
         self.on_saved: Callable[[Tensor | None, int], object] = lambda state, steps: None
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda reply: None
         self.on_ended: Callable[[LoopEnded], object] = lambda ended: None
+        self.on_metrics: Callable[[MetricsReport], object] = lambda report: None
         self.closed = asyncio.Event()
         self._is_awaited, self._num_received = False, 0
         self._socket = ScriptSocket(connection)
@@ -83,6 +84,8 @@ class ScriptConnection:
                 self.on_frozen(message)
             case LoopEnded():
                 self.on_ended(message)
+            case MetricsReport():
+                self.on_metrics(message)
             case Interrupt():
                 self.was_interrupted = True
             case WritingState():

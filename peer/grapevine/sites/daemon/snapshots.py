@@ -5,6 +5,7 @@ from __future__ import annotations
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, pack_tree, unpack_tree
 from grapevine.daemon.snapshots import Snapshots
+from grapevine.sites.channel.gossip import REGISTERED
 from grapevine.sites.daemon.gradient_ring import GradientRing
 
 
@@ -23,5 +24,5 @@ class ScriptSnapshots(Snapshots):
             raise BadSnapshot(f"can't be used: {error}") from None
         if is_late and saved.state is not None:  # the optimizers and their schedules are outdated
             parts = unpack_tree(saved.state.numpy().data, copy=False)
-            saved.state = pack_tree({name: parts[name] for name in ("reads", "inventory") if name in parts})
+            saved.state = pack_tree({name: parts[name] for name in ("reads", "inventory", REGISTERED) if name in parts})
         self._optimizer.state, self._optimizer.steps = saved.state, saved.steps
