@@ -49,6 +49,7 @@ class LoopProgress(NamedTuple):
     batch_size: int = 0
     first_sample: int = 0
     resumed_at: int = 0
+    step_seconds: float = 0.0
 
     @property
     def lengths(self) -> Lengths:

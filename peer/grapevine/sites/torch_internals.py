@@ -2,15 +2,71 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Final
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
 
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import field, find
+from grapevine.system.torch_internals import field, find, member
 
 #: Takes the targets, and then the sources.
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = find("torch:_foreach_copy_")
 #: The base class of BatchNorm and InstanceNorm.
 NormBase: Final[type[nn.Module]] = find("torch.nn.modules.batchnorm:_NormBase")
 INNER_SCHEDULERS: Final = field("torch.optim.lr_scheduler:SequentialLR._schedulers")
+
+
+class FsdpGradients:
+    """The gradients that FSDP2 has not reduced yet. Its module takes long to import, so the constructor checks the names."""
+
+    def __init__(self, model: nn.Module) -> None:
+        wrapper = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+        modules: list[Any] = [each for each in model.modules() if isinstance(each, wrapper)]
+        if modules:
+            package = "torch.distributed.fsdp._fully_shard"
+            member("torch.distributed.fsdp:FSDPModule._get_fsdp_state")
+            member(f"{package}._fsdp_state:FSDPState._root_post_backward_final_callback")
+            field(f"{package}._fsdp_state:FSDPState._is_root")
+            field(f"{package}._fsdp_state:FSDPState._state_ctx")
+            field(f"{package}._fsdp_param_group:FSDPParamGroup._partial_reduce_output")
+            field(f"{package}._fsdp_param:FSDPParam._unsharded_param")
+        self._states = [*dict.fromkeys(each._get_fsdp_state() for each in modules)]
+        self._groups = [
+            group
+            for state in self._states
+            for group in (
+                state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+            )
+            if group is not None
+        ]
+
+    def unreduced(self) -> Iterator[Tensor]:
+        for group in self._groups:
+            found = [group._partial_reduce_output]
+            for each in group.fsdp_params:
+                found += each.unsharded_accumulated_grad, getattr(getattr(each, "_unsharded_param", None), "grad", None)
+            yield from (getattr(each, "_local_tensor", each) for each in found if each is not None)
+
+    @property
+    def can_reduce(self) -> bool:
+        """False after a reduce-scatter of HSDP without its all-reduce, which only another backward pass can add."""
+        return all(group._partial_reduce_output is None for group in self._groups)
+
+    def reduce(self) -> None:
+        """Do what the script has postponed to its last backward pass, if anything. All ranks call this."""
+        roots = [each for each in self._states if each._is_root]
+        names = "reduce_grads", "all_reduce_grads", "reshard_after_backward"
+        switches = [(group, name) for group in self._groups for name in names]
+        switches += [(each._state_ctx, "is_last_backward") for each in roots]
+        off = [(owner, name) for owner, name in switches if not getattr(owner, name)]
+        if not off and next(self.unreduced(), None) is None:
+            return
+        try:
+            for owner, name in off:
+                setattr(owner, name, True)
+            for each in roots:
+                each._root_post_backward_final_callback()
+        finally:
+            for owner, name in off:
+                setattr(owner, name, False)

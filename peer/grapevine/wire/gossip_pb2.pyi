@@ -1828,6 +1828,7 @@ class LoopProgress(_message.Message):
     BATCH_SIZE_FIELD_NUMBER: _builtins.int
     FIRST_SAMPLE_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
+    STEP_SECONDS_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -1887,6 +1888,8 @@ class LoopProgress(_message.Message):
     """With a shared dataset: a checksum of its first sample; 0: unknown."""
     resumed_at: _builtins.int
     """The step of the script's own checkpoint. The site with the highest one supplies the first model of a run."""
+    step_seconds: _builtins.float
+    """For `grapevine.Gossip`: the usual seconds of a step with all chunks, which set the pace of slower sites; 0: unknown."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
@@ -1930,10 +1933,11 @@ class LoopProgress(_message.Message):
         batch_size: _builtins.int = ...,
         first_sample: _builtins.int = ...,
         resumed_at: _builtins.int = ...,
+        step_seconds: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "batch_size", b"batch_size", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "first_sample", b"first_sample", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "ranks", b"ranks", "rates", b"rates", "resumed_at", b"resumed_at", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "batch_size", b"batch_size", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "first_sample", b"first_sample", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "ranks", b"ranks", "rates", b"rates", "resumed_at", b"resumed_at", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "step_seconds", b"step_seconds", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from grapevine.members.site_lengths import SitePlan
 from grapevine.options.interfaces import GOSSIP
 from grapevine.options.request import ClusterRequest
+from grapevine.sites.api.chunks import Chunks, sizes_of
 from grapevine.sites.api.intervals import Intervals
 from grapevine.sites.api.leader import Leader, SiteParts
 from grapevine.sites.api.observations import FirstBatches, Losses
@@ -173,6 +174,8 @@ class Gossip:
         self._intervals = Intervals(self._step)
         self._batches = FirstBatches(self._model)
         self._cleanup.callback(self._batches.close)
+        self._chunks = Chunks(self._model, ranks, lambda: 0.0 if self._daemon is None else self._daemon.waited)
+        self._cleanup.callback(self._chunks.close)
         is_ignored = partial(replica.is_initializing, ranks)
         self._hooks = StepHooks(
             self._optimizers, self._before_update, self._settings.restore, self._after_step, is_ignored
@@ -242,6 +245,23 @@ class Gossip:
                     f"{MAX_IDLE} iterations of gossip.steps() made no optimizer step; accumulate gradients inside one "
                     "iteration, and pass the optimizer that updates the weights"
                 )
+
+    def chunks(self, chunks: int | Sequence[float | Tensor] | Tensor) -> Iterator[int]:
+        """Iterate over the micro-batches of a step. At a slow site, the loop ends early, to keep the pace of the fastest site.
+
+        This is Non-blocking SGD. Scale each loss as if all chunks ran. After the loop, the gradients are the mean of the finished chunks,
+        synchronized between the ranks, also after `no_sync` or `break`. A chunk without a backward pass does not count, and gradients
+        from before the loop are not scaled. All ranks must call this with the same number of chunks.
+
+        Args:
+            chunks: Their number, if you divide each chunk's mean loss by it. If you divide each chunk's summed loss by the tokens of the
+                whole batch, pass a list with the tokens of each chunk instead.
+
+        Yields:
+            The index of the chunk, at least once. With `closing="barrier"`, all chunks run.
+        """
+        self._require_training("chunks()")
+        return self._chunks.run(sizes_of(chunks))
 
     def set_total(self, total: float) -> None:
         """Set the length of the run in a loop without `steps`. It gives the page its progress, and `step` never jumps beyond it.
@@ -384,6 +404,7 @@ class Gossip:
 
     def _before_update(self, optimizer: Optimizer, number: int) -> None:
         self._require_training("optimizer.step()")
+        self._chunks.require_ended("optimizer.step()")
         self._catch_up()
         if self._schedule and not (self._has_total and self._step < self._total):
             raise refusal(
@@ -408,8 +429,11 @@ class Gossip:
     def _after_step(self) -> None:
         self._schedule.check(self._step)
         self._losses.end_step()
+        work = self._chunks.end_step()
         if self._batches.is_open:
-            self._describe_batches()
+            self._describe_batches(work.started)
+        if not self._ranks.rank:
+            self._leader.note_chunks(work, self._chunks.pace)
         was_over = self.is_over
         self._step, self._num_own = self._step + 1, self._num_own + 1
         # The daemon can ask for the state in an exchange, but the script updates its EMA and its scaler after the optimizer.
@@ -430,6 +454,7 @@ class Gossip:
         self._reply, is_scheduled = reply, is_late and self._schedule.step >= self._step
         # A late jump leaves the last step to the loop, so that `every` sees it.
         self._step = max(self._step, int(min(max(reply.standing.step, reply.position), self._total - is_late)))
+        self._chunks.begin_step(self._step, reply.standing.pacemaker)
         self._schedule.advance(self._step - (not is_scheduled))  # otherwise the script makes the last step
         if self._reply.num_resets > self._num_resets:  # it has returned from the quarantine
             self._num_resets = self._reply.num_resets
@@ -438,8 +463,8 @@ class Gossip:
         if self.is_over and not was_over and self._step < self._total - is_late and not self._ranks.rank:
             print_notice(f"the other sites have ended the run, so the steps after step {self._step} do not count")
 
-    def _describe_batches(self) -> None:
-        sizes = self._ranks.all_gather(self._batches.end_step())
+    def _describe_batches(self, started: float) -> None:
+        sizes = self._ranks.all_gather(self._batches.end_step(started))
         if not self._ranks.rank:
             facts = self._leader.facts
             checksum = 0 if self._request.has_own_data else self._batches.checksum

@@ -14,6 +14,7 @@ from grapevine.allreduce.pending import ABSENT, PRESENT
 from grapevine.gossip.core.descent import descent_of, normalizes_steps
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
+from grapevine.sites.api.chunks import StepWork
 from grapevine.sites.api.observations import Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.replica import Replica, refusal
@@ -40,6 +41,7 @@ from grapevine.sites.core.shared_model import shared_model
 from grapevine.sites.core.site import Site
 from grapevine.sites.core.step_times import StepTimes
 from grapevine.sites.core.transfers import Transfers
+from grapevine.sites.protocol.chunk_pace import ChunkPace
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
@@ -99,6 +101,7 @@ class Leader:
         self._times, self._frozen = StepTimes(request, _WholeBatches()), FrozenWeights(daemon, parts.transfers)
         self._loss, self._progress_at, self._scales = math.nan, 0.0, RateScales()
         self._warn_once = cache(print_warning)
+        self._work = StepWork()  # the share of the last step, and the chunks since the last report
         daemon.on_lost = _raise_lost
 
     def begin(self, step: int) -> tuple[Joined, MixedModel, bool]:
@@ -174,6 +177,12 @@ class Leader:
             self._transfers.from_host([Pair(each.on_host.mul_(scale), each.of_script) for each in pairs])
         return is_finite
 
+    def note_chunks(self, work: StepWork, pace: ChunkPace) -> None:
+        """Record the work of the step that `after_step` is about to count. This needs no other rank."""
+        self._work = work._replace(num_chunks=self._work.num_chunks + work.num_chunks)
+        finished = pace.usual_share if work.num_chunks else None
+        self.facts = self.facts._replace(step_seconds=pace.step_seconds, finished=finished)
+
     def after_step(self, steps: int, total: float) -> MixedModel:
         """Count a step, and exchange the model if that is due. `total` is the length of the loop."""
         self.steps, site, is_first = steps, self._site, not self._times.pace.num_steps
@@ -181,7 +190,8 @@ class Leader:
         self._replica.check_trained(self._model)
         site.has_update = not self.skips
         self._scales.add_step(site.reply, 1.0)
-        site.add_step(site.has_update * (self.facts.batch_size or self.facts.ranks), counts=site.has_update)
+        samples = self._work.share * (self.facts.batch_size or self.facts.ranks)
+        site.add_step(site.has_update * samples, counts=site.has_update)
         site.report_if_due(is_asked=site.poll() or is_first)
         if (
             is_first and self._request.has_own_data and not self.skips
@@ -261,6 +271,7 @@ class Leader:
         return self._replica.optimizers
 
     def complete(self, report: StepsReport) -> StepsReport:
+        report, self._work = report._replace(num_chunks=self._work.num_chunks), self._work._replace(num_chunks=0)
         report = self._scales.complete(report)
         # After a jump, the last rates belong to an earlier step, and would look like another schedule.
         report = report._replace(site=self.facts, rates=report.rates if self.steps == self._last_own else ())

@@ -52,9 +52,13 @@ class FirstBatches:
     def is_open(self) -> bool:
         return len(self._sizes) < NUM_MEASURED
 
-    def end_step(self) -> int:
-        """Return the usual batch size so far: the sum of the first dimension of the inputs, for the module that was called first."""
-        self._sizes.append(self._size)
+    def end_step(self, started: float = 1.0) -> int:
+        """Return the usual batch size so far: the sum of the first dimension of the inputs, for the module that was called first.
+
+        Args:
+            started: The fraction of this step's chunks that have run.
+        """
+        self._sizes.append(round(self._size / started))
         self._size = 0
         if not self.is_open:
             self.close()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, Final, NamedTuple, TypeVar, cast
@@ -19,6 +19,8 @@ T = TypeVar("T")
 TIMEOUT: Final = timedelta(minutes=30)
 #: In `meet`, rank 0 waits this long for the others. They wait longer for it, because it often evaluates or saves alone.
 MEETING: Final = timedelta(minutes=1)
+#: Keeps the messages of `add_up` apart from the transfers of tensors.
+SUMS_TAG: Final = 1
 
 
 class _Request(NamedTuple):
@@ -102,6 +104,27 @@ class Ranks:
         options = dist.AllreduceOptions()
         options.timeout = timeout
         return self._group.allreduce([count], options)
+
+    def add_up(self, numbers: Sequence[float], seconds: float | None = None) -> Sequence[float]:
+        """Return the sums of these numbers over all ranks. Raises RuntimeError after `seconds`, and the group is broken then."""
+        if self.size == 1:
+            return numbers
+        # Only the transfers between two ranks can have a timeout of their own.
+        timeout = TIMEOUT if seconds is None else timedelta(seconds=seconds)
+        rows = torch.tensor(numbers, dtype=torch.float64, device="cpu").repeat(self.size, 1)
+
+        def transfer(start: Callable[..., Any], pairs: Sequence[tuple[Tensor, int]]) -> None:
+            for work in [start(values, rank, self._group, SUMS_TAG) for values, rank in pairs]:
+                work.wait(timeout)
+
+        if self.rank:
+            transfer(dist.isend, [(rows[0], 0)])
+            transfer(dist.irecv, [(sums := rows[1], 0)])
+        else:
+            transfer(dist.irecv, [(rows[rank], rank) for rank in range(1, self.size)])
+            sums = rows.sum(0)
+            transfer(dist.isend, [(sums, rank) for rank in range(1, self.size)])
+        return sums.tolist()
 
     def close(self) -> None:
         """Free the group. This needs no other rank."""

@@ -70,12 +70,24 @@ class SiteFacts(NamedTuple):
         batch_size: The samples in one step of all ranks; 0 if unknown.
         first_sample: A checksum of its first sample; 0 if unknown.
         weight: The factor for its updates, if the user has set it; otherwise 0.
+        step_seconds: The usual duration of a step with all chunks; 0 if unknown.
+        finished: The fraction of its recent batches that it has finished; None if it has no chunks.
     """
 
     ranks: int = 0
     batch_size: int = 0
     first_sample: int = 0
     weight: float = 0.0
+    step_seconds: float = 0.0
+    finished: float | None = None
+
+
+class Pacemaker(NamedTuple):
+    """The fastest other site. It needs `seconds` for a step, and had completed `step` at the time `at` of this host's monotonic clock."""
+
+    seconds: float
+    step: int
+    at: float
 
 
 class SiteStanding(NamedTuple):
@@ -88,6 +100,7 @@ class SiteStanding(NamedTuple):
         rate_factor: The run's factor of the learning rate.
         has_same_batches: Whether at least half of the others began with the same sample.
         has_other_rates: Whether another site has used a different learning rate at the same step.
+        pacemaker: The site whose pace the chunks keep; None if all of them run.
     """
 
     step: int = 0
@@ -96,6 +109,7 @@ class SiteStanding(NamedTuple):
     batch_weight: float = 0.0
     step_limit: float = 1.0
     rate_factor: float = 1.0
+    pacemaker: Pacemaker | None = None
 
     def rate_scale(self, share: float) -> float:
         """Return the factor for the learning rate of a step with this share of a batch."""
@@ -288,6 +302,7 @@ class StepsReport(NamedTuple):
         gradient_norm: If it wrote a part of Adam's second moments, the norm of the first moments. Otherwise 0.
         evidence: What may justify a large change of the model.
         rate_scale: The mean `SiteStanding.rate_scale` of these steps.
+        num_chunks: The finished chunks of these steps; 0 without `Gossip.chunks`.
     """
 
     steps: int = 0
@@ -314,6 +329,7 @@ class StepsReport(NamedTuple):
     evidence: Evidence = Evidence()
     rate_scale: float = 1.0
     site: SiteFacts = SiteFacts()
+    num_chunks: int = 0
 
 
 class MeanReport(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -66,13 +67,14 @@ class DaemonConnection:
         on_lost: Called with the reason if the daemon exits.
         on_wait: Called regularly while the loop waits for a message, if it is set.
         can_go_on: Whether the loop continues alone if the daemon fails.
+        waited: The seconds that the loop has spent in `has_message`.
     """
 
     _encoding = ENCODING
 
     def __init__(self, connection: Connection) -> None:
         self.is_open, self.can_go_on, self.num_others = True, False, 0
-        self._connection = connection
+        self._connection, self.waited = connection, 0.0
         self.on_lost: Callable[[str], object] = lambda reason: None
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda message: None
         self.on_wait: Callable[[], object] | None = None
@@ -134,7 +136,11 @@ class DaemonConnection:
         self.send(request._replace(path=write_packed(packed, "another peer can't join yet")))
 
     def has_message(self, seconds: float) -> bool:
-        return self._connection.poll(seconds)
+        since = time.monotonic()
+        try:
+            return self._connection.poll(seconds)
+        finally:
+            self.waited += time.monotonic() - since
 
     def receive(self, *, waits: bool = True) -> Message | None:
         """Handle notices, and return the next other message. Return None if the connection is lost. Raises ClusterError."""

@@ -25,6 +25,7 @@ from grapevine.daemon.snapshots import Snapshots
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
+from grapevine.members.digest import Digest
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.figures import Measured, PeerSummary
@@ -340,6 +341,10 @@ class GossipPeer(ScriptPeer, Peer):
 
     def _reason(self) -> str:
         return self._link_to_script.last.gain.reason or self.edge_advice()
+
+    def _digest(self) -> Digest:
+        digest, finished = super()._digest(), self._link_to_script.last.site.finished
+        return digest if finished is None else digest._replace(finished_fraction=finished)
 
     def _measure(self) -> Measured:
         return replace(super()._measure(), gain=self._link_to_script.last.gain.gain)

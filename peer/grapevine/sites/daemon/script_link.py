@@ -32,6 +32,7 @@ from grapevine.sites.channel.gossip import (
     MeanReply,
     MeanRequest,
     MixedModel,
+    Pacemaker,
     ReportRequest,
     SiteStanding,
     StepsReport,
@@ -41,6 +42,7 @@ from grapevine.sites.daemon.interim_means import InterimMeans, Replica
 from grapevine.sites.daemon.script_connection import ScriptConnection
 from grapevine.sites.daemon.script_end import STUCK_SECONDS, ScriptEnd, all_loops, other_loops
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
+from grapevine.sites.protocol.chunk_pace import Pacemakers
 from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.pacing import Pacing
 from grapevine.sites.protocol.rates import Rates
@@ -83,7 +85,7 @@ class ScriptLink:
         self.last, self.share = StepsReport(), ShardAssignment()
         self._script, self._peer, self._trainer, self._is_stopped = script, peer, trainer, is_stopped
         self._is_site = config.partition == "own"
-        self._pacing = Pacing(peer.peer, config.local_steps)
+        self._pacing, self._pacemakers = Pacing(peer.peer, config.local_steps), Pacemakers()
         self._lockstep, self._rates = Lockstep(max(config.round_timeout, STUCK_SECONDS)), Rates(peer.peer)
         self._common_rates: tuple[float, ...] = ()  # those that replace the script's own
         self._changed, self._saved = Change(), asyncio.Event()
@@ -236,7 +238,13 @@ class ScriptLink:
         step = 0 if self._peer.config.closing == "barrier" else highest_step(own, loops)
         state = self._peer.parts.algorithm.state
         weight = (state.sample_weight or self._batch_weight()) if self._weighs_own_steps() else 0.0
-        return SiteStanding(step, same, self._rates.have_diverged, weight, state.step_limit, state.rate_factor)
+        standing = SiteStanding(step, same, self._rates.have_diverged, weight, state.step_limit, state.rate_factor)
+        return standing._replace(pacemaker=self._pacemaker(others))
+
+    def _pacemaker(self, others: Mapping[int, LoopProgress]) -> Pacemaker | None:
+        if self._peer.config.closing in ("barrier", "none"):
+            return None
+        return self._pacemakers.fastest(self.progress, others, time.monotonic(), publish_every(self._peer.num_ready()))
 
     def _weighs_own_steps(self) -> bool:
         """Return whether the site's learning rate has the weight of its steps. Otherwise `_batch_weight` scales its updates."""
@@ -425,6 +433,7 @@ class ScriptLink:
         self._pacing.update_speed(trainer.steps, other_loops(control))
         if (site := self.last.site).ranks:
             changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample}
+            changes["step_seconds"] = 0.0 if self._is_site else site.step_seconds
             is_current = self._is_site or self.last.steps == trainer.steps  # the others compare rates by their step
             changes |= {"rates": self.last.rates if is_current else (), "base_rates": self.last.base_rates}
         now = before._replace(

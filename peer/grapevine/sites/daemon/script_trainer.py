@@ -15,7 +15,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
@@ -169,7 +169,8 @@ class ScriptTrainer:
             report.samples,
             report.loss * report.samples,
         )
-        self._notify(ChunkEvent(self._round, verdict, self.quota_done, *counts, now - report.seconds, now))
+        event = ChunkEvent(self._round, verdict, self.quota_done, *counts, now - report.seconds, now)
+        self._notify(replace(event, num_chunks=report.num_chunks or 1))
 
     @property
     def has_steps(self) -> bool:
