@@ -14,6 +14,7 @@ from grapevine.options.plan import Workload, resolve
 from grapevine.sites.api.step_rates import RateScales
 from grapevine.sites.channel.gossip import MixedModel, SiteStanding, StepsReport
 from grapevine.sites.core.step_settings import StepSettings
+from grapevine.sites.daemon.script_trainer import ScriptTrainer
 
 SITE = Workload(is_script=True, is_site=True, normalizes_steps=True)
 
@@ -66,6 +67,16 @@ def test_a_scaled_step_equals_one_with_that_rate_and_leaves_the_rate_unchanged(r
         expected.step()
     torch.testing.assert_close(weights, plain)
     assert [float(group["lr"]) for group in optimizer.param_groups] == [before] * 2
+
+
+def test_a_partial_batch_counts_by_its_share_also_without_a_batch_size_or_model_weights() -> None:
+    scales = RateScales()
+    for share in (0.25, 0.5):
+        scales.add_step(MixedModel(), share)
+    report = scales.complete(StepsReport(num_steps=2, samples=1))
+    trainer = ScriptTrainer(torch.zeros(1), "{}", 1, lambda event: None)
+    trainer.count(report, is_valid=True, is_last=True)
+    assert (report.rate_scale, trainer.close(0, "").num_batches) == (0.375, 0.75)
 
 
 def test_a_report_has_the_mean_factor_of_its_steps_and_the_summary_that_of_the_run() -> None:

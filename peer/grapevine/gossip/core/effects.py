@@ -332,6 +332,7 @@ class Accumulated(NamedTuple):
         learning_rate: The largest learning rate with which a script has made the `displacement`. Otherwise 0.
         losses: The mean loss of each step in the `displacement`. Empty if they are unknown or private.
         descent: The step size of a script's optimizer.
+        num_batches: For a script, the sum of the fractions of their batches that its steps have finished.
         loss_count: The number by which a task's loss over these samples divides, such as that of their tokens. None if it is unknown.
     """
 
@@ -349,10 +350,11 @@ class Accumulated(NamedTuple):
     losses: tuple[float, ...] = ()
     descent: Descent = UNKNOWN
     loss_count: float | None = None
+    num_batches: float = 0.0
 
     def without_samples(self) -> Accumulated:
         """Return the same report without the samples. Use it if they are in no update of the model."""
-        return self._replace(num_samples=0, num_chunks=0, loss_sum=0.0, staleness=())
+        return self._replace(num_samples=0, num_chunks=0, loss_sum=0.0, staleness=(), num_batches=0.0)
 
 
 class EitherAnswer(NamedTuple):

@@ -54,9 +54,7 @@ class SitePaces:
         self._tallies.close_round(round)
 
     def end_round(self, done: Accumulated, pace: Pace) -> None:
-        own = self._coordination.members.own.loop
-        batches = min(done.num_samples / max(own.batch_size or own.ranks, 1), done.num_chunks)
-        self._tallies.end_round(round(BATCH * batches), pace)
+        self._tallies.end_round(round(BATCH * done.num_batches), pace)
 
 
 def per_step(

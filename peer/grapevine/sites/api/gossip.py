@@ -417,12 +417,13 @@ class Gossip:
         groups = optimizer.param_groups
         if rate := common_rate(self._reply, number, rate_of(groups), SitePlan()):
             self._settings.apply(groups, with_rate(groups, rate))
-        self._settings.scale_rates(groups, self._reply.standing.rate_scale(1.0))
+        share = self._chunks.work.share if self._request.weights_samples else 1.0
+        self._settings.scale_rates(groups, self._reply.standing.rate_scale(share))
         if not self._num_own:
             self._replica.check_gradients(self._ranks, optimizer)
         if self._mixes_gradients and not self._reply.is_over:
             scale, is_first = float(getattr(optimizer, "grad_scale", None) or 1), self._hooks.is_between_steps
-            if not self._ranks.lead(lambda: self._leader.mix_gradient(optimizer, scale, is_first=is_first)):
+            if not self._ranks.lead(lambda: self._leader.mix_gradient(optimizer, scale, share, is_first=is_first)):
                 for parameter in parameters_of(optimizer):
                     parameter.grad = None
 

@@ -157,11 +157,12 @@ class Leader:
         """Record the learning rate. This needs no other rank."""
         self._site.before_step(optimizer, number, counts=True)
 
-    def mix_gradient(self, optimizer: Optimizer, scale: float, *, is_first: bool) -> bool:
+    def mix_gradient(self, optimizer: Optimizer, scale: float, share: float, *, is_first: bool) -> bool:
         """Average an optimizer's gradients with those of the neighbours. Return False if they are not finite.
 
         Args:
             scale: The factor that a GradScaler has left in them.
+            share: The fraction of the batch that they stand for.
         """
         assert self._gradients is not None
         memory, own = self._gradients, {*map(id, parameters_of(optimizer))}
@@ -172,7 +173,7 @@ class Leader:
         is_finite = all(bool(each.on_host.div_(scale).isfinite().all()) for each in pairs)
         memory.flags.numpy()[:] = [PRESENT if slot in dense else ABSENT for slot in range(len(memory.flags))]
         evidence = self._evidence(self._losses.of_current_step(), optimizer)
-        self._site.ask(MixGradient(self._site.reply.round_id, float(is_finite), is_first and is_finite, evidence))
+        self._site.ask(MixGradient(self._site.reply.round_id, share * is_finite, is_first and is_finite, evidence))
         if is_finite:
             self._transfers.from_host([Pair(each.on_host.mul_(scale), each.of_script) for each in pairs])
         return is_finite
@@ -189,7 +190,7 @@ class Leader:
         self._num_own, self._last_own = self._num_own + 1, steps
         self._replica.check_trained(self._model)
         site.has_update = not self.skips
-        self._scales.add_step(site.reply, 1.0)
+        self._scales.add_step(site.reply, self._work.share if self._request.weights_samples else 1.0)
         samples = self._work.share * (self.facts.batch_size or self.facts.ranks)
         site.add_step(site.has_update * samples, counts=site.has_update)
         site.report_if_due(is_asked=site.poll() or is_first)

@@ -113,7 +113,7 @@ class SiteStanding(NamedTuple):
 
     def rate_scale(self, share: float) -> float:
         """Return the factor for the learning rate of a step with this share of a batch."""
-        return self.rate_factor * (min(share * self.batch_weight, self.step_limit) if self.batch_weight else 1.0)
+        return self.rate_factor * (min(share * self.batch_weight, self.step_limit) if self.batch_weight else share)
 
 
 class PhaseModel(NamedTuple):
@@ -302,6 +302,7 @@ class StepsReport(NamedTuple):
         gradient_norm: If it wrote a part of Adam's second moments, the norm of the first moments. Otherwise 0.
         evidence: What may justify a large change of the model.
         rate_scale: The mean `SiteStanding.rate_scale` of these steps.
+        share: The mean fraction of their batches that they have finished. Unlike `samples`, it needs no batch size.
         num_chunks: The finished chunks of these steps; 0 without `Gossip.chunks`.
     """
 
@@ -328,6 +329,7 @@ class StepsReport(NamedTuple):
     gradient_norm: float = 0.0
     evidence: Evidence = Evidence()
     rate_scale: float = 1.0
+    share: float = 1.0
     site: SiteFacts = SiteFacts()
     num_chunks: int = 0
 

@@ -21,7 +21,7 @@ class NeighborLink(ScriptLink):
         """Express the weight of a `grapevine.Gossip` site in the unit that all sites know."""
         if not (self.last.site.ranks and request.samples):
             return request
-        return request._replace(samples=self._batch_weight() * max(self._batch_sizes().values()))
+        return request._replace(samples=request.samples * self._batch_weight() * max(self._batch_sizes().values()))
 
     async def _request(self) -> Message | None:
         trainer, off_loop = self._trainer, self._peer.runner.off_loop

@@ -43,6 +43,7 @@ class _Pending:
     """
 
     samples: int = 0
+    batches: float = 0.0
     loss_sum: float = 0.0
     staleness: list[int] = field(default_factory=list)
     is_full: bool = False
@@ -57,7 +58,9 @@ class _Pending:
         work = self.samples, len(self.staleness), self.loss_sum, tuple(self.staleness)
         done = Accumulated(zeros(0), *work, reason, displacement, weight=self.weight or 1.0, learning_rate=self.rate)
         losses = (*self.losses,) if len(self.losses) >= len(self.staleness) else ()
-        return done._replace(gradient_norm=self.gradient_norm, losses=losses, descent=self.descent)
+        return done._replace(
+            gradient_norm=self.gradient_norm, losses=losses, descent=self.descent, num_batches=self.batches
+        )
 
 
 class ScriptTrainer:
@@ -152,6 +155,7 @@ class ScriptTrainer:
         if is_valid:
             pending = self._pending
             pending.samples += report.samples
+            pending.batches += num_steps * report.share
             pending.loss_sum += report.loss * report.samples
             pending.staleness += [max(self.round_id + (not self.is_open) - report.round_id, 0)] * num_steps
             pending.rate = max((pending.rate, *report.rates))
