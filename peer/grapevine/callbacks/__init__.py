@@ -13,7 +13,7 @@ def for_trainer(address: str | Sequence[str], **options: Any) -> Any:
 
     The `Trainer` evaluates and saves the mean of all sites. It stops when the run has reached its `max_steps`. The loss on the web page is
     updated every `logging_steps`, and the page shows the metrics of each evaluation.
-    Give each site its own `data_seed`, or all sites train on the same batches.
+    Each site reads all data in an epoch, from a start of its own. `num_train_epochs` stands for the steps that this site alone would need.
 
     Args:
         address: `HOST:PORT` of one or several sites.
@@ -32,7 +32,7 @@ def for_lightning(address: str | Sequence[str], **options: Any) -> Any:
 
     The `Trainer` validates the mean of all sites, and saves it at the end of an epoch. It stops when the run has reached its number of
     steps. The web page shows what the module logs in a validation.
-    Call `seed_everything` with another seed at each site, or all sites train on the same batches.
+    Each site reads all data in an epoch, from a start of its own. `max_epochs` stands for the steps that this site alone would need.
 
     Args:
         address: `HOST:PORT` of one or several sites.

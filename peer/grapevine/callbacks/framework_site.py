@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from grapevine.sites.api.gossip import Gossip
 from grapevine.sites.api.results import usable_metrics
 from grapevine.sites.api.schedule import position_of
+from grapevine.sites.api.site_data import SiteData
 
 
 class FrameworkSite:
@@ -35,6 +36,15 @@ class FrameworkSite:
         self.gossip = Gossip(model, optimizers, self._address, scheduler=schedulers, step=step, **self._options)
         self.gossip.__enter__().set_total(total)
         self._is_open, self._is_in_run, self._total = True, True, total
+
+    @property
+    def _data(self) -> SiteData:
+        assert self.gossip is not None
+        return self.gossip._data
+
+    def _steps_ahead(self, own_steps: int) -> int:
+        """Return the steps that the run has made before this site began, if the framework has not resumed its position in the data."""
+        return 0 if own_steps or self.gossip is None else self.gossip.step
 
     @property
     def _is_finished(self) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from grapevine.callbacks.framework_site import FrameworkSite
+from grapevine.sites.api.loaders import copy_with, is_plain
 from grapevine.sites.api.replica import refusal
 
 # Lightning has two packages, and each accepts only its own class.
@@ -35,6 +36,25 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             total if total > 0 else math.inf, trainer.max_steps / num_optimizers if trainer.max_steps > 0 else math.inf
         )
         self._begin(module, trainer.optimizers, schedulers, trainer.global_step // num_optimizers, total)
+        self._loaders: list[Any] = []
+        self._ahead = self._steps_ahead(trainer.global_step) * trainer.accumulate_grad_batches
+        self.on_train_epoch_start(trainer)  # a resume inside an epoch skips that event
+
+    def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
+        """Give new loaders this site's order. Lightning has opened them before any event, and has no public way to open them again."""
+        combined = trainer.fit_loop._combined_loader
+        if self._data.share is None or combined.flattened is self._loaders:
+            return
+        if any(hasattr(each, "load_state_dict") for each in combined.flattened):  # it would lose its position
+            return
+        combined.reset()
+        combined.flattened = self._loaders = [*map(self._rotated, combined.flattened)]
+        iter(trainer.fit_loop._data_fetcher)
+
+    def _rotated(self, loader: Any) -> Any:
+        if is_plain(loader):
+            return copy_with(loader, **self._data.rotated_parts(loader, self._ahead))
+        return self._data.rotated_stream(loader)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         self._show_replica()

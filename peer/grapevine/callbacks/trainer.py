@@ -7,6 +7,7 @@ from typing import Any, Final
 from transformers import TrainerCallback
 
 from grapevine.callbacks.framework_site import FrameworkSite
+from grapevine.sites.api.loaders import base_of, is_plain
 
 #: The `Trainer` adds entries with these endings to the metrics of an evaluation.
 NO_RESULTS: Final = ("epoch", "_runtime", "_per_second", "_time", "num_input_tokens_seen")
@@ -19,8 +20,18 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
         scheduler = getattr(lr_scheduler, "scheduler", lr_scheduler)  # without the wrapper of accelerate
         follows_steps = scheduler is not None and not hasattr(scheduler, "patience")
         self._begin(model, optimizer, [scheduler] * follows_steps, state.global_step, state.max_steps)
+        self._is_resumed = state.global_step > 0
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, *, train_dataloader: Any = None, **_: Any) -> None:
+        loader = base_of(train_dataloader)
+        if self._data.share is not None and not self._data.is_divided and is_plain(loader):
+            ahead = self._steps_ahead(state.global_step) * args.gradient_accumulation_steps
+            vars(loader).update(self._data.rotated_parts(loader, ahead))
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self._is_resumed:  # the Trainer has loaded the generators, and all sites may have the same checkpoint
+            self._is_resumed = False
+            self._data.reseed()
         self._show_replica()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

@@ -14,6 +14,8 @@ from grapevine.system.torch_internals import field, find, member
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = find("torch:_foreach_copy_")
 #: The base class of BatchNorm and InstanceNorm.
 NormBase: Final[type[nn.Module]] = find("torch.nn.modules.batchnorm:_NormBase")
+#: The iterator with the persistent workers.
+KEPT_ITERATOR: Final = field("torch.utils.data:DataLoader._iterator")
 INNER_SCHEDULERS: Final = field("torch.optim.lr_scheduler:SequentialLR._schedulers")
 
 

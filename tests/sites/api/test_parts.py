@@ -118,8 +118,6 @@ def test_the_first_batch_is_measured_at_the_outermost_module_that_is_called() ->
     model: Any = network()
     of_model, of_child = measure(model, X[:4], X[4:6]), measure(lambda x: model[2](model[0](x)), X[:3])
     assert (of_model.end_step(), of_child.end_step()) == (6, 3)
-    assert of_model.checksum == of_child.checksum != measure(model, X[1:4]).checksum
-    assert measure(model, torch.ones(2, 16)).checksum == 0
 
 
 @pytest.mark.parametrize(
@@ -188,7 +186,7 @@ def test_only_sites_in_the_same_loop_set_the_step() -> None:
 
 
 @pytest.mark.parametrize(("own", "others", "is_same"), [(5, [5, 0, 6], True), (5, [5, 6, 7], False), (0, [0], False)])
-def test_one_equal_sample_among_many_sites_is_no_warning(own: int, others: list[int], is_same: bool) -> None:
+def test_one_equal_start_among_many_sites_is_no_error(own: int, others: list[int], is_same: bool) -> None:
     assert (
         has_same_batches(LoopProgress(first_sample=own), [LoopProgress(first_sample=each) for each in others])
         == is_same

@@ -86,12 +86,14 @@ def test_sites_share_an_unusual_model(options: dict[str, Any], group: StartGroup
 
 
 def _careless_site(number: int, address: str, page: str, stop: Path) -> None:
-    """Draw the same batches at all sites. Only one site has a schedule."""
+    """Draw the same batches at all sites, on purpose. Only one site has a schedule."""
     model = network("ddp" if number else "plain")
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99 if number else 1.0)
     port = int(page.rpartition(":")[2]) if number else -1
-    with Gossip(model, optimizer, address, scheduler=scheduler, peers=2, metrics_port=port) as gossip:
+    with Gossip(
+        model, optimizer, address, scheduler=scheduler, same_batches=True, peers=2, metrics_port=port
+    ) as gossip:
         for step in gossip.steps(10**6):
             gossip.log_loss(1.0 + rank())
             train_on(model, optimizer, random_rows(0, step))
@@ -106,7 +108,6 @@ def test_a_site_shows_its_ranks_and_loss_and_warns_about_its_setup(group: StartG
     small, large = (group(2 * number, _careless_site, number, address, page, stop) for number in range(2))
 
     for site in (small, large):
-        site.wait_for("warning: this site began with the same sample")
         site.wait_for("warning: the sites have different learning rates")
     with urllib.request.urlopen(f"http://{page}/metrics", timeout=30) as reply:
         metrics = reply.read().decode()

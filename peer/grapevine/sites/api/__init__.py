@@ -8,5 +8,6 @@ tensors (ranks.py, group_transfers.py). So they need no logic of their own, and 
 - The daemon sees the unsharded model. Pairing rank r with rank r of another site would need equal layouts.
 - The ranks communicate through a gloo group and host memory. So a wait for other sites leaves no collective of NCCL pending, and no
   device holds more than its shard.
-- A slow or restarted site jumps to the step of the run, and its scheduler follows. Nothing is replayed, so the script chooses its batches.
+- A slow or restarted site jumps to the step of the run, and its scheduler follows. Nothing is replayed.
+- Each site reads all data, from a start of its own (shares.py). So the sites need no agreement about it, and may come and go.
 """

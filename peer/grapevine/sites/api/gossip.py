@@ -6,7 +6,7 @@ import inspect
 import math
 import os
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
@@ -33,6 +33,7 @@ from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica, refusal
 from grapevine.sites.api.results import TOO_LATE, checked_metrics
 from grapevine.sites.api.schedule import Schedule
+from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_state import SiteState
 from grapevine.sites.api.step_hooks import StepHooks
 from grapevine.sites.channel.gossip import MetricsReport, MixedModel, SiteFacts
@@ -80,6 +81,8 @@ class Gossip:
         weight: A factor for this site's updates, which replaces the one from the batch sizes and speeds.
         step: The step of your own checkpoint, if you have loaded one. A run starts from the site with the highest one. A run that is
             already training takes precedence, also with its weights.
+        same_batches: Whether the sites may train on the same batches. By default, the `with` statement mixes `seed` into the global
+            generators of `random`, numpy and torch, and a site stops if its first batches still equal those of the others.
         config: TOML file with options. Keyword arguments take precedence over it.
         **options: Those of `grapevine.join` for gossip, such as `peers`, `secret_file`, `local_steps` or `checkpoint`. The default
             `algorithm` is `"dpsgd"`.
@@ -115,6 +118,7 @@ class Gossip:
         batch_size: int | None = None,
         weight: float | None = None,
         step: int = 0,
+        same_batches: bool = False,
         config: str | Path | None = None,
         **options: Any,
     ) -> None:
@@ -128,7 +132,7 @@ class Gossip:
         self._arguments = [as_list(address), config, options, GOSSIP]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._step, self._total, self._reply = step, math.inf, MixedModel()
-        self._has_total = False
+        self._has_total, self._is_same = False, same_batches
         self._site = self._seed = self._num_resets = self._num_own = 0
         self._state = "new"  # then "training", "showing the mean", "ended" and "closed"
         self._has_mean = self._is_iterating = self._is_exchange_due = False
@@ -172,6 +176,7 @@ class Gossip:
         if (lead := self._schedule.begin(self._step)) and not ranks.rank:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
         self._intervals = Intervals(self._step)
+        self._data = SiteData(self._model, ranks, self._request, joined, self._step, self._seed, is_same=self._is_same)
         self._batches = FirstBatches(self._model)
         self._cleanup.callback(self._batches.close)
         self._chunks = Chunks(self._model, ranks, lambda: 0.0 if self._daemon is None else self._daemon.waited)
@@ -245,6 +250,22 @@ class Gossip:
                     f"{MAX_IDLE} iterations of gossip.steps() made no optimizer step; accumulate gradients inside one "
                     "iteration, and pass the optimizer that updates the weights"
                 )
+
+    def batches(self, data: Iterable[Any]) -> Iterator[Any]:
+        """Return an endless iterator over the batches of this site and rank. Pass the same data at all ranks.
+
+        The sites begin at different points of the same order, and each reads all data. With `partition="own"`, only the ranks divide it.
+        After a restart, the iterator continues from the site's checkpoint, or else from a position that follows from `step`. It calls
+        `set_epoch` of samplers and datasets. The option `seed` determines the order of a shuffled DataLoader.
+
+        Args:
+            data: A DataLoader, or any iterable of batches. The ranks divide it, unless it has a `DistributedSampler`.
+
+        Raises:
+            ClusterError: From the iterator, if the data has no batch, or is a generator that has ended.
+        """
+        self._require_training("batches()")
+        return self._data.batches(data)
 
     def chunks(self, chunks: int | Sequence[float | Tensor] | Tensor) -> Iterator[int]:
         """Iterate over the micro-batches of a step. At a slow site, the loop ends early, to keep the pace of the fastest site.
@@ -457,6 +478,7 @@ class Gossip:
         self._step = max(self._step, int(min(max(reply.standing.step, reply.position), self._total - is_late)))
         self._chunks.begin_step(self._step, reply.standing.pacemaker)
         self._schedule.advance(self._step - (not is_scheduled))  # otherwise the script makes the last step
+        self._data.after_step(self._step, self._reply.standing, is_described=not self._batches.is_open)
         if self._reply.num_resets > self._num_resets:  # it has returned from the quarantine
             self._num_resets = self._reply.num_resets
             for each in self._optimizers:
@@ -468,7 +490,7 @@ class Gossip:
         sizes = self._ranks.all_gather(self._batches.end_step(started))
         if not self._ranks.rank:
             facts = self._leader.facts
-            checksum = 0 if self._request.has_own_data else self._batches.checksum
+            checksum = self._batches.checksum if self._data.is_compared else 0
             self._leader.facts = facts._replace(batch_size=self._facts.batch_size or sum(sizes), first_sample=checksum)
             if not (self._batches.is_open or self._leader.facts.batch_size or self._facts.weight):
                 print_warning(UNKNOWN_BATCH)

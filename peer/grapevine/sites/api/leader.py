@@ -47,10 +47,6 @@ from grapevine.system.own_process import print_notice, print_warning
 
 #: The interval between two reports of the progress, in seconds.
 PROGRESS_SECONDS: Final = 1.0
-SAME_BATCHES: Final = (
-    "this site began with the same sample as other sites, so they probably all draw the same batches, and more sites add "
-    "nothing; seed the sampler with gossip.seed, or give each site its own seed (data_seed in TrainingArguments)"
-)
 OTHER_RATES: Final = (
     "the sites have different learning rates at the same step, which pulls the model towards one of them; give all sites "
     "the same schedule and number of steps, and pass the scheduler to grapevine.Gossip"
@@ -207,8 +203,6 @@ class Leader:
 
     def _print_standing(self) -> None:
         standing = self._site.reply.standing
-        if standing.has_same_batches:
-            self._warn_once(SAME_BATCHES)
         if standing.has_other_rates:
             self._warn_once(OTHER_RATES)
 

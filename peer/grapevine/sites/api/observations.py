@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -15,21 +16,20 @@ from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import unwrapped
 from grapevine.system.torch_internals import tree_leaves
 
-#: A sample with fewer distinct values is no fingerprint. It may be a row of start tokens, or a mask.
-MIN_VALUES: Final = 4
+#: The checksum of a batch reads at most about this many values of each sample.
+MAX_VALUES: Final = 4096
+MODULUS: Final = 2**31 - 1
 #: The batch size is the median of this many steps. The first ones also contain the batches that a GradScaler has skipped.
 NUM_MEASURED: Final = 5
 
 
 class FirstBatches:
-    """Watches the forward passes of the first steps. A script may call the children of its model directly, so they are watched too.
-
-    Attributes:
-        checksum: Identifies the first sample; 0 if it is unknown. Samplers with equal seeds give it to rank 0 at any world size.
-    """
+    """Watches the forward passes of the first steps. A script may call the children of its model directly, so they are watched too."""
 
     def __init__(self, model: nn.Module) -> None:
-        self.checksum = self._size = 0
+        self._size = 0
+        self._inputs: list[int] = []  # the checksums of the first different batches
+        self._openers: set[int] = set()  # those of the first batch of each step
         self._sizes: list[int] = []
         self._first: nn.Module | None = None
         inner = unwrapped(model)
@@ -39,14 +39,20 @@ class FirstBatches:
     def _see(self, module: nn.Module, args: Any, options: Any) -> None:
         if torch.compiler.is_compiling() or not torch.is_grad_enabled():
             return
-        inputs = next(filter(_is_batch, tree_leaves((args, options))), None)
-        if inputs is None or self._first not in (None, module):
+        inputs = [*filter(_is_batch, tree_leaves((args, options)))]
+        if not inputs or self._first not in (None, module):
             return
-        if self._first is None:
-            # Without repeated values, the length of the padding does not matter.
-            values = inputs[0].detach().real.flatten().to("cpu", torch.float32).unique_consecutive()
-            self.checksum = zlib.crc32(values.numpy().data) * (len(values.unique()) >= MIN_VALUES)
-        self._first, self._size = module, self._size + len(inputs)
+        if not self._size or len(self._inputs) < NUM_MEASURED:
+            checksum = zlib.crc32(repr([*map(_sum_of_samples, inputs)]).encode())
+            self._inputs += [checksum] * (checksum not in self._inputs)
+            self._openers |= set() if self._size else {checksum}
+        self._first, self._size = module, self._size + len(inputs[0])
+
+    @property
+    def checksum(self) -> int:
+        """Identifies the first different batches. It is 0 unless they change from step to step, unlike a full batch or a constant input."""
+        is_evidence = len(self._openers) >= NUM_MEASURED - 1 and len(self._inputs) >= NUM_MEASURED
+        return zlib.crc32(repr(self._inputs[:NUM_MEASURED]).encode()) if is_evidence else 0
 
     @property
     def is_open(self) -> bool:
@@ -67,6 +73,14 @@ class FirstBatches:
     def close(self) -> None:
         while self._hooks:
             self._hooks.pop().remove()
+
+
+def _sum_of_samples(batch: Tensor) -> int:
+    """Return a checksum that does not depend on the order of the samples."""
+    rows = batch.detach().real.reshape(len(batch), -1)
+    values = rows[:, :: 1 + rows.shape[1] // MAX_VALUES].to("cpu", torch.float32).contiguous().numpy()
+    factors = np.arange(1, 2 * values.shape[1], 2, dtype=np.uint64) ** 3
+    return int((((values.view(np.uint32) * factors).sum(axis=1) % MODULUS) ** 2 % MODULUS).sum())
 
 
 def _is_batch(value: object) -> bool:

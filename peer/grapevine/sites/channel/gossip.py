@@ -68,7 +68,7 @@ class SiteFacts(NamedTuple):
     Attributes:
         ranks: The number of its processes.
         batch_size: The samples in one step of all ranks; 0 if unknown.
-        first_sample: A checksum of its first sample; 0 if unknown.
+        first_sample: A checksum of its first batches; 0 if unknown.
         weight: The factor for its updates, if the user has set it; otherwise 0.
         step_seconds: The usual duration of a step with all chunks; 0 if unknown.
         finished: The fraction of its recent batches that it has finished; None if it has no chunks.
@@ -98,9 +98,10 @@ class SiteStanding(NamedTuple):
         batch_weight: The weight of a step with its whole batch. 0 means that the daemon weighs its updates instead.
         step_limit: The largest weight of a step.
         rate_factor: The run's factor of the learning rate.
-        has_same_batches: Whether at least half of the others began with the same sample.
+        has_same_batches: Whether at least half of the others began with the same batches.
         has_other_rates: Whether another site has used a different learning rate at the same step.
         pacemaker: The site whose pace the chunks keep; None if all of them run.
+        num_sites: One more than their highest id.
     """
 
     step: int = 0
@@ -110,6 +111,7 @@ class SiteStanding(NamedTuple):
     step_limit: float = 1.0
     rate_factor: float = 1.0
     pacemaker: Pacemaker | None = None
+    num_sites: int = 0
 
     def rate_scale(self, share: float) -> float:
         """Return the factor for the learning rate of a step with this share of a batch."""

@@ -239,7 +239,7 @@ class ScriptLink:
         state = self._peer.parts.algorithm.state
         weight = (state.sample_weight or self._batch_weight()) if self._weighs_own_steps() else 0.0
         standing = SiteStanding(step, same, self._rates.have_diverged, weight, state.step_limit, state.rate_factor)
-        return standing._replace(pacemaker=self._pacemaker(others))
+        return standing._replace(pacemaker=self._pacemaker(others), num_sites=max(others, default=0) + 1)
 
     def _pacemaker(self, others: Mapping[int, LoopProgress]) -> Pacemaker | None:
         if self._peer.config.closing in ("barrier", "none"):

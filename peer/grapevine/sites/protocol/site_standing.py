@@ -31,6 +31,6 @@ def highest_step(own: LoopProgress, others: Collection[LoopProgress]) -> int:
 
 
 def has_same_batches(own: LoopProgress, others: Collection[LoopProgress]) -> bool:
-    """Return whether at least half of the others began with the sample of this site. In a large run, a few do so by chance."""
+    """Return whether at least half of the others began with the batches of this site. With little data, a few do so by chance."""
     samples = [each.first_sample for each in others if each.first_sample]
     return own.first_sample in samples and 2 * samples.count(own.first_sample) >= len(samples)

@@ -26,7 +26,7 @@ class MapEpochs(Dataset[Any]):
     @classmethod
     def of(cls, dataset: Dataset[Any], order: SampleStream | None) -> MapEpochs | None:
         """Return None unless the dataset is map-style and has `set_epoch`."""
-        if order is None or isinstance(dataset, IterableDataset) or not _notified(dataset):
+        if order is None or isinstance(dataset, IterableDataset) or not with_epochs(dataset):
             return None
         return cls(dataset, order)
 
@@ -45,7 +45,7 @@ class MapEpochs(Dataset[Any]):
     def _start(self, epoch: int) -> None:
         # If it draws a new order, all peers and workers need the same one.
         with preserved_generators(), seeded(stable_seed(self._seed, "set_epoch", epoch), CPU):
-            for each in _notified(self._dataset):
+            for each in with_epochs(self._dataset):
                 length = num_samples(each)
                 each.set_epoch(epoch)
                 if num_samples(each) != length:
@@ -61,11 +61,11 @@ def with_positions(indices: Sequence[int], position: int) -> list[tuple[int, int
     return [*zip(indices, count(position), strict=False)]
 
 
-def _notified(dataset: Dataset[Any]) -> list[Any]:
+def with_epochs(dataset: Dataset[Any]) -> list[Any]:
     """Return the dataset if it has `set_epoch`, or else those inside torch's wrappers."""
     if has_epochs(dataset):
         return [dataset]
     if isinstance(dataset, Subset):
-        return _notified(dataset.dataset)
+        return with_epochs(dataset.dataset)
     parts = dataset.datasets if isinstance(dataset, ConcatDataset) else []
-    return [*{id(each): each for part in parts for each in _notified(part)}.values()]
+    return [*{id(each): each for part in parts for each in with_epochs(part)}.values()]

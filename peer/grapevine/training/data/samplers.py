@@ -41,7 +41,7 @@ MAX_FILL: Final = 0.2
 #: An epoch may differ in length from the first one by this fraction, plus one batch. It is then cut or filled.
 MAX_CHANGE: Final = 0.1
 KEPT_BYTES: Final = 64 << 20
-_OF_TORCH: Final = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
+OF_TORCH: Final = (RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 def check_loader(task: Task) -> None:
@@ -102,7 +102,7 @@ class SamplerOrder:
             raise TaskError(
                 f"{subject} selects one of {count} shards, but Grapevine shards the samples itself; leave it out."
             )
-        self._is_of_torch = type(inner) in (*_OF_TORCH, range)
+        self._is_of_torch = type(inner) in (*OF_TORCH, range)
         self._is_stateless = self._is_of_torch and getattr(inner, "generator", None) is None
         self._settings, self._lock = _settings(sampler), threading.Lock()
         self._first = self._copy(sampler)
@@ -154,9 +154,7 @@ class SamplerOrder:
         with ExitStack() as stack:
             if not self._is_of_torch:
                 stack.enter_context(seeded(seed, CPU))
-            for part in parts:
-                if callable(getattr(part, "set_epoch", None)):
-                    part.set_epoch(number)
+            start_epoch(self._current, number)
             return [[*each] for each in self._current] if self._has_batches else [*self._current]
 
     def _checked(self, drawn: list[Any]) -> Indices:
@@ -201,8 +199,19 @@ class Sampled(NamedTuple):
         rows = self.order.epoch(number)
         if self.among is not None:
             return rows[np.isin(rows, self.among)]
-        positions = (self.first + number) % self.step + self.step * np.arange(-(-len(rows) // self.step))
-        return rows[positions % len(rows)].ravel()
+        return rows[every_nth(len(rows), self.first + number, self.step)].ravel()
+
+
+def every_nth(length: int, first: int, step: int) -> Indices:
+    """Return the rows of one of `step` readers that take turns. All get equally many, so the last ones may begin again."""
+    return (first % step + step * np.arange(-(-length // step))) % max(length, 1)
+
+
+def start_epoch(sampler: Any, number: int) -> None:
+    """Call `set_epoch` of a sampler, and of the one that it wraps."""
+    for part in _parts(sampler):
+        if callable(getattr(part, "set_epoch", None)):
+            part.set_epoch(number)
 
 
 def _parts(sampler: Any) -> list[Any]:
