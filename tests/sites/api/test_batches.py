@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from importlib import import_module
 from itertools import count, islice
 from typing import Any, Final
 
@@ -84,8 +86,7 @@ def _ids(samples: list[dict[str, int]]) -> Tensor:
 
 
 def _hugging_face(kind: str) -> Any:
-    import datasets
-
+    datasets = import_module("datasets")
     if kind == "table":
         return DataLoader(datasets.Dataset.from_dict({"id": ALL}), 4, shuffle=True, collate_fn=_ids)
     stream = datasets.IterableDataset.from_generator(_files, gen_kwargs={"numbers": [*range(9 - (kind == "files"))]})
@@ -101,8 +102,8 @@ LOADERS: Final[dict[str, Callable[[], Any]]] = {
     "batch sampler": lambda: DataLoader(Numbers(), batch_sampler=BatchSampler(RandomSampler(ALL), 4, True)),
     "no length": lambda: DataLoader(Numbers(), batch_sampler=copy_with(Stream(), numbers=_rows())),
     "stream": lambda: DataLoader(Stream(), 4),
-    "list": lambda: [*torch.arange(SIZE).split(4)],
-    "iterable": lambda: copy_with(Stream(), numbers=torch.arange(SIZE).split(4)),
+    "list": lambda: [*torch.tensor(_rows())],
+    "iterable": lambda: copy_with(Stream(), numbers=torch.tensor(_rows())),
     "workers": lambda: DataLoader(Numbers(), 4, shuffle=True, num_workers=1, persistent_workers=True),
     "stream in workers": lambda: DataLoader(Stream(), 4, num_workers=2, worker_init_fn=_split_by_worker),
     "table": lambda: _hugging_face("table"),
@@ -179,6 +180,12 @@ def test_a_position_fits_another_batch_size() -> None:
     samples(first := Batches(DataLoader(Numbers(), 4), reader()), 6)
     (second := Batches(DataLoader(Numbers(), 6), reader(0, 2, 1, 2))).load_state_dict(first.state_dict())
     assert samples(second, 1) == ALL[30:36]
+
+
+def test_the_position_of_another_site_is_not_adopted() -> None:
+    samples(first := Batches(DataLoader(Numbers(), 4), reader(0)), 6)
+    (second := Batches(DataLoader(Numbers(), 4), reader(1), 2)).load_state_dict(first.state_dict())
+    assert samples(second, 1) == ALL[56:60]
 
 
 def test_a_late_site_trains_while_it_catches_up_in_a_stream() -> None:
@@ -274,7 +281,8 @@ def test_sites_with_equal_seeds_get_different_random_numbers() -> None:
 
 
 def test_a_private_site_reads_its_stream_in_one_pass() -> None:
-    assert samples(site_data(1, partition="own").batches(DataLoader(Stream(), 4)), 24) == ALL
+    with closing(site_data(1, partition="own")) as data:
+        assert samples(data.batches(DataLoader(Stream(), 4)), 24) == ALL
 
 
 def test_only_a_new_site_stops_for_equal_batches(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -295,7 +303,7 @@ def _checksum(batches_of: Callable[[int], Iterable[Tensor]]) -> int:
 
 
 def test_only_several_equal_batches_are_evidence() -> None:
-    rows = X.split(4)
+    rows = [*X.view(-1, 4, 16)]
     in_order = _checksum(lambda step: [rows[step]])
     assert in_order == _checksum(lambda step: rows[2 * step : 2 * step + 2]) != 0
     assert in_order != _checksum(lambda step: [rows[step * 7]])  # it has the same first batch

@@ -69,13 +69,13 @@ class Batches(Iterator[Any]):
         if not isinstance(data, Iterable) or isinstance(data, str | Mapping):
             raise refusal(f"gossip.batches() needs a DataLoader or a stream, not {type(data).__name__}")
         base = base_of(data)
-        generator = torch.Generator().manual_seed(stable_seed(reader.own_seed, "workers", reader.rank))
+        generator = _generator_like(base, stable_seed(reader.own_seed, "workers", reader.rank))
         self._width = reader.num_ranks * (getattr(base, "batch_size", None) or 1)
         if _is_divided(data):
             reader = reader._replace(rank=0, num_ranks=1)
         is_map = is_plain(base) and not isinstance(base.dataset, IterableDataset)
         self._passes: _Passes = (_Epochs if is_map else _Turns)(data, reader, generator)
-        self._seed, self._first_step, self._step = reader.order_seed, step, step
+        self._site, self._seed, self._first_step, self._step = reader.share.site, reader.order_seed, step, step
         self._pass = self._offset = self._num_drawn = 0
         self._ahead, self._rate = step, 0.0  # the batches to skip, and those of a step if they are known
         self._current: Iterator[Any] | None = None
@@ -119,13 +119,20 @@ class Batches(Iterator[Any]):
         """Return the position, which fits all ranks, also with another number of ranks or batch size."""
         samples = {"samples": self._offset * self._width, "ahead": self._ahead * self._width}
         pace = {"step": self._step, "rate": self._rate * self._width}
-        return {"pass": self._pass, "seed": str(self._seed), **samples, **pace}
+        return {"site": self._site, "pass": self._pass, "seed": str(self._seed), **samples, **pace}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a position. If the run has gone on since, also skip the batches that this site has probably used."""
+        if state["site"] != self._site:  # a late site gets the state of a neighbour, which reads at another pace
+            return
         self._pass, self._offset, self._seed = state["pass"], state["samples"] // self._width, int(state["seed"])
         self._rate, self._current = state["rate"] / self._width, None
         self._ahead = state["ahead"] // self._width + round(max(self._step - state["step"], 0) * (self._rate or 1))
+
+
+def _generator_like(owner: object, seed: int) -> torch.Generator:
+    own = getattr(owner, "generator", None)
+    return torch.Generator(own.device if isinstance(own, torch.Generator) else CPU).manual_seed(seed)
 
 
 def _unchanged(batch: Any) -> Any:
@@ -186,7 +193,7 @@ class _Epochs:
         sampler = self._sampler
         inner = sampler.sampler if type(sampler) is BatchSampler else sampler
         if type(inner) in (*OF_TORCH, DistributedSampler):
-            own = copy_with(inner, generator=torch.Generator().manual_seed(seed))
+            own = copy_with(inner, generator=_generator_like(inner, seed))
             sampler = own if inner is sampler else copy_with(sampler, sampler=own)
         start_epoch(sampler, number)
         return sampler

@@ -177,6 +177,7 @@ class Gossip:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
         self._intervals = Intervals(self._step)
         self._data = SiteData(self._model, ranks, self._request, joined, self._step, self._seed, is_same=self._is_same)
+        self._cleanup.callback(self._data.close)
         self._batches = FirstBatches(self._model)
         self._cleanup.callback(self._batches.close)
         self._chunks = Chunks(self._model, ranks, lambda: 0.0 if self._daemon is None else self._daemon.waited)

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from grapevine.checkpoints.registered import register_state
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.batches import Batches, Reader
 from grapevine.sites.api.loaders import rotated_parts, rotated_stream
@@ -27,6 +28,8 @@ from grapevine.training.devices import accelerators_of, generator_state, seed_ac
 
 #: A site stops for equal batches only this long after its first steps, so that a careless newcomer does not end an old site.
 JUDGED_SECONDS: Final = 60.0
+#: The registered name of an iterator, by the order of their creation.
+STATE_NAME: Final = "gossip.batches {}"
 SAME_BATCHES: Final = (
     "this site began with the same batches as other sites, so more sites would add nothing; draw them from "
     "gossip.batches(loader), or seed your sampler with gossip.seed. If you want equal batches, pass same_batches=True"
@@ -76,9 +79,15 @@ class SiteData:
     def batches(self, data: object) -> Batches:
         """Return the one iterator of this data."""
         if id(data) not in self._iterators:
-            self._iterators[id(data)] = data, Batches(data, self._reader, self._step)
-            self.is_divided = True
+            batches = Batches(data, self._reader, self._step)
+            register_state(STATE_NAME.format(len(self._iterators)), batches)
+            self._iterators[id(data)], self.is_divided = (data, batches), True
         return self._iterators[id(data)][1]
+
+    def close(self) -> None:
+        for number in range(len(self._iterators)):
+            register_state(STATE_NAME.format(number), None)
+        self._iterators = {}
 
     def rotated_parts(self, loader: Any, ahead: int) -> dict[str, Any]:
         """Return the attributes that give a framework's DataLoader this site's order."""
