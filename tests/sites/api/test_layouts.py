@@ -16,6 +16,7 @@ from grapevine.sites.api.group_transfers import GroupTransfers
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica
+from grapevine.sites.api.site_data import data_rank
 from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.sites.core.device_copies import pairs_of
 from grapevine.sites.core.transfers import Part
@@ -89,6 +90,7 @@ def _check_all_layouts() -> None:
     ranks, path, moments = Ranks(), "", list[Tensor]()
     for layout in LAYOUTS:
         own = _Rank(layout, ranks)
+        assert data_rank(own.model, ranks) == ((rank() // 2, 2) if layout == "tensor parallel" else (rank(), 4))
         if path:
             ranks.lead(partial(own.states.load, path))
             assert all(torch.equal(*pair) for pair in zip(own.moments(), moments, strict=True)), layout

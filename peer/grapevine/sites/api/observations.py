@@ -16,7 +16,7 @@ from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import unwrapped
 from grapevine.system.torch_internals import tree_leaves
 
-#: The checksum of a batch reads at most about this many values of each sample.
+#: The checksum of a batch reads at most about this many values of each sample, and this many samples at a time.
 MAX_VALUES: Final = 4096
 MODULUS: Final = 2**31 - 1
 #: The batch size is the median of this many steps. The first ones also contain the batches that a GradScaler has skipped.
@@ -78,6 +78,8 @@ class FirstBatches:
 def _sum_of_samples(batch: Tensor) -> int:
     """Return a checksum that does not depend on the order of the samples."""
     rows = batch.detach().real.reshape(len(batch), -1)
+    if len(rows) > MAX_VALUES:
+        return sum(map(_sum_of_samples, torch.split(rows, MAX_VALUES)))
     values = rows[:, :: 1 + rows.shape[1] // MAX_VALUES].to("cpu", torch.float32).contiguous().numpy()
     factors = np.arange(1, 2 * values.shape[1], 2, dtype=np.uint64) ** 3
     return int((((values.view(np.uint32) * factors).sum(axis=1) % MODULUS) ** 2 % MODULUS).sum())
