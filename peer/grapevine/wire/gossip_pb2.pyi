@@ -1885,7 +1885,7 @@ class LoopProgress(_message.Message):
     batch_size: _builtins.int
     """The samples in one step of all its ranks; 0: unknown."""
     first_sample: _builtins.int
-    """With a shared dataset: a checksum of its first sample; 0: unknown."""
+    """With a shared dataset: a checksum of its first batches; 0: unknown."""
     resumed_at: _builtins.int
     """The step of the script's own checkpoint. The site with the highest one supplies the first model of a run."""
     step_seconds: _builtins.float
