@@ -43,6 +43,26 @@ def test_sites_and_ranks_with_equal_seeds_divide_an_epoch(group: StartGroup) -> 
     assert sorted(first[1] + second[1] + other[1]) == [*ROWS]
 
 
+def _with_checkpoints(address: str) -> list[int]:
+    """Stop after three steps, and resume. Only a saved position knows that these have used two batches each."""
+    used: list[int] = []
+    for total in (3, 6):
+        optimizer = torch.optim.SGD((model := network()).parameters(), 0.01)
+        with Gossip(model, optimizer, address, peers=2, min_peers=1, checkpoint="saved", metrics_port=-1) as gossip:
+            batches = gossip.batches(DataLoader(ROWS, 8, shuffle=True))
+            for _ in gossip.steps(total):
+                train_on(model, optimizer, rows := torch.cat([next(batches), next(batches)]))
+                used += rows.tolist()
+    return used
+
+
+@pytest.mark.processes
+def test_a_checkpoint_has_the_position_in_the_data(group: StartGroup) -> None:
+    site = group(0, _with_checkpoints, free_address())
+    assert sorted(site.results()[0]) == [*ROWS]
+    assert "warning" not in site.output
+
+
 def _in_order(address: str) -> None:
     optimizer = torch.optim.SGD((model := network()).parameters(), 0.01)
     try:
