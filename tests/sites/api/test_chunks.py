@@ -298,7 +298,7 @@ def _site(layout: str, seconds: float, address: str) -> tuple[Tensor, list[int]]
     model: Any = network(layout)
     optimizers = [torch.optim.AdamW([each], 0.01) for each in model.parameters()]
     counts, oracle = list[int](), network()
-    with Gossip(model, optimizers, address, peers=2, metrics_port=-1) as gossip:
+    with Gossip(model, optimizers, address, same_batches=True, peers=2, metrics_port=-1) as gossip:
         for step in gossip.steps(10**6):
             batches = []
             for chunk in gossip.chunks(8):
