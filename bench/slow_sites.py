@@ -36,6 +36,7 @@ sys.path.insert(0, str(ROOT))
 from tests.sites.api.groups import groups
 
 STEPS, BATCH_SIZE, CHUNKS, SLOWDOWN = slow_peers.STEPS, slow_peers.BATCH_SIZE, 4, 4
+TIMEOUT: Final = 1800.0
 LENGTHS: Final = (STEPS // 2, STEPS, 2 * STEPS)
 
 
@@ -89,6 +90,7 @@ def train_sites(recipe: Recipe, others: int, given: argparse.Namespace) -> Train
     with tempfile.TemporaryDirectory() as folder, groups(Path(folder)) as start:
         times = [given.step_seconds, *[given.slowdown * given.step_seconds] * others]
         sites = [start(0, train, recipe, site, STEPS, seconds, options) for site, seconds in enumerate(times)]
+        sites[0].processes[0].join(TIMEOUT)
         results: list[Trained] = [site.results()[0] for site in sites]
         if given.verbose:
             print(sites[0].output, sites[-1].output, sep="\n", flush=True)
