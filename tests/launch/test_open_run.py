@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from grapevine.cli.hosting import print_invitation
-from grapevine.cli.invitations import read_invitation
+from grapevine.launch.invitations import read_invitation
 from grapevine.launch.slots.open_run import OpenRun, opens_run
 from grapevine.members.records import Member, State
 from grapevine.members.run_id import NO_ID, RunId, Tokens

@@ -16,7 +16,7 @@ def for_trainer(address: str | Sequence[str], **options: Any) -> Any:
     Each site reads all data in an epoch, from a start of its own. `num_train_epochs` stands for the steps that this site alone would need.
 
     Args:
-        address: `HOST:PORT` of one or several sites.
+        address: `HOST:PORT` to open a run, or an invitation to join one. See `grapevine.Gossip`.
         **options: The keyword arguments of `grapevine.Gossip`, except `scheduler` and `step`.
 
     Returns:
@@ -35,7 +35,7 @@ def for_lightning(address: str | Sequence[str], **options: Any) -> Any:
     Each site reads all data in an epoch, from a start of its own. `max_epochs` stands for the steps that this site alone would need.
 
     Args:
-        address: `HOST:PORT` of one or several sites.
+        address: `HOST:PORT` to open a run, or an invitation to join one. See `grapevine.Gossip`.
         **options: The keyword arguments of `grapevine.Gossip`, except `scheduler` and `step`.
 
     Returns:

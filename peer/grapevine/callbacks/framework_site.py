@@ -9,9 +9,11 @@ from typing import Any
 from torch import Tensor, nn
 
 from grapevine.sites.api.gossip import Gossip
+from grapevine.sites.api.options import as_list
 from grapevine.sites.api.results import usable_metrics
 from grapevine.sites.api.schedule import position_of
 from grapevine.sites.api.site_data import SiteData
+from grapevine.system.invitation import hide
 
 
 class FrameworkSite:
@@ -22,6 +24,7 @@ class FrameworkSite:
     """
 
     def __init__(self, address: str | Sequence[str], options: Mapping[str, Any]) -> None:
+        address = [*map(hide, as_list(address))]
         if given := sorted(options.keys() & {"scheduler", "step"}):
             raise TypeError(f"the callback takes {given[0]} from the Trainer; leave it out")
         self.gossip: Gossip | None = None

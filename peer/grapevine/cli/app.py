@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from grapevine.cli.certificates import app as certificates_app
-from grapevine.cli.invitations import keyrings_to_try, read_invitation
+from grapevine.cli.invitations import keyrings_to_try
 from grapevine.cli.options import Certificates, SecretFile, parameters_option, switch, with_options
 from grapevine.cli.root import make_app
 from grapevine.cli.slurm_peer import slurm_options
 from grapevine.cli.task_flags import JoinCommand, PeerCommand, TaskCommand
 from grapevine.launch.addresses import check_address
+from grapevine.launch.invitations import read_invitation
 from grapevine.monitoring.terminal.console import Reporter, lines_above, make_console
 from grapevine.options.config import Config, options_in
 from grapevine.options.interfaces import COMPARE, JOIN, PEER, SIMULATE, UP
@@ -317,9 +318,7 @@ def evict(
         str, typer.Argument(metavar="HOST:PORT", help="Address of a healthy peer of the cluster, or an invitation")
     ],
     peer: Annotated[int | None, typer.Argument(metavar="PEER", help="Id of the peer to remove")] = None,
-    ends_run: Annotated[
-        bool, switch("--all", "End the run of a task: all peers save the final model, and exit")
-    ] = False,
+    ends_run: Annotated[bool, switch("--all", "End a task or a Gossip run: all peers get the final model")] = False,
     secret_file: Annotated[
         Path | None,
         typer.Option(

@@ -30,7 +30,8 @@ async def evict(address: str, peer: int | None, keyrings: Sequence[Keyring]) -> 
             what = "the run was not ended" if peer is None else f"peer {peer} was not evicted"
             raise Fatal(ExitCode.REFUSED, f"{what}: {refusal}")
     if peer is None:
-        lost = ", ".join(f"peer {j}" for j in invitation.lost_slots)
+        evicted = {each.peer for each in status.evictions}
+        lost = ", ".join(f"peer {j}" for j in invitation.lost_slots if j not in evicted)
         missed = f". The order does not reach {lost}; stop what still runs there" if lost else ""
-        return f"ended run {name_of(status.run)!r}; each connected peer now saves the final model, and exits{missed}"
+        return f"ended run {name_of(status.run)!r}; each connected peer now gets the final model, and ends{missed}"
     return f"evicted peer {peer} from run {name_of(status.run)!r}; the other peers continue without it"

@@ -13,10 +13,11 @@ from pathlib import Path
 from rich.console import Console
 
 from grapevine.checkpoints.notes import has_ended, limits_of
-from grapevine.cli.invitations import files_to_copy, join_command, keyrings_to_try, named_classes, read_invitation
+from grapevine.cli.invitations import files_to_copy, join_command, keyrings_to_try, named_classes
 from grapevine.cli.options import allowed_task
 from grapevine.launch.addresses import check_address
-from grapevine.launch.slots.start import Slot, SlotSearch, no_slot, request_invitation
+from grapevine.launch.invitations import read_invitation
+from grapevine.launch.slots.start import Slot, SlotSearch, has_sites, no_slot, request_invitation
 from grapevine.launch.slots.tickets import Ticket, TicketFile
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.monitoring.terminal.console import Reporter
@@ -155,7 +156,9 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
     is_script, classes = status.task == SCRIPT, named_classes(status)
     command = f"    {join_command(reachable, classes, is_script=is_script)}"
     lines += [f"- Copy {file} to the folder from which you start Grapevine there." for file in files_to_copy(classes)]
-    if keyring.certificates is not None:
+    if has_sites(invitation):
+        lines += _for_sites(reachable, keyring)
+    elif keyring.certificates is not None:
         lines += ["- Copy a folder with certificates there (--certificates).", "- Run this command:"]
         lines.append(f"{command} --certificates FOLDER{' SCRIPT' if is_script else ''}")
     elif is_script:
@@ -170,6 +173,13 @@ def invite(address: str, chosen: Keyring | None, console: Console) -> None:
             lines += ["- Paste the secret of the cluster when the command asks for it:", f"    {keyring.secrets[0]}"]
     for line in lines:
         console.print(line, soft_wrap=True)
+
+
+def _for_sites(address: str, keyring: Keyring) -> list[str]:
+    how = "- Run the training script there, and give grapevine.Gossip or its callback"
+    if keyring.certificates is not None:
+        return ["- Copy a folder with certificates there.", f'{how} the address {address} and certificates="FOLDER".']
+    return [f"{how} this address, which contains the secret:", f"    {address}/{keyring.secrets[0]}"]
 
 
 def _for_this_host(config: Config, own: Config) -> Config:

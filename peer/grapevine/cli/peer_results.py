@@ -10,7 +10,7 @@ from grapevine.assembly.parts import reported_task_options
 from grapevine.balancing.gossip_advice import scaling_advice
 from grapevine.checkpoints.notes import Ending
 from grapevine.launch.slots.restarts import Restarts
-from grapevine.launch.slots.sleepers import recall_sleepers, remember_sleepers
+from grapevine.launch.slots.sleepers import keep_out_sleepers, remember_sleepers
 from grapevine.monitoring.report.divergence import has_stopped_improving
 from grapevine.monitoring.report.figures import PeerSummary
 from grapevine.monitoring.terminal.console import Reporter
@@ -36,8 +36,7 @@ def follow_run(peer: TaskPeer, restarts: Restarts) -> None:
         detached(restarts.note_ending, ending, peer.limits.applied)
         detached(remember_sleepers, peer.sleepers())
 
-    if not peer.identity.run_id.tokens:  # otherwise its checkpoints continue a run, whose sleepers may return
-        peer.identity.run_id.sleepers = {*recall_sleepers()}
+    keep_out_sleepers(peer.identity.run_id)
     peer.on_start.insert(0, note_start)  # a later function may end the training
     peer.on_ending.append(note_ending)
 

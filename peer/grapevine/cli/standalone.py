@@ -13,14 +13,14 @@ from typing import Any, Final
 
 from rich.console import Console
 
-from grapevine.cli.hosting import check_growth, follow_members, print_invitation
+from grapevine.cli.hosting import print_invitation
 from grapevine.cli.peer_results import conclude, follow_run
 from grapevine.cli.rescue import rescue
 from grapevine.daemon.base_peer import BoundPorts
 from grapevine.daemon.joining import NewerState, Restart
 from grapevine.launch.addresses import page_address, page_listen
 from grapevine.launch.slots.graph_of_run import with_graph_of_run
-from grapevine.launch.slots.open_run import OpenRun, opens_run
+from grapevine.launch.slots.open_run import OpenRun, check_growth, opens_run
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot, configured_slot
@@ -162,7 +162,7 @@ async def _run(
         async with open_peer(slot, make, TaskPeer.prepare) as peer:
             follow_run(peer, restarts)
             if hosted is not None:
-                check_growth(peer)
+                check_growth(peer.config, peer.schedule, "set --peers and --peer")
                 hosted.keep_id(peer.identity.run_id, is_resumed=not restarts.begins_anew)
             if slot.config.save is not None:
                 results.reserve(expected_bytes(peer.replica))
@@ -177,7 +177,7 @@ async def _run(
             reporter.show_memory(peer.parts.memory)  # before a join, which can take long
             peer.on_start.append(lambda: reporter.show_plan(plan))
             peer.on_start.append(lambda: _announce_training(peer, reporter))
-            hosting = [follow_members(hosted, peer, reporter)] if hosted else []
+            hosting = [_follow_members(hosted, peer, reporter)] if hosted else []
             watching = asyncio.gather(
                 _track(peer, results), _show_progress(peer, reporter), _watch_loss(peer, results), *hosting
             )
@@ -192,6 +192,10 @@ async def _run(
                 await asyncio.gather(watching, return_exceptions=True)
             report = await conclude(peer, summary, results, restarts, reporter)
     return report, bool(peer.resumed)
+
+
+async def _follow_members(hosted: OpenRun, peer: TaskPeer, reporter: Reporter) -> None:
+    await hosted.follow(peer.control.coordination.members, lambda text: reporter.emit(text, "said"))
 
 
 def _announce(slot: Slot, bound: BoundPorts, reporter: Reporter) -> None:

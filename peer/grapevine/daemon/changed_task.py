@@ -15,7 +15,7 @@ from grapevine.system.exit_codes import ConfigError
 PROBLEM: Final = "problem 1"
 
 
-def check_unchanged(config: Config, peer: int, problem: Problem, checkpoint: Path) -> None:
+def check_unchanged(config: Config, peer: int, problem: Problem, checkpoint: Path, *, by_folder: bool) -> None:
     """Raise ConfigError if a checkpoint has another problem, unless the user accepts that. Those of release 0.7 and before have none."""
     try:
         facts = read_facts(checkpoint)
@@ -32,6 +32,11 @@ def check_unchanged(config: Config, peer: int, problem: Problem, checkpoint: Pat
     ]
     if found := difference(problem, saved):
         changes.append(found.what)
+    if changes and by_folder:
+        raise ConfigError(
+            f"the checkpoint {checkpoint} {changes[0]}; undo the change, choose another checkpoint folder, or pass "
+            "resume_changed=True to continue with the change"
+        )
     if changes:
         raise ConfigError(
             f"--resume: the checkpoint {checkpoint} {changes[0]}; undo the change, start a new run with --run NAME, "

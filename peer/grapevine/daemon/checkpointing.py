@@ -129,7 +129,7 @@ class Checkpointing:
         source, run = _source(config)
         files = [] if source is None else find_checkpoints(source, peer, fingerprint, None if by_folder else run)
         if files and problem is not None:
-            check_unchanged(config, peer, problem, files[-1].path)
+            check_unchanged(config, peer, problem, files[-1].path, by_folder=by_folder)
         self.are_used = source is not None
         self.found = tuple(Checkpoint(file.round, file.samples_clock) for file in files[-MAX_CHECKPOINTS:])
         self.damage = "" if source is None or files else why_unusable(source, [peer])

@@ -86,9 +86,9 @@ class Restart(NamedTuple):
 class NewerState(Fatal):
     """A peer has left its run without a result. It can start again at once, with `restart`."""
 
-    def __init__(self, message: str, restart: Restart) -> None:
+    def __init__(self, message: str, restart: Restart, holder: int) -> None:
         super().__init__(ExitCode.INCOMPLETE, message)
-        self.restart = restart
+        self.restart, self.holder = restart, holder
 
 
 class StartRules(NamedTuple):

@@ -20,7 +20,7 @@ from grapevine.assembly.non_iid import NonIidWatch
 from grapevine.assembly.parts import counts_rounds, has_replicas, make_round_settings
 from grapevine.daemon.base_peer import BasePeer
 from grapevine.daemon.checkpointing import Checkpointing
-from grapevine.daemon.joining import JoiningWithState, StartRules
+from grapevine.daemon.joining import JoiningWithState, NewerState, Restart, StartRules
 from grapevine.daemon.parts import Parts
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.run_clock import FOLLOW_SECONDS, RUN_SECONDS
@@ -36,6 +36,7 @@ from grapevine.gossip.core.round import RoundReport
 from grapevine.gossip.core.run_length import RunLength
 from grapevine.members.anomaly import Anomaly
 from grapevine.members.digest import Digest
+from grapevine.members.records import State
 from grapevine.monitoring.metrics import Validates
 from grapevine.monitoring.report.figures import Measured
 from grapevine.monitoring.tracing import open_tracing
@@ -380,6 +381,34 @@ class Peer(BasePeer):
             added = (j for j in (self.peer, *coordination.connected()) if j >= self.config.peers)
             self.parts.algorithm.state.num_added = sum(1 for _ in added)
         self.runner.update_view()
+
+    def _find_newer_state(self, *, has_one_model: bool) -> NewerState | None:
+        """Return the error with which this peer should leave its run, if a late peer has a newer state."""
+        samples, newest = self.parts.algorithm.state.samples_clock, self.joining.newest
+        if (claimant := newest.claimant(samples)) is not None:
+            holder, state = claimant.slot, claimant.checkpoints[0]
+        elif not has_one_model and (rival := newest.rival(samples)) is not None:
+            holder, state = rival
+        else:
+            return None
+        addresses, connected = self.control.neighbors.addresses, self.control.coordination.connected()
+        return NewerState(
+            f"peer {self.peer}: peer {holder} has a newer state, with {state.samples_clock:,} samples instead of {samples:,}",
+            Restart(state, {j: addresses[j] for j in connected if j in addresses}),
+            holder,
+        )
+
+    def _reachable(self) -> set[int]:
+        return {*self.control.coordination.connected()} - {self.peer}
+
+    def sleepers(self) -> list[int]:
+        """Return the processes of the peers that have neither left nor can be reached."""
+        records, present = self.control.coordination.members.held, {self.peer, *self._reachable()}
+        return [each.process for j, (each, _) in records.items() if j not in present and not each.has_left]
+
+    def _why_no_end(self) -> str:
+        has_begun = self.control.coordination.members.own.state >= State.TRAINING or self.control.coordination.has_begun
+        return "" if has_begun else "its training has not begun; stop the peers instead"
 
     def on_broadcast(self) -> None:
         self.runner.free_memory()

@@ -47,6 +47,7 @@ class Problem(NamedTuple):
         samples: All fields of some training and test samples after a common seed. They count only if `loading` differs.
         start: The initial weights and one batch. `behaviour` counts only if they are equal.
         behaviour: The loss and a part of the gradient for `start`.
+        settings: The hyperparameters of the optimizers and layers in a user's own loop.
     """
 
     num_samples: int = 0
@@ -58,6 +59,7 @@ class Problem(NamedTuple):
     samples: tuple[Sketch, ...] = ()
     start: tuple[Sketch, ...] = ()
     behaviour: tuple[Sketch, ...] = ()
+    settings: tuple[Sketch, ...] = ()
 
     def sketches(self) -> dict[str, tuple[Sketch, ...]]:
         return {name: getattr(self, name) for name in SKETCHES}
@@ -97,6 +99,8 @@ def difference(local: Problem, other: Problem) -> Difference | None:
     """Return the first difference between this peer's problem and that of another peer or a checkpoint."""
     own = "if each host has its own data, use --partition own"
     copy = "copy the same version to all hosts, and declare what must differ as an option with per_host=True"
+    if names := _edited(local.settings, other.settings):
+        return Difference(f"differs in {names[0]}", "create the model and its optimizers alike at all sites")
     if names := _edited(local.code, other.code):
         return Difference(f"has different code: {_listed(names)}", copy)
     loading = _edited(local.loading, other.loading)

@@ -34,7 +34,7 @@ from grapevine.options.plan import TYPED, Origins, Workload, resolve
 from grapevine.options.plug_ins import is_plug_in, overridden
 from grapevine.options.request import MIN_BATCH_NORM, MIXING_GRADIENTS, SHARED_BATCH, SLOTS, ClusterRequest
 from grapevine.options.selection import select_for_script
-from grapevine.options.sources import default_preset, from_file, naming_file
+from grapevine.options.sources import OPEN_DEFAULTS, default_preset, from_file, naming_file
 from grapevine.options.topology_file import static_graph
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.limits import MAX_PEERS, check_sizes
@@ -47,6 +47,8 @@ _OF_GOSSIP: Final = (
 )
 #: The options that are fields of a request, and not in its `options`. With gossip, a peer would refuse --whole-batches.
 _FIELDS: Final = (*OF_REQUEST, "whole_batches", "mix_gradients", "listen", "run", "resume_changed")
+#: The fields of a request that a site gets with an invitation.
+SHARED_BY_SITES: Final = ("mix_gradients", "full_precision")
 _OF_SITES: Final = ("site_steps", "keep_training", "trust_optimizer", "freeze_batch_norm")
 
 _OWN_STEP: Final = "applies the gradients itself, but a script has its own optimizer; use dpsgd"
@@ -92,18 +94,26 @@ class ScriptOptions:
         return self.is_gossip or bool(self.given.get("whole_batches")) or self.given.get("split") == "loader"
 
     def request(
-        self, addresses: Sequence[str], *, num_loops: int = 1, total: int | None = None, is_open: bool = True
+        self,
+        addresses: Sequence[str],
+        *,
+        num_loops: int = 1,
+        total: int | None = None,
+        is_open: bool = True,
+        grows: bool = False,
     ) -> ClusterRequest:
         """Return the settings with which the script joins a cluster. Raise ConfigError.
 
         Args:
             total: The world size, if the launcher knows it.
             is_open: Whether other hosts can join.
+            grows: Whether they join with an invitation, so that the run begins with one peer.
         """
         given = self.given
-        options = {**_NO_TASK, "preset": default_preset(addresses), **self.implied, **_of_config(given)}
+        preset = OPEN_DEFAULTS["preset"] if grows else default_preset(addresses)
+        options = {**_NO_TASK, "preset": preset, **self.implied, **_of_config(given)}
         if self.is_gossip:
-            options = self._size(total, is_open=is_open) | options
+            options = ({"peers": 1} if grows else self._size(total, is_open=is_open)) | options
             if is_open and _has_only_local_steps(given, options["algorithm"]) and not given.get("full_precision"):
                 options.setdefault("wire_dtype", "int8")
             if given.get("full_precision") and options["algorithm"] in MIXING_GRADIENTS:

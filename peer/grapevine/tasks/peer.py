@@ -17,7 +17,7 @@ from grapevine.assembly.splitting import warn_about_split
 from grapevine.checkpoints.notes import Ending
 from grapevine.daemon.base_peer import AddressBook
 from grapevine.daemon.control_links import Progress
-from grapevine.daemon.joining import NewerState, Restart, StartRules
+from grapevine.daemon.joining import Restart, StartRules
 from grapevine.daemon.peer import LAST_ROUND_SECONDS, TRAINER_SECONDS, Peer
 from grapevine.daemon.run_clock import RunClock
 from grapevine.gossip.actions import Action, Stopped
@@ -442,10 +442,6 @@ class TaskPeer(Peer):
             self._was_overtaken = True
             self._reach_limit(reason)
 
-    def _why_no_end(self) -> str:
-        has_begun = self.control.coordination.members.own.state >= State.TRAINING or self.control.coordination.has_begun
-        return "" if has_begun else "its training has not begun; stop the peers instead"
-
     def on_end_ordered(self) -> None:
         """End the training as at a limit. A peer with a stale model waits for the final one instead."""
         is_stale = self._steps is not None and self._steps.is_behind and self._steps.newer_peer() is not None
@@ -457,14 +453,6 @@ class TaskPeer(Peer):
         ending = Ending(self.stop_reason, 1 + len(self._reachable()))
         while self.on_ending:
             self.on_ending.pop()(ending)
-
-    def _reachable(self) -> set[int]:
-        return {*self.control.coordination.connected()} - {self.peer}
-
-    def sleepers(self) -> list[int]:
-        """Return the processes of the peers that have neither left nor can be reached."""
-        records, present = self.control.coordination.members.held, {self.peer, *self._reachable()}
-        return [each.process for j, (each, _) in records.items() if j not in present and not each.has_left]
 
     def _end_again(self) -> None:
         """End the training before its first round if it has ended before a restart, and has not been extended."""
@@ -562,20 +550,9 @@ class TaskPeer(Peer):
         """Leave the run without a result if a late peer has a newer state. `run` then raises NewerState."""
         if not self._gives_way or self.state not in ("training", "finished") or self._stop_requested.is_set():
             return
-        samples, newest = self.parts.algorithm.state.samples_clock, self.joining.newest
-        if (claimant := newest.claimant(samples)) is not None:
-            holder, state = claimant.slot, claimant.checkpoints[0]
-        elif not self.end.has_one_model and (rival := newest.rival(samples)) is not None:
-            holder, state = rival
-        else:
-            return
-        self.request_stop(f"peer {holder} has a newer state")
-        self._is_complete = False
-        addresses, connected = self.control.neighbors.addresses, self.control.coordination.connected()
-        self._newer_state = NewerState(
-            f"peer {self.peer}: peer {holder} has a newer state, with {state.samples_clock:,} samples instead of {samples:,}",
-            Restart(state, {j: addresses[j] for j in connected if j in addresses}),
-        )
+        if (newer := self._find_newer_state(has_one_model=self.end.has_one_model)) is not None:
+            self.request_stop(f"peer {newer.holder} has a newer state")
+            self._is_complete, self._newer_state = False, newer
 
     def uses_link(self, peer: int) -> bool:
         return self.end.means.uses(peer)

@@ -34,6 +34,7 @@ MAX_STRINGS: Final = 12
 MAX_PARSED_BYTES: Final = 1 << 20
 
 _DATA_METHODS: Final = ("train_data", "test_data", "shard_stream", "targets")
+_OF_FORWARD: Final = ("forward", "training_step")
 #: These attributes change no result, or they become options, which have their own rules.
 _SETTINGS: Final = ("name", "defaults", "repeatable", "eval_batch_size")
 #: The keys of `Task.loader` that decide what a batch contains.
@@ -91,6 +92,18 @@ def code_sketches(task: type, layers: Iterable[type] = (), *, is_private: bool =
         (*program.sketches(code, is_private), listed),
         () if is_private else program.sketches(loading - code, is_private),
     )
+
+
+def forward_sketches(layers: Iterable[type]) -> tuple[Sketch, ...]:
+    """Return a hash of each method with which the user's modules compute. It leaves out strings and numbers, such as devices."""
+    sketches = []
+    for kind in sorted({base for each in {*layers} for base in each.__mro__}, key=lambda each: each.__name__):
+        names = [("", name) for name in _OF_FORWARD if name in vars(kind)]
+        if names and not kind.__module__.startswith("torch.") and is_user_code(_file_of(kind)):
+            for each in _Program(kind, with_loader=False).sketches(names, is_private=True):
+                name = f"{kind.__name__}.{each.name}"
+                sketches.append(each._replace(key=_hash(f"{kind.__name__} {each.key}", 4), name=name))
+    return tuple(sketches[:MAX_DEFINITIONS])
 
 
 class _Program:

@@ -313,6 +313,7 @@ class Problem(_message.Message):
     SAMPLES_FIELD_NUMBER: _builtins.int
     START_FIELD_NUMBER: _builtins.int
     BEHAVIOUR_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
     num_samples: _builtins.int
     """The length of the training set; 0 if it is unknown."""
     @_builtins.property
@@ -347,6 +348,10 @@ class Problem(_message.Message):
     def behaviour(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
         """The loss and a part of the gradient for `start`."""
 
+    @_builtins.property
+    def settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sketch]:
+        """A hash of each hyperparameter of the optimizers and layers in a user's own loop."""
+
     def __init__(
         self,
         *,
@@ -359,10 +364,11 @@ class Problem(_message.Message):
         samples: _abc.Iterable[Global___Sketch] | None = ...,
         start: _abc.Iterable[Global___Sketch] | None = ...,
         behaviour: _abc.Iterable[Global___Sketch] | None = ...,
+        settings: _abc.Iterable[Global___Sketch] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behaviour", b"behaviour", "code", b"code", "frozen", b"frozen", "inputs", b"inputs", "labels", b"labels", "loading", b"loading", "num_samples", b"num_samples", "samples", b"samples", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behaviour", b"behaviour", "code", b"code", "frozen", b"frozen", "inputs", b"inputs", "labels", b"labels", "loading", b"loading", "num_samples", b"num_samples", "samples", b"samples", "settings", b"settings", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 from grapevine.checkpoints.notes import read_note, write_note
+from grapevine.members.run_id import RunId
 from grapevine.security.secret import state_folder
 
 #: The file keeps this many of the latest processes.
@@ -20,6 +21,11 @@ FILE: Final = "sleepers.json"
 def recall_sleepers() -> list[int]:
     note = read_note(state_folder() / FILE)
     return [each for each in note if isinstance(each, int)] if isinstance(note, list) else []
+
+
+def keep_out_sleepers(run_id: RunId) -> None:
+    if not run_id.tokens:  # otherwise checkpoints continue a run, whose sleepers may return
+        run_id.sleepers = {*recall_sleepers()}
 
 
 def remember_sleepers(processes: Collection[int]) -> None:

@@ -71,6 +71,8 @@ PAUSED_SECONDS: Final = 30.0
 LOCKED_SECONDS: Final = 15.0
 #: A search takes at most this many addresses from other peers.
 MAX_HINTS: Final = 256
+#: Among the options in an invitation, the key of what only the sites of `grapevine.Gossip` share.
+OF_SITES: Final = "of sites"
 
 
 class Slot(NamedTuple):
@@ -83,6 +85,7 @@ class Slot(NamedTuple):
         begins: Whether the peer may begin the training together with others; otherwise it waits for peers that already train.
         forwarders: The addresses from the command at which the peer registers, so that others can reach it.
         page_port: The port that the page had in an earlier phase, or 0.
+        problem: What the inviting site of `grapevine.Gossip` trains, as JSON; otherwise "".
     """
 
     number: int
@@ -92,6 +95,7 @@ class Slot(NamedTuple):
     begins: bool = True
     forwarders: Sequence[str] = ()
     page_port: int = 0
+    problem: str = ""
 
     def address(self, bound: str) -> str:
         """Return the address at which others reach the peer.
@@ -174,6 +178,7 @@ class SlotSearch:
         client: Identifies this command, so that the run reserves one slot for it (tasks only).
         has_ended: Returns whether the run is known to be over, so that waiting is useless (tasks only).
         wait_seconds: How long to wait for the host that starts the run; None for WAIT_SECONDS.
+        is_site: Whether `grapevine.Gossip` joins an open run. It does so like a task.
     """
 
     addresses: Sequence[str]
@@ -188,6 +193,7 @@ class SlotSearch:
     client: int = 0
     has_ended: Callable[[], bool] = lambda: False
     wait_seconds: float | None = None
+    is_site: bool = False
     _has_forwarder: bool = False  # whether a standalone one has answered
     _public_slot: int | None = None  # the peer of this process that has the public address
     _tried: set[int] = field(default_factory=set)
@@ -279,7 +285,7 @@ class SlotSearch:
         """
         first = self.addresses[0]
         if self.new_run is None:
-            return take_slot(*await self._wait_for_task(), self._tried, own, ticket=self.ticket)
+            return take_slot(*await self._wait_for_task(), self._tried, own, ticket=self.ticket, is_site=self.is_site)
         known = recall(first)
         self._hints = dict.fromkeys(known.addresses, known.run) | self._hints
         began, limit = time.monotonic(), self.wait_seconds or WAIT_SECONDS
@@ -313,6 +319,10 @@ class SlotSearch:
                 raise Fatal(ExitCode.ABSENT, f"no peer of the cluster answered within {limit:g} s: {found.message}")
             await asyncio.sleep(RETRY_SECONDS if seconds < WAIT_SECONDS else SLOW_RETRY_SECONDS)
 
+    async def wait_for_run(self) -> InvitationAnswer:
+        """Return the first invitation, without taking a slot. Raise PeerUnreachable."""
+        return (await self._wait_for_task()).answer
+
     async def _wait_for_task(self) -> _Found:
         """Ask for an invitation until a peer of the run answers. Raise PeerUnreachable."""
         began, limit = time.monotonic(), self.wait_seconds or WAIT_SECONDS
@@ -327,7 +337,10 @@ class SlotSearch:
                 if isinstance(error, NotAdmitted) or self.has_ended():
                     raise
                 reason = error.message
-            seconds, advice = time.monotonic() - began, _what_to_check(self.addresses[0])
+            seconds, advice = (
+                time.monotonic() - began,
+                _what_to_check(self.addresses[0], "the script of the host" if self.is_site else "`grapevine peer`"),
+            )
             if seconds > limit:
                 raise PeerUnreachable(f"{reason}, also after {limit:g} s; {advice}")
             if seconds >= notice_at:
@@ -508,11 +521,11 @@ def _advice(first: str) -> str:
     )
 
 
-def _what_to_check(address: str) -> str:
+def _what_to_check(address: str, program: str) -> str:
     host, port = Address.parse(address)
     if is_local(address):
-        return "check that `grapevine peer` runs with this address"
-    return f"check that `grapevine peer` runs on {host}, that its firewall allows TCP port {port}, and that its router forwards this port"
+        return f"check that {program} runs with this address"
+    return f"check that {program} runs on {host}, that its firewall allows TCP port {port}, and that its router forwards this port"
 
 
 class InvitationAnswer(NamedTuple):
@@ -551,6 +564,8 @@ def take_slot(
     own: Mapping[str, object],
     place: Place | None = None,
     ticket: Ticket | None = None,
+    *,
+    is_site: bool = False,
 ) -> Slot:
     """Return a slot in the run of the peer at this address, and add it to `tried`.
 
@@ -562,19 +577,16 @@ def take_slot(
             two simultaneous restarts gets them. Otherwise it prefers the run's port, so that one firewall rule suffices. After all hosts
             restart, it takes a slot for which it has checkpoints.
         ticket: The place that this command had before a restart (tasks only).
+        is_site: See `SlotSearch`.
 
     Raises:
         Fatal: No slot is available, or the run is incompatible.
     """
-    if other := other_release(answer.invitation.release):
-        raise Fatal(ExitCode.REFUSED, f"the peer at {address} {other}")
     is_script = place is not None
-    if is_script and answer.status.task != SCRIPT:
-        what = f"train the task {answer.status.task!r}, not a script; to join them: grapevine join {address}"
-        raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
-    if not is_script and answer.status.task == SCRIPT:
-        what = f"run a script; to join them: grapevine run --join {address} SCRIPT"
-        raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
+    check_kind(address, answer, is_script=is_script or is_site)
+    if is_script and answer.status.num_peers == 1 and has_sites(answer.invitation):
+        what = "is an open run; give grapevine.Gossip its invitation as the address, and leave out `peers`"
+        raise Fatal(ExitCode.REFUSED, f"the run at {address} {what}")
     addresses, former = list(answer.invitation.addresses), list[int]()
     if place is not None:
         former = former_slots(answer.invitation, Address.parse(place.first).port, place.listen and place.first)
@@ -610,15 +622,39 @@ def take_slot(
         listen = addresses[number] = str(Address(host, port))
     # Take only the options of the run from the other peer, and not those of its host. It must not decide which files this process writes.
     of_run = options_of_run(given := json.loads(answer.invitation.options))
+    of_sites = of_run.pop(OF_SITES, None)
+    problem = str(of_sites.get("problem", "")) if isinstance(of_sites, dict) else ""
     if not is_script and given.get("resume") == "never":
         of_run["resume"] = "never"
     check_named_locally(of_run, own)
-    if is_script:
+    if is_script or is_site:
         _check_alike(address, validated(of_run), own)
     config = validated({"listen": listen, **of_run, **own, "addresses": addresses})
     if "seed" not in own:
         config = config.with_inherited_seed()
-    return Slot(number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script)
+    return Slot(
+        number, config, answer.keyring, others | {number: addresses[number]}, begins=not is_script, problem=problem
+    )
+
+
+def has_sites(invitation: Invitation) -> bool:
+    """Return whether a site of `grapevine.Gossip` has sent this invitation."""
+    return OF_SITES in json.loads(invitation.options or "{}")
+
+
+def check_kind(address: str, answer: InvitationAnswer, *, is_script: bool) -> None:
+    """Raise Fatal unless the run has this release, and trains the same kind of program as this host."""
+    if other := other_release(answer.invitation.release):
+        raise Fatal(ExitCode.REFUSED, f"the peer at {address} {other}")
+    if is_script == (answer.status.task == SCRIPT):
+        return
+    if is_script:
+        what = f"train the task {answer.status.task!r}, not a script; to join them: grapevine join {address}"
+    elif has_sites(answer.invitation):
+        what = "train in their own loop; to join them, run their script with the invitation as the address of grapevine.Gossip"
+    else:
+        what = f"run a script; to join them: grapevine run --join {address} SCRIPT"
+    raise Fatal(ExitCode.REFUSED, f"the peers at {address} {what}")
 
 
 def _check_alike(address: str, run: Config, own: Mapping[str, object]) -> None:

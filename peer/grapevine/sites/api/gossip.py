@@ -18,7 +18,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from grapevine.members.site_lengths import SitePlan
-from grapevine.options.interfaces import GOSSIP
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.chunks import Chunks, sizes_of
 from grapevine.sites.api.intervals import Intervals
@@ -44,6 +43,7 @@ from grapevine.sites.core.daemon_process import start_daemon, wait_for
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.site import common_rate
 from grapevine.sites.core.step_settings import StepSettings, rate_of, with_rate
+from grapevine.system.invitation import hide
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.training.step.optimizer_reset import reset_state
 
@@ -74,7 +74,8 @@ class Gossip:
     Args:
         model: The module, after `fully_shard` or DDP. All sites start with the weights of one of them.
         optimizer: The optimizer, or a list of them. A step ends when each has run.
-        address: `HOST:PORT` of one or several sites. The site that owns the first address starts the run.
+        address: `HOST:PORT` opens a run, and prints the invitation. That is `HOST:PORT/SECRET`, and joins the run with its options. With
+            `peers`, this is the address of one or several sites, and the site that owns the first one starts the run.
         scheduler: The learning-rate scheduler, or a list of them. Step it after each optimizer step, as usual. It follows if `step` jumps.
         batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
             measured in the first steps, from the first dimension of the model's input.
@@ -122,6 +123,7 @@ class Gossip:
         config: str | Path | None = None,
         **options: Any,
     ) -> None:
+        address = [*map(hide, as_list(address))]
         if daemon_connection.is_launched:
             raise refusal(
                 "a script with grapevine.Gossip joins its run itself; start it with python or torchrun, not `grapevine run`"
@@ -129,7 +131,7 @@ class Gossip:
         check_numbers(step, batch_size, weight)
         self._model, self._optimizers = model, checked_optimizers(model, optimizer)
         self._schedule, self._settings = Schedule(as_list(scheduler)), StepSettings()
-        self._arguments = [as_list(address), config, options, GOSSIP]
+        self._arguments = [address, config, options]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._step, self._total, self._reply = step, math.inf, MixedModel()
         self._has_total, self._is_same = False, same_batches
@@ -189,7 +191,9 @@ class Gossip:
         self._cleanup.callback(self._hooks.close)
 
     def _start_daemon(self) -> ClusterRequest:
-        process, listener, request = start_daemon("grapevine.sites.daemon.site_daemon", self._arguments)
+        process, listener, request = start_daemon(
+            "grapevine.sites.daemon.site_daemon", self._arguments, self._ranks.keep_alive
+        )
         self._cleanup.callback(wait_for, process)
         self._daemon = DaemonConnection(connect(listener, 0))
         self._cleanup.callback(self._daemon.close)
@@ -216,9 +220,10 @@ class Gossip:
 
     @property
     def is_over(self) -> bool:
-        """Whether the other sites have ended the run. Further steps of this site are discarded."""
+        """Whether the other sites or `grapevine evict --all` have ended the run. Further steps of this site are discarded."""
         last = self._reply.last
-        return self._reply.is_over or (last is not None and self._step >= last and not self._request.keep_training)
+        is_last = last is not None and self._step >= last and not self._request.keep_training
+        return self._reply.is_over or self._reply.must_end or is_last
 
     def steps(self, total: int) -> Iterator[int]:
         """Iterate over the steps of the run. Each iteration should make one optimizer step.
@@ -485,7 +490,8 @@ class Gossip:
             for each in self._optimizers:
                 reset_state(each)
         if self.is_over and not was_over and self._step < self._total - is_late and not self._ranks.rank:
-            print_notice(f"the other sites have ended the run, so the steps after step {self._step} do not count")
+            who = "the operator has" if self._reply.must_end else "the other sites have"
+            print_notice(f"{who} ended the run, so the steps after step {self._step} do not count")
 
     def _describe_batches(self, started: float) -> None:
         sizes = self._ranks.all_gather(self._batches.end_step(started))

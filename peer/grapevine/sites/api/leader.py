@@ -5,16 +5,18 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from functools import cache, partial
-from typing import Final, NamedTuple, NoReturn
+from functools import cache, partial, wraps
+from typing import Concatenate, Final, NamedTuple, NoReturn, ParamSpec, TypeVar
 
 from torch.optim import LBFGS, Optimizer
 
 from grapevine.allreduce.pending import ABSENT, PRESENT
 from grapevine.gossip.core.descent import descent_of, normalizes_steps
 from grapevine.members.site_lengths import Lengths, SitePlan
+from grapevine.options.problem import Problem
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.chunks import StepWork
+from grapevine.sites.api.identity import describe, frozen_sketches
 from grapevine.sites.api.observations import Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.replica import Replica, refusal
@@ -31,7 +33,7 @@ from grapevine.sites.channel.gossip import (
     StepsReport,
 )
 from grapevine.sites.channel.messages import Joined, ProgressReport
-from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection
+from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection, Outdated
 from grapevine.sites.core.device_copies import Pair
 from grapevine.sites.core.device_names import devices_text
 from grapevine.sites.core.ending import Completeness, leave, warn_about_missing
@@ -45,6 +47,9 @@ from grapevine.sites.protocol.chunk_pace import ChunkPace
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
 #: The interval between two reports of the progress, in seconds.
 PROGRESS_SECONDS: Final = 1.0
 OTHER_RATES: Final = (
@@ -53,7 +58,7 @@ OTHER_RATES: Final = (
 )
 OLDER_RUN: Final = (
     "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
-    "resume from them, stop all sites before this one saves, and start this one first"
+    "resume from them, stop all sites before this one saves, and start this one first. In an open run, give its files to the host"
 )
 NO_STEP: Final = (
     "the weights have changed, but the optimizer that grapevine.Gossip got has made no step; if another object wraps that "
@@ -80,6 +85,21 @@ class SiteParts(NamedTuple):
     losses: Losses
 
 
+def restarting(method: Callable[Concatenate[Leader, P], T]) -> Callable[Concatenate[Leader, P], T]:
+    """Let a method of `Leader` load the newer state of another site if the daemon asks for that, and then run again."""
+
+    @wraps(method)
+    def run(leader: Leader, /, *arguments: P.args, **keywords: P.kwargs) -> T:
+        while True:
+            try:
+                return method(leader, *arguments, **keywords)
+            except Outdated as outdated:
+                print_notice(f"{outdated}; continuing from it")
+            leader.begin(0)
+
+    return run
+
+
 class Leader:
     """The `Loop` of a site.
 
@@ -88,6 +108,7 @@ class Leader:
     """
 
     plan = SitePlan()
+    _problem: Problem | None = None
 
     def __init__(self, daemon: DaemonConnection, request: ClusterRequest, parts: SiteParts, facts: SiteFacts) -> None:
         self.steps, self.facts = 0, facts
@@ -109,7 +130,8 @@ class Leader:
             self._site = Site(self._daemon, request, self._times, shared, self)
             message = self._frozen.describe(self._for_one_rank(shared.message), self._untrained())
             message = message._replace(normalizes_steps=self._normalizes(), descent=descent_of(*replica.optimizers))
-            self._daemon.send(message._replace(site=self.facts, steps=step))
+            self._problem = self._problem or self._describe(message, step)
+            self._daemon.send(message._replace(site=self.facts, steps=step, problem=self._problem))
             joined = self._daemon.join()
         if joined.has_other_buffers:
             print_warning(OWN_BUFFERS)
@@ -128,6 +150,11 @@ class Leader:
 
     def _normalizes(self) -> bool:
         return all(map(normalizes_steps, self._replica.optimizers))
+
+    def _describe(self, message: PhaseModel, step: int) -> Problem:
+        is_saved = self._request.checkpoint is not None and not self._request.has_own_data
+        frozen = frozen_sketches(self._replica, self._transfers, self._untrained(), message.frozen) if is_saved else ()
+        return describe(self._replica, step, frozen)
 
     def _opaque(self) -> str | None:
         """Return the name of an optimizer whose gradients must stay here. With private data, an unknown one may add noise to them."""
@@ -153,6 +180,7 @@ class Leader:
         """Record the learning rate. This needs no other rank."""
         self._site.before_step(optimizer, number, counts=True)
 
+    @restarting
     def mix_gradient(self, optimizer: Optimizer, scale: float, share: float, *, is_first: bool) -> bool:
         """Average an optimizer's gradients with those of the neighbours. Return False if they are not finite.
 
@@ -180,6 +208,7 @@ class Leader:
         finished = pace.usual_share if work.num_chunks else None
         self.facts = self.facts._replace(step_seconds=pace.step_seconds, finished=finished)
 
+    @restarting
     def after_step(self, steps: int, total: float) -> MixedModel:
         """Count a step, and exchange the model if that is due. `total` is the length of the loop."""
         self.steps, site, is_first = steps, self._site, not self._times.pace.num_steps
@@ -206,6 +235,7 @@ class Leader:
         if standing.has_other_rates:
             self._warn_once(OTHER_RATES)
 
+    @restarting
     def show_mean(self, steps: int, seconds: float) -> bool:
         """Load the mean of all sites, until `show_replica`. Return False if it takes longer than `seconds`."""
         self.steps = steps
@@ -220,6 +250,7 @@ class Leader:
     def show_replica(self) -> None:
         self._model.write()
 
+    @restarting
     def end(self, steps: int) -> None:
         """Wait for the other sites, and load the final mean."""
         self.steps, site, model = steps, self._site, self._model

@@ -16,6 +16,7 @@ from grapevine.members.absence import Absence
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.memory import Footprint
 from grapevine.options.plan import Choice, TrainingPlan, Workload
+from grapevine.options.problem import Problem
 
 #: The value of `MixedModel.position` if the cluster already finished the training phase that the loop is in.
 LATER_PHASE: Final = 1 << 40
@@ -142,6 +143,7 @@ class PhaseModel(NamedTuple):
         sizes: The number of elements of each tensor in the vector.
         footprint: The sizes of the trained parameters and of the optimizers, for the estimate of the memory.
         steps: The step at which the script has loaded its own checkpoint.
+        problem: What a site of `grapevine.Gossip` trains.
     """
 
     path: str
@@ -166,6 +168,7 @@ class PhaseModel(NamedTuple):
     footprint: Footprint = Footprint()
     site: SiteFacts = SiteFacts()
     steps: int = 0
+    problem: Problem = Problem()
 
     def with_plan(self, plan: TrainingPlan) -> PhaseModel:
         """Return this message with the parts of the script's plan that depend on its optimizers."""
@@ -365,6 +368,7 @@ class MixedModel(NamedTuple):
         share: The loop's shard of each batch.
         position: The loop skips the steps before this one.
         is_over: Whether it skips all remaining steps of this training loop.
+        must_end: Whether the operator has ended the run.
         state: The path of an optimizer state to load, or "".
         state_steps: The number of steps that this state includes.
         averaged: Describes the last average of all models.
@@ -402,6 +406,7 @@ class MixedModel(NamedTuple):
     sum: AllReduceResult | None = None
     applied: SumKey | None = None
     moments: str = ""
+    must_end: bool = False
     has_drifted: bool = False
     frozen_at: int = 0
     num_resets: int = 0

@@ -16,6 +16,8 @@ FOR_SCRIPT: Final[tuple[signal.Signals, ...]] = tuple(
 
 
 # from the loop
+#: The environment variable whose value is the same for all daemons that one process of a user starts.
+PROGRAM: Final = "_GRAPEVINE_PROGRAM"
 
 
 class RegisterLoop(NamedTuple):
@@ -86,6 +88,12 @@ class Joined(NamedTuple):
     entry: str = ""
 
 
+class StartAgain(NamedTuple):
+    """The peer has left its run for the newer state of another one. The daemon ignores the loop until it sends its model again."""
+
+    reason: str
+
+
 class PeerCountChanged(NamedTuple):
     """The number of other peers changed. `departure` is the reason for a decrease, if known."""
 
@@ -134,4 +142,5 @@ CommonMessage: TypeAlias = (
     | SaveState
     | LeftCluster
     | DaemonFailed
+    | StartAgain
 )

@@ -22,7 +22,9 @@ from grapevine.sites.channel.messages import (
     PeerCountChanged,
     RegisterLoop,
     SaveState,
+    StartAgain,
 )
+from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 
 #: Grapevine prints a notice if no peer answers within this many seconds.
@@ -56,6 +58,10 @@ class ClusterError(Exception):
     def __init__(self, sentence: str, code: int = 1) -> None:
         super().__init__(sentence)
         self.code = code
+
+
+class Outdated(ClusterError):
+    """The daemon has left its run for the newer state of another site. The loop must send its model, and join again."""
 
 
 class DaemonConnection:
@@ -155,6 +161,9 @@ class DaemonConnection:
                     if is_refusal or not self.can_go_on:
                         raise ClusterError(text, code)
                     self.lose(text)
+                case StartAgain(reason):
+                    self._joined = None
+                    raise Outdated(reason, ExitCode.INCOMPLETE)
                 case FrozenWeightsFile():
                     self.on_frozen(message)
                 case PeerCountChanged(num_others, departure):

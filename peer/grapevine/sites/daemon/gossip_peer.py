@@ -6,7 +6,7 @@ import asyncio
 import json
 import socket
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -16,8 +16,8 @@ from torch import Tensor
 from grapevine.assembly.elasticity import schedule_of_peer
 from grapevine.assembly.parts import make_algorithm, make_policy, make_real_scenario, make_schedule, make_state
 from grapevine.assembly.planning import plan_of
-from grapevine.daemon.base_peer import AddressBook
-from grapevine.daemon.joining import StartRules
+from grapevine.daemon.base_peer import AddressBook, BasePeer
+from grapevine.daemon.joining import NewerState, Restart, StartRules
 from grapevine.daemon.mean_model import checksum
 from grapevine.daemon.parts import Parts, identity
 from grapevine.daemon.peer import Peer
@@ -25,11 +25,13 @@ from grapevine.daemon.snapshots import Snapshots
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
+from grapevine.launch.slots.start import OF_SITES
 from grapevine.members.digest import Digest
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.figures import Measured, PeerSummary
 from grapevine.options.config import Config
+from grapevine.options.problem import Problem
 from grapevine.sites.channel.gossip import LoopEnded, PhaseModel
 from grapevine.sites.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
 from grapevine.sites.daemon.frozen_copy import FrozenCopy
@@ -41,6 +43,7 @@ from grapevine.sites.daemon.neighbor_link import NeighborLink
 from grapevine.sites.daemon.neighbor_trainer import NeighborTrainer, ScriptGradientMixing
 from grapevine.sites.daemon.phase_end import PhaseEnd
 from grapevine.sites.daemon.script_connection import ScriptConnection
+from grapevine.sites.daemon.script_end import all_loops
 from grapevine.sites.daemon.script_link import ScriptLink
 from grapevine.sites.daemon.script_peer import OnCaller, ScriptPeer
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
@@ -50,6 +53,7 @@ from grapevine.sites.daemon.snapshots import ScriptSnapshots
 from grapevine.sites.daemon.time_left import TimeLeft
 from grapevine.transport.base import Transport
 from grapevine.transport.model_difference import TensorFacts
+from grapevine.wire.gossip_pb2 import Invitation
 
 #: How often the peer checks whether the number of peers has changed, in seconds.
 COUNT_SECONDS: Final = 0.25
@@ -63,7 +67,9 @@ class PhaseSession(NamedTuple):
     Attributes:
         answer: Answers the question of another peer.
         before_leaving: Awaited when the script has ended.
-        expected, is_patient, check: See `StartRules`.
+        expected, is_patient, check, former: See `StartRules`.
+        restart: What the former peer of this loop has left, if it gave way to a newer state.
+        shared: The options that an invited site takes, although they are not in the config.
     """
 
     on_caller: OnCaller = lambda peer, address, run: None
@@ -72,6 +78,9 @@ class PhaseSession(NamedTuple):
     expected: int = 0
     is_patient: bool = False
     check: Callable[[GossipPeer], object] = lambda peer: None
+    former: Collection[int] = ()
+    restart: Restart | None = None
+    shared: Mapping[str, object] = {}
 
 
 class GossipPeer(ScriptPeer, Peer):
@@ -84,6 +93,8 @@ class GossipPeer(ScriptPeer, Peer):
     Attributes:
         is_complete: Whether the script ended normally.
         left: The reply that the script gets when it finishes.
+        newer_state: Set if a site has left its run, to start again with the state of another one.
+        sleepers_at_end: The result of `sleepers` when the script had the final model.
     """
 
     resumes_by_folder = True  # the name of the run depends on the peer that begins it
@@ -103,6 +114,8 @@ class GossipPeer(ScriptPeer, Peer):
     ) -> None:
         self.is_elastic = (config.min_peers or config.peers) < config.peers
         self.is_complete, self.left = False, LeftCluster()
+        self.newer_state: NewerState | None = None
+        self.sleepers_at_end: list[int] = []
         self._script, self._model, self._is_stopped = script, model, is_stopped
         self._session, self._on_caller = session, session.on_caller
         self._advanced, self._script_time_left = ProgressReport(), TimeLeft()
@@ -111,12 +124,16 @@ class GossipPeer(ScriptPeer, Peer):
         rules = StartRules(
             begins,
             session.is_patient,
-            searches=True,
+            searches=not config.is_open,
             expected=session.expected,
             first_model=checksum(vector) + model.steps,
             check=partial(session.check, self),
             copy_frozen=lambda source: self.frozen.copy(source),
+            former=session.former,
+            can_restart=bool(model.site.ranks) and not (model.gradient_path and config.algorithm == "ring-all-reduce"),
         )
+        if (restart := session.restart) is not None:
+            rules = rules._replace(awaited=restart.state, former={*session.former, *restart.addresses})
         super().__init__(config, self._make_parts(model, vector, config, peer), make_transport, rules)
 
     def _make_snapshots(self) -> Snapshots:
@@ -164,6 +181,26 @@ class GossipPeer(ScriptPeer, Peer):
         self._link_to_script.see_records()
         self._link_to_script.interim.changed.set()
         self._validations.update(self.seconds())
+        self._give_way()
+
+    def _give_way(self) -> None:
+        """Leave the run if a late site has a newer state. Unchanged scripts and loops that all-reduce gradients can't skip to it."""
+        link = self._link_to_script
+        if self.joining.rules.can_restart and self.state == "training" and not (self.stop_reason or link.progress.mean):
+            self.newer_state = self._find_newer_state(has_one_model=link.end.has_one_model)
+            if self.newer_state is not None:
+                self.request_stop(f"peer {self.newer_state.holder} has a newer state")
+
+    def _why_no_end(self) -> str:
+        is_script = not all(each.ranks for each in all_loops(self.control).values()) or not self._model.site.ranks
+        return BasePeer._why_no_end(self) if is_script else super()._why_no_end()
+
+    def invitation(self, client: int = 0) -> Invitation:
+        invitation = super().invitation(client)
+        if self._model.site.ranks:
+            of_sites = {**self._session.shared, "problem": self._model.problem._replace(frozen=()).to_json()}
+            invitation.options = json.dumps(json.loads(invitation.options) | {OF_SITES: of_sites})
+        return invitation
 
     def _make_parts(self, model: PhaseModel, vector: Tensor, config: Config, peer: int) -> Parts:
         notify = self._on_trainer_event
@@ -207,14 +244,20 @@ class GossipPeer(ScriptPeer, Peer):
             mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
         places = sorted((place, name) for name, place in json.loads(model.names).items() if place)
         tensors = [TensorFacts(name, tuple(shape), dtype) for (_, shape, dtype), name in places]
+        # The sites of a fixed cluster may have other optimizers. All sites copy the frozen weights of the first one.
+        required = Problem(settings=model.problem.settings * config.is_open)
+        saved = model.problem._replace(frozen=()) if peer else model.problem
         return Parts(
+            problem=saved if model.site.ranks else None,
             schedule=schedule,
             scenario=make_real_scenario(config),
             algorithm=algorithm,
             closing=closing,
             trainer=trainer,
             trainer_kind="process",
-            identity=replace(identity(config, peer, schedule, model.fingerprint, **mixing), tensors=tensors),
+            identity=replace(
+                identity(config, peer, schedule, model.fingerprint, **mixing), tensors=tensors, problem=required
+            ),
         )
 
     async def run(self, address_book: AddressBook) -> PeerSummary:
@@ -276,6 +319,7 @@ class GossipPeer(ScriptPeer, Peer):
         if not await link.serve():
             return
         if link.has_ended:
+            self.sleepers_at_end = self.sleepers()
             if self._trainer.is_open:  # no update is half applied then
                 await self.snapshots.between_rounds(is_last=True)
             await link.end.wait_until_needless()

@@ -9,7 +9,7 @@ import asyncio
 import gc
 import socket
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -25,15 +25,19 @@ from grapevine.checkpoints.checkpoints import adopt_checkpoints
 from grapevine.checkpoints.folder import seed_for
 from grapevine.checkpoints.phases import folder_of, last_phase, next_run, phase_of
 from grapevine.checkpoints.resumed import newest_settings, resumed_graph
+from grapevine.daemon.joining import NewerState, Restart
 from grapevine.launch.addresses import page_port
 from grapevine.launch.slots.process import open_peer
 from grapevine.launch.slots.start import Slot
 from grapevine.options.config import Config, validated
 from grapevine.options.memory import MemoryNeed
 from grapevine.options.plan import Origins, TrainingPlan
+from grapevine.options.problem import Problem, difference
 from grapevine.options.request import ClusterRequest
+from grapevine.options.scripts import SHARED_BY_SITES
+from grapevine.security.keyring import Keyring
 from grapevine.sites.channel.gossip import PhaseModel
-from grapevine.sites.channel.messages import Joined, LeftCluster
+from grapevine.sites.channel.messages import Joined, LeftCluster, StartAgain
 from grapevine.sites.daemon.earlier_phases import ModelFile, fetch_phase, skip_phase
 from grapevine.sites.daemon.early_ends import Absences, Needed, report
 from grapevine.sites.daemon.gossip_peer import GossipPeer, PhaseSession
@@ -61,6 +65,7 @@ class _Loop:
         slot: Its slot in this phase, if it trained in the previous one.
         expected: The number of peers expected in this phase, if it trained in the previous one.
         steps: The cluster's step count for the last completed phase.
+        restart: Set while it leaves its run for the newer state of another site.
     """
 
     number: int
@@ -71,6 +76,7 @@ class _Loop:
     steps: int = 0
     loaded_in: float = 0.0
     evictions: tuple[Eviction, ...] = ()
+    restart: Restart | None = None
 
 
 class GossipSession(Session):
@@ -81,10 +87,12 @@ class GossipSession(Session):
         request: ClusterRequest,
         stopped: asyncio.Event | None = None,
         on_model: Callable[[PhaseModel], object] = id,
+        keyring: Keyring | None = None,
     ) -> None:
         if request.checkpoint is not None:  # a run keeps its name when it continues
             request = request._replace(run_seed=seed_for(Path(request.checkpoint)))
-        super().__init__(request, stopped)
+        super().__init__(request, stopped, keyring)
+        self._former: Collection[int] = ()
         self._on_model = on_model
         self._has_slot = [asyncio.Event() for _ in range(request.num_loops)]
         self._shown: set[TrainingPlan | MemoryNeed] = set()
@@ -146,7 +154,7 @@ class GossipSession(Session):
     async def _follow(self, loop: _Loop, options: Mapping[str, object]) -> None:
         """Serve all phases of a loop. Raises Fatal."""
         began = time.monotonic()
-        while isinstance(model := await loop.script.request(), PhaseModel):
+        while isinstance(model := await self._next_model(loop), PhaseModel):
             loop.loaded_in = loop.loaded_in or time.monotonic() - began
             file = ModelFile(model.path)
             vector = take_vector(Path(model.path), model.num_elements)
@@ -154,7 +162,10 @@ class GossipSession(Session):
             await asyncio.to_thread(self._on_model, model)
             await self._wait_for_turn(loop.number)
             serve = partial(self._serve_phase, loop, model, vector)
-            left = await (self.search.run(options, serve) if loop.slot is None else serve(loop.slot))
+            left = await (self._with_slot(options, serve) if loop.slot is None else serve(loop.slot))
+            if isinstance(left, NewerState):
+                loop.script.send(StartAgain(left.message))
+                continue
             if isinstance(left, Fatal):
                 raise left
             if not left.goes_on:
@@ -164,6 +175,18 @@ class GossipSession(Session):
                 self._finals.setdefault(SendPhase(loop.phase, model.fingerprint), file)
             loop.phase += 1
             loop.script.send(left)
+
+    async def _next_model(self, loop: _Loop) -> object:
+        """Return the loop's next request. Before a restart, drop those for the former peer."""
+        while True:
+            request = await loop.script.request()
+            if loop.restart is None or isinstance(request, PhaseModel | None):
+                return request
+
+    async def _with_slot(
+        self, options: Mapping[str, object], serve: Callable[[Slot], Awaitable[LeftCluster | Fatal]]
+    ) -> LeftCluster | Fatal:
+        return await self.search.run(options, serve)
 
     async def _serve_phase(self, loop: _Loop, model: PhaseModel, vector: Tensor, slot: Slot) -> LeftCluster | Fatal:
         """Train or fast-forward through one phase, and return its outcome. Errors that the slot search should retry are raised."""
@@ -205,6 +228,9 @@ class GossipSession(Session):
         number, script = loop.number, loop.script
         config = slot.config.with_origins(Origins(self._request.option_sources, self._request.selection))
         until = time.monotonic() + config.start_timeout
+        if model.site.ranks:
+            config = config.model_copy(update={"resume_changed": self._request.resume_changed})
+            _warn_about_difference(model.problem, slot)
         if config.checkpoint is not None:
             config = config.model_copy(update={"checkpoint": (folder := folder_of(config.checkpoint, loop.phase))})
             # If one peer can train alone, the only checkpoints in a shared folder may be those of a running host.
@@ -217,15 +243,21 @@ class GossipSession(Session):
         )
         if loop.phase == 1:
             session = session._replace(is_patient=self._is_patient, check=self._absences.check)
+        shared = {name: value for name in SHARED_BY_SITES if (value := getattr(self._request, name)) is not None}
+        session = session._replace(former=self._former, restart=loop.restart, shared=shared)
         make = partial(
             GossipPeer, script=script, model=model, vector=vector, is_stopped=self._is_stopped, session=session
         )
         async with open_peer(slot._replace(config=config, begins=True), make, loaded_in=loop.loaded_in) as peer:
-            if loop.phase > 1:  # until now, the connection has referred to the last peer and its vectors
+            if (
+                loop.phase > 1 or loop.restart
+            ):  # until now, the connection has referred to the last peer and its vectors
                 gc.collect()
 
             def explain() -> None:
-                if peer.state in ("starting", "ready") and not (number or peer.control.coordination.has_begun):
+                if peer.state in ("starting", "ready") and not (
+                    number or config.is_open or peer.control.coordination.has_begun
+                ):
                     wanted = peer.joining.expected or config.min_peers or config.peers
                     print_notice(f"waiting until {wanted} processes have reached their first step")
 
@@ -248,8 +280,11 @@ class GossipSession(Session):
                 explaining.cancel()
                 self._stops.savers.pop(number, None)
                 self._is_complete |= peer.is_complete and not (number or peer.left.goes_on)
-        loop.slot, loop.expected = _next_slot(slot, peer), peer.phase_end.num_next
         loop.steps, loop.evictions = peer.final_steps, (*peer.control.evictions.orders.values(),)
+        if (newer := peer.newer_state) is not None:
+            loop.slot, loop.restart = _next_slot(slot, peer, slot.config.run), newer.restart
+            return newer
+        loop.slot, loop.expected = _next_slot(slot, peer, next_run(slot.config.run)), peer.phase_end.num_next
         return peer.left if peer.is_complete else Fatal(ExitCode.LOST, peer.stop_reason)
 
     async def _answer(self, peer: GossipPeer, question: bytes) -> Tensor | None:
@@ -265,10 +300,18 @@ class GossipSession(Session):
         return await peer.frozen.answer(request)
 
 
-def _next_slot(slot: Slot, peer: GossipPeer) -> Slot:
-    """Return the slot for the phase after that of this peer, with the same ports."""
+def _warn_about_difference(own: Problem, slot: Slot) -> None:
+    """Name what the inviting site trains differently. In an open run, the handshake also refuses other settings."""
+    with suppress(ValueError, LookupError, TypeError):
+        other = Problem.from_json(slot.problem)
+        if found := difference(own, other._replace(settings=()) if slot.config.is_open else other):
+            print_warning(f"the run {found.what}; if that changes the loss or the update, this site harms the model")
+
+
+def _next_slot(slot: Slot, peer: GossipPeer, run: str) -> Slot:
+    """Return the slot for the successor of this peer, with the same ports."""
     listen = f"{slot.config.listen.rpartition(':')[0]}:{peer.bound.address.rpartition(':')[2]}"
-    own = {"run": next_run(slot.config.run), "listen": listen}
+    own = {"run": run, "listen": listen}
     addresses = {**peer.control.neighbors.addresses}
     config, port = slot.config.model_copy(update=own), max(peer.bound.metrics_port, 0)
-    return slot._replace(config=config, addresses=addresses, begins=False, page_port=port)
+    return slot._replace(config=config, addresses=addresses, begins=False, page_port=port, problem="")

@@ -225,6 +225,7 @@ class ScriptLink:
             self._publish_dissent()
         if report.site.ranks:
             reply = reply._replace(standing=self._standing({j: others[j] for j in others.keys() - quarantined}))
+        reply = reply._replace(must_end=self._peer.control.evictions.end is not None)
         work, num_resets = self._divide(others), self._trainer.local_optimizer.num_resets
         reply = reply._replace(slow_edge=self._peer.totals.slow_edge(self._peer.peer))
         return reply._replace(share=self.share, work=work, averaged=self.end.averaged, num_resets=num_resets)

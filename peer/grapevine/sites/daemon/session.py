@@ -23,7 +23,7 @@ from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.options.plug_ins import PlugInFailed
 from grapevine.options.request import SHARED_BATCH, SLOTS, ClusterRequest
 from grapevine.options.run_names import run_id, seed_of
-from grapevine.security.keyring import find_keyring
+from grapevine.security.keyring import Keyring, find_keyring
 from grapevine.sites.channel.messages import (
     DaemonFailed,
     Joined,
@@ -46,14 +46,17 @@ class Session(ABC):
 
     Args:
         stopped: Set when the user stops the loops, so that their exit does not count as a failure.
+        keyring: The keys from an invitation, which replace those of the options.
 
     Attributes:
         joined: Indices of the loops that joined the cluster.
     """
 
-    def __init__(self, request: ClusterRequest, stopped: asyncio.Event | None = None) -> None:
+    def __init__(
+        self, request: ClusterRequest, stopped: asyncio.Event | None = None, keyring: Keyring | None = None
+    ) -> None:
         self.joined: set[int] = set()
-        self._request = request
+        self._request, self._keyring = request, keyring
         self._stopped = stopped or asyncio.Event()
         self._stops = StopRequests()
         self._first_listens = asyncio.Event()
@@ -68,7 +71,7 @@ class Session(ABC):
         certificates, secret_file = (
             None if path is None else Path(path) for path in (request.certificates, request.secret_file)
         )
-        chosen = find_keyring(certificates, secret_file, os.environ)
+        chosen = self._keyring or find_keyring(certificates, secret_file, os.environ)
         seed = next(each for each in (request.run_seed, request.seed, secrets.randbits(32)) if each is not None)
         new_run = {**NEW_RUN, "run": run_id(request.run, request.script, seed)}
         given = None if request.is_gossip else request.options.get("start_timeout")  # with gossip, the peer applies it
@@ -112,12 +115,16 @@ class Session(ABC):
 
         async def listening(bound: BoundPorts) -> Mapping[int, str]:
             self._first_listens.set()
-            return slot.address_book(bound.address)
+            self._on_listening(slot, addresses := slot.address_book(bound.address))
+            return addresses
 
-        async with self._remembering(number, peer):
+        async with self._remembering(number, slot, peer):
             await peer.run(listening)
         if number not in self.joined:
             raise Fatal(ExitCode.ABSENT, f"peer {slot.number} stopped: {peer.stop_reason}")
+
+    def _on_listening(self, slot: Slot, addresses: Mapping[int, str]) -> None:  # noqa: B027
+        """Hook for a peer that has got its address."""
 
     def _join(self, number: int, slot: Slot, peer: BasePeer) -> Joined:
         """Record that a loop has joined the cluster, and return the message for it."""
@@ -156,7 +163,7 @@ class Session(ABC):
             )
 
     @asynccontextmanager
-    async def _remembering(self, number: int, peer: BasePeer) -> AsyncIterator[None]:
+    async def _remembering(self, number: int, slot: Slot, peer: BasePeer) -> AsyncIterator[None]:
         """Persist the peers' addresses until training completes, so that a restarted host can rejoin. Local-only runs skip this."""
         if number or self._request.seed is not None:
             yield

@@ -6,13 +6,14 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import grapevine.scripts.system.torch_internals  # noqa: F401  # if a name is missing, this process prints the error for all scripts
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.checkpoints.gossip_commands import Command, record_command
 from grapevine.sites.channel.gossip import PhaseModel
 from grapevine.sites.daemon.session import Session
-from grapevine.sites.daemon.site_daemon import serve
+from grapevine.sites.daemon.site_daemon import Prepared, request_of_join, serve
 from grapevine.system.event_loop import run_loop
 
 
@@ -34,5 +35,10 @@ def _record_command(request: ClusterRequest, model: PhaseModel) -> None:
             record_command(Path(request.checkpoint), command, is_only=request.seed is not None)
 
 
+async def _prepare(script: str, *arguments: Any) -> Prepared:
+    request = request_of_join(*arguments)._replace(script=script)
+    return request, partial(make_session, request)
+
+
 if __name__ == "__main__":
-    run_loop(serve(make_session))
+    run_loop(serve(_prepare))
