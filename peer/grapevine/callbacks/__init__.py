@@ -11,9 +11,10 @@ __all__ = ["for_lightning", "for_trainer"]
 def for_trainer(address: str | Sequence[str], **options: Any) -> Any:
     """Return a callback with which a Hugging Face `Trainer` is a site of a gossip run.
 
-    The `Trainer` evaluates and saves the mean of all sites. It stops when the run has reached its `max_steps`. The loss on the web page is
-    updated every `logging_steps`, and the page shows the metrics of each evaluation.
-    Each site reads all data in an epoch, from a start of its own. `num_train_epochs` stands for the steps that this site alone would need.
+    The `Trainer` evaluates the mean of all sites, on a slow link only within 5 % of its time. The final and the best model are means;
+    other checkpoints do not wait for one. It stops when the run has reached its `max_steps`. The loss on the web page is updated every
+    `logging_steps`, and the page shows the metrics of each evaluation. Each site reads all data in an epoch, from a start of its own.
+    `num_train_epochs` stands for the steps that this site alone would need.
 
     Args:
         address: `HOST:PORT` to open a run, or an invitation to join one. See `grapevine.Gossip`.
@@ -30,9 +31,10 @@ def for_trainer(address: str | Sequence[str], **options: Any) -> Any:
 def for_lightning(address: str | Sequence[str], **options: Any) -> Any:
     """Return a callback with which a Lightning `Trainer` is a site of a gossip run.
 
-    The `Trainer` validates the mean of all sites, and saves it at the end of an epoch. It stops when the run has reached its number of
-    steps. The web page shows what the module logs in a validation.
-    Each site reads all data in an epoch, from a start of its own. `max_epochs` stands for the steps that this site alone would need.
+    The `Trainer` validates the mean of all sites, on a slow link only within 5 % of its time. The final and the best models are means;
+    other checkpoints do not wait for one. It stops when the run has reached its number of steps. The web page shows what the module logs
+    in a validation. Each site reads all data in an epoch, from a start of its own. `max_epochs` stands for the steps that this site alone
+    would need.
 
     Args:
         address: `HOST:PORT` to open a run, or an invitation to join one. See `grapevine.Gossip`.

@@ -30,7 +30,7 @@ class FrameworkSite:
         self.gossip: Gossip | None = None
         self._address, self._options = address, options
         self._mean: ExitStack | None = None
-        self._is_open = self._is_in_run = False
+        self._is_open = self._is_in_run = self._has_mean = False
 
     def _begin(self, model: nn.Module, optimizers: Any, schedulers: Sequence[Any], steps: int, total: float) -> None:
         """Join the run. `steps` counts only this site's own steps, so the position of a scheduler takes precedence."""
@@ -62,10 +62,12 @@ class FrameworkSite:
         if self.gossip is not None and self._is_in_run and not self.gossip._request.has_own_data:
             self.gossip.log_metrics(usable_metrics(metrics))
 
-    def _show_mean(self) -> None:
+    def _show_mean(self, *, budgeted: bool = True) -> bool:
+        """Return whether the model holds the mean. The answer stays the same until the next step."""
         if self.gossip is not None and self._is_open and self._mean is None:
             self._mean = ExitStack()
-            self._mean.enter_context(self.gossip.mean())
+            self._has_mean = self._mean.enter_context(self.gossip.mean(budgeted=budgeted))
+        return self._has_mean or not self._is_open
 
     def _show_replica(self) -> None:
         mean, self._mean = self._mean, None

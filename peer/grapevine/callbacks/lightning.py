@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
@@ -21,6 +22,8 @@ _BASES: Any = [import_module(name).Callback for name in _PACKAGES]
 
 
 class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
+    _paused: Sequence[tuple[Any, int]] = ()  # checkpoint callbacks, each with its `save_top_k`
+
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if trainer.min_steps or trainer.min_epochs:  # Lightning would train on after the end of the run
             raise refusal("all sites stop together, so the Trainer can't have min_steps or min_epochs; remove them")
@@ -70,7 +73,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             self._end_training()
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
-        self._show_mean()
+        self._show_for_ranking(trainer)
         self._earlier = dict(trainer.callback_metrics)
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
@@ -80,11 +83,33 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             self._log_metrics({name: value for name, value in metrics.items() if value is not self._earlier.get(name)})
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
-        if trainer.checkpoint_callbacks:
-            self._show_mean()
+        if _monitoring(trainer.checkpoint_callbacks):
+            self._show_for_ranking(trainer)
+
+    def _show_for_ranking(self, trainer: Any) -> None:
+        """Load the mean if the budget allows it. Otherwise no checkpoint of this step may count among the best ones."""
+        ranking = _monitoring(trainer.checkpoint_callbacks)
+        # These callbacks can't leave out a validation.
+        needs_mean = trainer.early_stopping_callbacks or any(each.save_last for each in ranking)
+        needs_mean = needs_mean or any(each.reduce_on_plateau for each in trainer.lr_scheduler_configs)
+        if not (self._show_mean(budgeted=not needs_mean) or self._paused):
+            self._paused = [(each, each.save_top_k) for each in ranking]
+            for each in ranking:
+                each.save_top_k = 0
+
+    def _show_replica(self) -> None:
+        for each, save_top_k in self._paused:
+            each.save_top_k = save_top_k
+        self._paused = ()
+        super()._show_replica()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         self._end()
 
     def on_exception(self, trainer: Any, *_: Any) -> None:
         self._end(is_complete=False)
+
+
+def _monitoring(checkpoints: Sequence[Any]) -> list[Any]:
+    """Return the checkpoint callbacks that keep the best models."""
+    return [each for each in checkpoints if getattr(each, "monitor", None) and getattr(each, "save_top_k", -1) >= 0]

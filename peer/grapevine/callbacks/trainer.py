@@ -14,6 +14,8 @@ NO_RESULTS: Final = ("epoch", "_runtime", "_per_second", "_time", "num_input_tok
 
 
 class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
+    _replica_saved_at = -1
+
     def on_train_begin(
         self, args: Any, state: Any, control: Any, *, model: Any, optimizer: Any, lr_scheduler: Any, **_: Any
     ) -> None:
@@ -44,8 +46,15 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if control.should_training_stop:  # `on_train_end` would follow the last evaluation and checkpoint
             self._end_training()
-        elif control.should_evaluate or control.should_save:
-            self._show_mean()
+            return
+        if control.should_evaluate and self._show_mean():
+            # The end of an epoch can follow a checkpoint of the same step, which would count as that of this evaluation.
+            control.should_save |= self._replica_saved_at == state.global_step
+        elif args.metric_for_best_model is not None:  # only a mean may become the best model, or stop the training
+            control.should_evaluate = False
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        self._replica_saved_at = -1 if self._mean is not None and self._has_mean else state.global_step
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         if "loss" in logs:

@@ -50,6 +50,7 @@ class Footprint(NamedTuple):
         is_state_assumed: Whether that size is only assumed to be Adam's.
         device: The device of the passes.
         device_bytes: All memory of that accelerator, or 0 if it is unknown.
+        keeps_sent: Whether a loop keeps the model of its last report on the host, to train while it is mixed.
     """
 
     trained: int = 0
@@ -60,6 +61,7 @@ class Footprint(NamedTuple):
     is_state_assumed: bool = False
     device: str = "cpu"
     device_bytes: int = 0
+    keeps_sent: bool = False
 
 
 class MemoryNeed(NamedTuple):
@@ -165,6 +167,7 @@ def _of_script(model: Footprint, plan: TrainingPlan, options: Mapping[str, Any])
     """Return the bytes of the script's own loop, and those that Grapevine adds on the host."""
     vectors = 4.0  # the shared one, the daemon's model, the update, and about one for buffers in flight
     vectors += _steps_locally(plan, options) + 2.15 * bool(plan.mix_moments) + bool(plan.mix_gradients)
+    vectors += model.keeps_sent
     loop = 2 * model.weight_bytes + model.frozen_bytes + model.largest_bytes + model.state_bytes
     return loop, 4 * model.trained * vectors
 

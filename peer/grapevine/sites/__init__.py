@@ -10,7 +10,8 @@ A loop's peer starts when the model is known. **For most algorithms,** the loop 
 
 1. core/site.py writes the change of the model into a shared vector.
 2. daemon/script_trainer.py adds the change to the open round. So a round closes without asking a slow or paused loop.
-3. daemon/script_link.py gives the loop the mixed model, plus its steps that are in no round yet.
+3. daemon/script_link.py gives the loop the mixed model, plus its steps that are in no round yet. A loop of `Gossip` trains on
+   meanwhile (core/background.py).
 4. To evaluate or save, the loop borrows the mean of all models (daemon/interim_means.py).
 5. When enough loops have ended (grapevine/gossip/ending.py), the peers average their models (grapevine/daemon/final_model.py).
 

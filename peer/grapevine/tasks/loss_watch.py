@@ -10,6 +10,7 @@ from typing import Final
 
 from torch import Tensor
 
+from grapevine.balancing.evaluation_pace import REQUESTED_SHARE, SHARE, pause_after
 from grapevine.members.outcome import Outcome
 from grapevine.members.records import Member
 from grapevine.system.event_loop import IsCancelled
@@ -17,7 +18,7 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.user_errors import describe_error
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.results import loss_of
-from grapevine.tasks.validation.evaluation import REQUESTED_SHARE, SHARE, EvaluationThread, pause_after
+from grapevine.tasks.validation.evaluation import EvaluationThread
 
 #: How often a peer checks whether its run has got a target, because the vote changes when hosts restart.
 VOTE_SECONDS: Final = 1.0

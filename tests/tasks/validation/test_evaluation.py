@@ -8,8 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
+from grapevine.balancing.evaluation_pace import SHARE, Pace
 from grapevine.tasks.validation import evaluation
-from grapevine.tasks.validation.evaluation import SHARE, EvaluationThread, Pace
+from grapevine.tasks.validation.evaluation import EvaluationThread
 
 
 @pytest.mark.parametrize("duration", [0.001, 0.09, 0.5, 7.0, 400.0])

@@ -136,7 +136,7 @@ class SliceMixing:
             effect = self._exchange(plan, self._last.waiting.union(j for j in plan.neighbors if self._edge(j).is_fast))
             if effect.send or not self._has_overlapped:  # each round must learn which neighbours wait
                 update = yield from self._mix(plan, (yield effect), done)
-        self._state.bottleneck = self._bottleneck()
+        self._state.bottleneck, self._state.seconds_per_model = self._bottleneck(), self._seconds_per_model()
         return update
 
     # sending
@@ -158,7 +158,7 @@ class SliceMixing:
             headers |= {j: headers[j]._replace(num_bytes=mixing.num_bytes(span)) for j, span in spans.items()}
             with self._state.memory_wait():
                 send |= mixing.encode(spans) if spans and self._has_model else {}
-        weights = dict(zip(plan.neighbors, plan.weights, strict=True))
+        weights = dict(zip(plan.neighbors, (plan.lazy() if self._state.mixes_lazily else plan).weights, strict=True))
         # An element of a sliced edge is mixed only once in many rounds, so it gets the weights of these rounds.
         weights |= {j: weights[j] * (edges[j].span.total / edges[j].span.size) for j in weights.keys() & edges.keys()}
         slow = frozenset(j for j, edge in edges.items() if not edge.is_fast)
@@ -264,6 +264,12 @@ class SliceMixing:
             return None
         edge = self._edges[j]
         return Bottleneck(j, self._costs.total / size, edge.cause, edge.rounds_per_model, self._momentum.get(j, 0.0))
+
+    def _seconds_per_model(self) -> float:
+        edges = [self._edges[j] for j in self._current_edges()]
+        if not edges or any(each.is_fast or each.is_growing for each in edges):
+            return 0.0
+        return median_high(self._steps or [0.0]) * self._costs.total / max(1, *(each.span.size for each in edges))
 
     def retain_neighbors(self, peers: Collection[int]) -> None:
         self._neighbors = peers

@@ -38,6 +38,7 @@ from grapevine.sites.api.step_hooks import StepHooks
 from grapevine.sites.channel.gossip import MetricsReport, MixedModel, SiteFacts
 from grapevine.sites.channel.messages import Interrupt
 from grapevine.sites.core import daemon_connection
+from grapevine.sites.core.background import MAX_LOSSES
 from grapevine.sites.core.daemon_connection import DaemonConnection, connect
 from grapevine.sites.core.daemon_process import start_daemon, wait_for
 from grapevine.sites.core.optimizers import parameters_of
@@ -65,8 +66,9 @@ class Gossip:
     """Trains a model together with other sites. A site is one process, or all ranks of a torch.distributed group.
 
     Use it in a `with` statement around the training loop, on all ranks. After `optimizer.step()`, it mixes the model with those of the
-    neighbouring sites. At the end of the block, all ranks of all sites hold the same mean. The sites may differ in their number of ranks,
-    and in whether they use a plain module, DDP or FSDP2. Nothing is patched. See docs/scripts/sites.md.
+    neighbouring sites. The loop trains on while a large model is mixed. At the end of the block, all ranks of all sites hold the same
+    mean. The sites may differ in their number of ranks, and in whether they use a plain module, DDP or FSDP2. Nothing is patched.
+    See docs/scripts/sites.md.
 
     Keep the learning rate of one machine. During each step, it is multiplied by the weight of the site's samples, and for Adam, AdamW and
     Muon by a measured factor of the run, which `scale_lr=False` turns off.
@@ -161,7 +163,7 @@ class Gossip:
         states = self._states = SiteState(replica, ranks)
         self._cleanup.callback(states.close)
         self._request = ranks.lead(self._start_daemon)
-        self._losses = Losses(ranks, self._request.local_steps + 1)
+        self._losses = Losses(ranks, self._request.local_steps + MAX_LOSSES)
         parts = SiteParts(replica, states.transfers, states, self._losses)
         if self._daemon is not None:
             self._leader = Leader(self._daemon, self._request, parts, self._facts._replace(ranks=ranks.size))
@@ -355,7 +357,7 @@ class Gossip:
             self._daemon.send(MetricsReport(self._step, self._has_mean, (*values.items(),)))
 
     @contextmanager
-    def mean(self, timeout: float = 600.0) -> Iterator[bool]:
+    def mean(self, timeout: float = 600.0, *, budgeted: bool = False) -> Iterator[bool]:
         """Load the mean of all sites into the model inside a `with` block, to evaluate or save it.
 
         All ranks of this site must call it, or it raises ClusterError. The other sites train on.
@@ -363,9 +365,10 @@ class Gossip:
 
         Args:
             timeout: How long to wait for the mean, in seconds. It needs a transfer of the whole model in each direction.
+            budgeted: Whether a site on a slow link leaves out some means, so that it waits for at most 5 % of its time.
 
         Yields:
-            Whether the model holds the mean. After a timeout, it has this site's weights, and Grapevine prints a warning.
+            Whether the model holds the mean. Otherwise it has this site's weights. After a timeout, Grapevine prints a warning.
         """
         self._require_training("mean()")
         if self._step > 0 and not self._ranks.meet():
@@ -373,7 +376,9 @@ class Gossip:
             raise refusal(NOT_ALL_RANKS)
         self._catch_up()
         # Before the first step of a run, all sites have the same weights.
-        is_shown = self._step > 0 and self._ranks.lead(lambda: self._leader.show_mean(self._step, timeout))
+        is_shown = self._step > 0 and self._ranks.lead(
+            lambda: self._leader.show_mean(self._step, timeout, is_budgeted=budgeted)
+        )
         self._state, self._has_mean = "showing the mean", is_shown or not self._step
         try:
             yield self._has_mean

@@ -17,6 +17,7 @@ from grapevine.options.problem import Problem
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.chunks import StepWork
 from grapevine.sites.api.identity import describe, frozen_sketches
+from grapevine.sites.api.mean_pace import MeanPace
 from grapevine.sites.api.observations import Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.replica import Replica, refusal
@@ -33,6 +34,7 @@ from grapevine.sites.channel.gossip import (
     StepsReport,
 )
 from grapevine.sites.channel.messages import Joined, ProgressReport
+from grapevine.sites.core.background import BackgroundSite, make_site
 from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection, Outdated
 from grapevine.sites.core.device_copies import Pair
 from grapevine.sites.core.device_names import devices_text
@@ -40,7 +42,6 @@ from grapevine.sites.core.ending import Completeness, leave, warn_about_missing
 from grapevine.sites.core.frozen_weights import OWN_BUFFERS, FrozenWeights, Untrained, checksum_of
 from grapevine.sites.core.optimizers import KNOWN_MODULES, parameters_of
 from grapevine.sites.core.shared_model import shared_model
-from grapevine.sites.core.site import Site
 from grapevine.sites.core.step_times import StepTimes
 from grapevine.sites.core.transfers import Transfers
 from grapevine.sites.protocol.chunk_pace import ChunkPace
@@ -127,7 +128,7 @@ class Leader:
         make_vector = partial(replica.make_vector, self._transfers, has_own_data=request.has_own_data)
         with shared_model(make_vector, request, replica.optimizers, self._opaque(), is_site=True) as shared:
             self._model, self._gradients = shared.model, shared.gradients
-            self._site = Site(self._daemon, request, self._times, shared, self)
+            self._site = make_site(self._daemon, request, self._times, shared, self)
             message = self._frozen.describe(self._for_one_rank(shared.message), self._untrained())
             message = message._replace(normalizes_steps=self._normalizes(), descent=descent_of(*replica.optimizers))
             self._problem = self._problem or self._describe(message, step)
@@ -141,7 +142,7 @@ class Leader:
         if self._site.reply.position == LATER_PHASE:
             raise refusal("the run is in a later phase of an unchanged script, which grapevine.Gossip can't follow")
         self.steps = max(self._site.reply.position, self._site.reply.standing.step)  # a copy can take many steps
-        self._first_step = self.steps
+        self._first_step, self._means = self.steps, MeanPace()
         if self.steps < step:
             print_warning(OLDER_RUN.format(self.steps, step))
         elif self.steps > step:
@@ -169,6 +170,7 @@ class Leader:
         share = sum(local_of(each).numel() for each in self._model.parameters) / max(message.num_params, 1)
         whole = message.footprint
         own = whole._replace(weight_bytes=int(share * whole.weight_bytes), state_bytes=int(share * whole.state_bytes))
+        own = own._replace(keeps_sent=isinstance(self._site, BackgroundSite))
         return message._replace(footprint=own._replace(device_bytes=whole.device_bytes * (share >= 1)))
 
     def _untrained(self) -> Untrained:
@@ -236,16 +238,20 @@ class Leader:
             self._warn_once(OTHER_RATES)
 
     @restarting
-    def show_mean(self, steps: int, seconds: float) -> bool:
-        """Load the mean of all sites, until `show_replica`. Return False if it takes longer than `seconds`."""
+    def show_mean(self, steps: int, seconds: float, *, is_budgeted: bool = False) -> bool:
+        """Load the mean of all sites, until `show_replica`. Return False if it takes longer than `seconds`, or than its budget."""
         self.steps = steps
-        if (mean := self._site.get_mean(seconds)) is None:
-            print_warning(
-                f"the mean of all sites did not arrive within {seconds:g} s, so the model keeps this site's weights"
-            )
-            return False
-        self._model.show(mean)
-        return True
+
+        def show(limit: float) -> bool:
+            if (mean := self._site.get_mean(limit)) is not None:
+                self._model.show(mean)
+            elif limit == seconds:
+                print_warning(
+                    f"the mean of all sites did not arrive within {seconds:g} s, so the model keeps this site's weights"
+                )
+            return mean is not None
+
+        return self._means.show(show, seconds, self._site.reply) if is_budgeted else show(seconds)
 
     def show_replica(self) -> None:
         self._model.write()

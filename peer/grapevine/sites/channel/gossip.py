@@ -309,6 +309,7 @@ class StepsReport(NamedTuple):
         rate_scale: The mean `SiteStanding.rate_scale` of these steps.
         share: The mean fraction of their batches that they have finished. Unlike `samples`, it needs no batch size.
         num_chunks: The finished chunks of these steps; 0 without `Gossip.chunks`.
+        trains_on: Whether it does not wait for the reply, and will add its next steps to the reply's model.
     """
 
     steps: int = 0
@@ -337,6 +338,20 @@ class StepsReport(NamedTuple):
     share: float = 1.0
     site: SiteFacts = SiteFacts()
     num_chunks: int = 0
+    trains_on: bool = False
+
+
+class StepReached(NamedTuple):
+    """From the loop: it has made a step with these learning rates, and will report it later. It waits for no reply."""
+
+    steps: int = 0
+    rates: tuple[float, ...] = ()
+
+
+class RunStep(NamedTuple):
+    """From the daemon, between two reports: the new value of `SiteStanding.step`."""
+
+    step: int
 
 
 class MeanReport(NamedTuple):
@@ -387,6 +402,8 @@ class MixedModel(NamedTuple):
         num_resets: How often this peer has returned from quarantine. Each time, the script resets the optimizers of its local steps.
         slow_edge: None if all edges of this peer exchange whole models on time.
         has_second_moments: Whether the daemon has replaced the reported part of the second moments by their mixed values.
+        is_rejected: After `trains_on`: whether the daemon has withheld an update, so that the steps which build on it are invalid.
+        seconds_per_model: How long this peer's fastest edge needs for a model; 0 if it is fast, or not measured yet.
     """
 
     round_id: int = 0
@@ -412,6 +429,8 @@ class MixedModel(NamedTuple):
     num_resets: int = 0
     slow_edge: SlowEdge | None = None
     has_second_moments: bool = False
+    is_rejected: bool = False
+    seconds_per_model: float = 0.0
     standing: SiteStanding = SiteStanding()
 
 
@@ -452,6 +471,8 @@ GossipMessage: TypeAlias = (
     | SitePlan
     | MixGradient
     | StepsReport
+    | StepReached
+    | RunStep
     | MixedModel
     | ReportRequest
     | MeanRequest

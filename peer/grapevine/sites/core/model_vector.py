@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Final
 
@@ -23,6 +23,8 @@ from grapevine.training.torch_internals import BatchNorm
 
 #: A buffer with a value of this magnitude is not averaged.
 LARGEST: Final = 1e30
+#: Several operations on the same elements run in pieces of about this size, which stay in the cache.
+PIECE: Final = 1 << 16
 
 
 def mixed_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -89,6 +91,7 @@ class ModelVector:
         self.message = PhaseModel(
             str(path), starts[-1], starts[len(found)], fingerprint, json.dumps(names), sizes=sizes
         )
+        self._sent = torch.empty(0, device="cpu")
         self.read()
 
     def has(self, optimizer: Optimizer) -> bool:
@@ -110,19 +113,62 @@ class ModelVector:
     def read(self) -> None:
         """Copy the model into the vector."""
         self.transfers.to_host(self._pairs(self.vector))
-        self.holds_change = False
+        self.holds_change = self._is_rounded = False
 
-    def read_change(self) -> None:
-        """Replace the vector by the change of the model since the last `read` or `write`. The rounding of `write` is no change."""
+    def read_change(self, *, keeps_sent: bool = False) -> None:
+        """Replace the vector by the change of the model since the last `read` or `write`. The rounding of `write` is no change.
+
+        Args:
+            keeps_sent: Whether to keep a copy of the model on the host, for `merge` or `continue_from_sent`.
+        """
         if self.holds_change:  # a ctrl-C has interrupted the last report, and its starting point is lost
             self.read()
+        if keeps_sent and not len(self._sent):
+            with torch.inference_mode(False):
+                self._sent = torch.zeros_like(self.vector)
+
+        def store(start: Tensor, values: Tensor) -> None:
+            if values.itemsize < start.itemsize and not self._is_rounded:
+                start.copy_(start.to(values.dtype))
+            if not keeps_sent:
+                torch.sub(values.to(start.dtype), start, out=start)
+                return
+            for change, sent, own in _pieces(start, self._in_sent(start), values):
+                torch.sub(sent.copy_(own), change, out=change)
+
         self.holds_change = True
-        self.transfers.to_host(self._pairs(self.vector), _subtract_from)
+        self.transfers.to_host(self._pairs(self.vector), store)
+
+    def merge(self) -> None:
+        """Load the vector plus the change of the model since `read_change`. That change is then a part of the next one."""
+
+        def store(mixed: Tensor, values: Tensor) -> None:
+            for start, sent, own in _pieces(mixed, self._in_sent(mixed), values):
+                progress = torch.sub(own.to(sent.dtype), sent, out=sent)
+                if own.itemsize >= sent.itemsize:
+                    progress.add_(start)
+                else:  # the rounding of the sum is no change
+                    rounded = (start + progress).to(own.dtype).to(sent.dtype)
+                    torch.sub(rounded, progress, out=start)
+                    sent.copy_(rounded)
+
+        self.transfers.to_host(self._pairs(self.vector), store)
+        self.show(self._sent)
+        self.holds_change, self._is_rounded = False, True
+
+    def continue_from_sent(self) -> None:
+        """Let the next change begin at `read_change`, because the daemon has no new model."""
+        self.vector.copy_(self._sent)
+        self.holds_change, self._is_rounded = False, True
+
+    def _in_sent(self, part: Tensor) -> Tensor:
+        """Return the elements of the kept copy that belong to a view of the vector."""
+        return self._sent.as_strided(part.shape, part.stride(), part.storage_offset() - self.vector.storage_offset())
 
     def write(self) -> None:
         """Copy the vector into the model."""
         self.show(self.vector)
-        self.holds_change = False
+        self.holds_change = self._is_rounded = False
 
     def show(self, vector: Tensor) -> None:
         """Copy any vector [d] into the model."""
@@ -150,11 +196,12 @@ class ModelVector:
         return [*map(Pair, vector.split_with_sizes(self.message.sizes), self.tensors())]
 
 
-def _subtract_from(start: Tensor, values: Tensor) -> None:
-    """Replace `start` by its distance to `values`, after rounding it to their dtype."""
-    if values.itemsize < start.itemsize:
-        start.copy_(start.to(values.dtype))
-    torch.sub(values.to(start.dtype), start, out=start)
+def _pieces(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    """Split tensors of one shape along their first dimension."""
+    if (size := tensors[0].numel()) <= PIECE:
+        return iter([tensors])
+    rows = max(PIECE * len(tensors[0]) // size, 1)
+    return zip(*(torch.split(each, rows) for each in tensors), strict=True)
 
 
 def _can_be_mixed(buffer: Tensor) -> bool:

@@ -175,6 +175,7 @@ class Site:
 
     def get_mean(self, seconds: float) -> Tensor | None:
         """Return the mean [d] of all replicas, or None if it takes longer than `seconds`. The shared vector then holds the replica."""
+        self.finish_request()
         has_update, self.has_update, model = self.has_update, False, self._model
         vector, buffers = model.vector, model.vector[model.message.num_params :]
         with torch.inference_mode(False):
@@ -193,7 +194,11 @@ class Site:
         """Give the daemon the state that `read` returns."""
         (report_progress := partial(self._daemon.send, WritingState()))()
         path = write_state(read, report_progress)
-        self._daemon.send(StateWritten(path, self._loop.steps))
+        self._daemon.send(StateWritten(path, self._saved_steps))
+
+    @property
+    def _saved_steps(self) -> int:
+        return self._loop.steps
 
     # requests
 

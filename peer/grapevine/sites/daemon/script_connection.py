@@ -12,7 +12,7 @@ from torch import Tensor
 
 from grapevine.channel.shared_memory import take_bytes
 from grapevine.sites.channel.connection import ENCODING, Message
-from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, MetricsReport, WritingState
+from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, MetricsReport, StepReached, WritingState
 from grapevine.sites.channel.messages import Interrupt, ProgressReport, StateWritten
 from grapevine.sites.daemon.script_socket import ScriptSocket
 
@@ -37,6 +37,7 @@ class ScriptConnection:
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda reply: None
         self.on_ended: Callable[[LoopEnded], object] = lambda ended: None
         self.on_metrics: Callable[[MetricsReport], object] = lambda report: None
+        self.on_step: Callable[[StepReached], object] = lambda reached: None
         self.closed = asyncio.Event()
         self._is_awaited, self._num_received = False, 0
         self._socket = ScriptSocket(connection)
@@ -80,6 +81,8 @@ class ScriptConnection:
         match message:
             case ProgressReport():
                 self.on_advanced(message)
+            case StepReached():
+                self.on_step(message)
             case FrozenWeightsFile():
                 self.on_frozen(message)
             case LoopEnded():

@@ -1,7 +1,7 @@
 """Connects a script (grapevine/sites/core) with the rounds of its peer.
 
 The script sends `StepsReport`, and waits for `MixedModel`. The reply is immediate, unless the script finished all steps of the round or
-left its training loop. `ReportRequest` asks it to report after its current step.
+left its training loop. `ReportRequest` asks it to report after its current step. A loop of `grapevine.Gossip` can train on meanwhile.
 """
 
 from __future__ import annotations
@@ -35,9 +35,11 @@ from grapevine.sites.channel.gossip import (
     Pacemaker,
     ReportRequest,
     SiteStanding,
+    StepReached,
     StepsReport,
 )
 from grapevine.sites.channel.messages import Finish, SaveState
+from grapevine.sites.daemon.background_loop import BackgroundLoop
 from grapevine.sites.daemon.interim_means import InterimMeans, Replica
 from grapevine.sites.daemon.script_connection import ScriptConnection
 from grapevine.sites.daemon.script_end import STUCK_SECONDS, ScriptEnd, all_loops, other_loops
@@ -108,7 +110,8 @@ class ScriptLink:
         self.interim: InterimMeans = InterimMeans(peer.peer, self.end.means, replica, loops, self._publish, slack)
         trainer.is_idle = self._is_idle
         trainer.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, self._on_round)
-        script.on_saved = self._on_saved
+        script.on_saved, script.on_step = self._on_saved, self._on_step
+        self._background = BackgroundLoop(script.send)
 
     @property
     def progress(self) -> LoopProgress:
@@ -139,7 +142,8 @@ class ScriptLink:
             if isinstance(report, MeanRequest):
                 await self._show_mean(*report)
                 continue
-            self._trainer.is_computing, self._is_notified, self._is_waiting = False, False, True
+            self._trainer.is_computing = self._is_notified = False
+            self._is_waiting = not (isinstance(report, StepsReport) and report.trains_on)
             self.has_ended = False
             self._script.send(await (self._reply(report) if isinstance(report, StepsReport) else self._plan(report)))
             self._trainer.is_computing, self._is_waiting = not self.has_ended, False
@@ -200,6 +204,16 @@ class ScriptLink:
             await control.state_changed.next()
         self._is_held = False
 
+    def _on_step(self, reached: StepReached) -> None:
+        if not self._is_over:
+            self._background.reach(reached)
+            self._publish()
+
+    @property
+    def _steps(self) -> int:
+        """The step of the script, which can be ahead of its last report."""
+        return max(self._trainer.steps, self._background.reached.steps)
+
     def _reach(self, report: StepsReport) -> None:
         trainer = self._trainer
         trainer.in_flight = False
@@ -216,15 +230,14 @@ class ScriptLink:
             reply = reply._replace(has_second_moments=moments.end_request())
         if report.leaves:
             return reply
-        held = self._peer.control.coordination.members.held
-        quarantined = [j for j in others if held[j].member.is_quarantined]
+        quarantined = others.keys() - self._trusted(others).keys()
         if self._is_site:
             rates = self._common_rates = self._rates.highest(self.progress, others, quarantined)
             last = last_step(self._num_left + 1, others)
             reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
             self._publish_dissent()
         if report.site.ranks:
-            reply = reply._replace(standing=self._standing({j: others[j] for j in others.keys() - quarantined}))
+            reply = reply._replace(standing=self._standing(self._trusted(others)))
         reply = reply._replace(must_end=self._peer.control.evictions.end is not None)
         work, num_resets = self._divide(others), self._trainer.local_optimizer.num_resets
         reply = reply._replace(slow_edge=self._peer.totals.slow_edge(self._peer.peer))
@@ -266,11 +279,16 @@ class ScriptLink:
 
     async def _answer(self, report: StepsReport) -> MixedModel:
         trainer, runner = self._trainer, self._peer.runner
+        state, screening = self._peer.parts.algorithm.state, runner.interpreter.screening
+        has_withheld = partial(self._background.has_withheld, screening, trainer.local_optimizer)
+        if (was_withheld := has_withheld()) and report.trains_on:  # it must not get these steps back unscreened
+            report = report._replace(round_id=trainer.round_id, is_full=True)
         is_valid = report.has_update and not self._is_over and await self._add(report)
         self._reach(report)
         if report.leaves:
             return await self._end_loop()
         await self._keep_in_step(unless=lambda: not report.has_update)
+        state.mixes_lazily = report.trains_on and report.num_steps > state.local_steps
         round_id = 0
         if self._is_over:
             self._publish()
@@ -283,6 +301,8 @@ class ScriptLink:
         reply = MixedModel(
             round_id or report.round_id, bool(round_id) or self._is_over, self.share, trainer.steps, self._is_over
         )
+        is_rejected = reply.has_model and (has_withheld() or was_withheld or not is_valid)
+        reply = reply._replace(is_rejected=is_rejected, seconds_per_model=state.seconds_per_model)
         return reply if report.steps or report.has_update else await self._with_state(reply)
 
     async def _add(self, report: StepsReport) -> bool:
@@ -382,6 +402,12 @@ class ScriptLink:
         """Update the step at which this site must stop. Call this when another peer's membership record changes."""
         if self._is_site and not self.last.keeps_training:
             self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._peer.control))
+        if self._background.reached.steps and not self.has_ended:
+            self._background.tell(highest_step(self.progress, self._trusted(other_loops(self._peer.control)).values()))
+
+    def _trusted(self, loops: Mapping[int, LoopProgress]) -> dict[int, LoopProgress]:
+        held = self._peer.control.coordination.members.held
+        return {j: each for j, each in loops.items() if not held[j].member.is_quarantined}
 
     # the rounds
 
@@ -404,9 +430,8 @@ class ScriptLink:
         return is_needed and time.monotonic() > peer.runner.interpreter.began + IDLE_SECONDS
 
     def _on_round(self) -> None:
-        trainer = self._trainer
         if self._peer.parts.algorithm.has_rounds:
-            self._pacing.reach(self._peer.control.round, trainer.steps)
+            self._pacing.reach(self._peer.control.round, self._steps)
         self._ask_for_report()
         if self._num_left > self.progress.num_ended:
             self._publish()
@@ -431,15 +456,16 @@ class ScriptLink:
 
     def _publish(self, **changes: Any) -> None:
         control, trainer, before = self._peer.control, self._trainer, self.progress
-        self._pacing.update_speed(trainer.steps, other_loops(control))
+        self._pacing.update_speed(self._steps, other_loops(control))
         if (site := self.last.site).ranks:
             changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample}
             changes["step_seconds"] = 0.0 if self._is_site else site.step_seconds
-            is_current = self._is_site or self.last.steps == trainer.steps  # the others compare rates by their step
-            changes |= {"rates": self.last.rates if is_current else (), "base_rates": self.last.base_rates}
+            newest = self._background.reached if self._background.reached.steps > self.last.steps else self.last
+            is_current = self._is_site or newest.steps == self._steps  # the others compare rates by their step
+            changes |= {"rates": newest.rates if is_current else (), "base_rates": self.last.base_rates}
         now = before._replace(
             round=control.round if self._peer.parts.algorithm.has_rounds else 0,
-            steps=trainer.steps,
+            steps=self._steps,
             num_left=self._num_left,
             rounds=self._is_site * trainer.steps // self._peer.config.local_steps,
             speed=self._pacing.speed,

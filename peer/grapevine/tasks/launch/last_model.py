@@ -15,6 +15,7 @@ from typing import Final
 
 from torch import Tensor
 
+from grapevine.balancing.evaluation_pace import COPY_BYTES
 from grapevine.members.outcome import Outcome
 from grapevine.monitoring.report.best_model import best_path
 from grapevine.monitoring.report.earlier_models import replace_model
@@ -22,7 +23,6 @@ from grapevine.monitoring.report.model_file import STATE_DICT, has_finite_values
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.output import write_whole
 from grapevine.tasks.peer import TaskPeer
-from grapevine.tasks.validation.evaluation import COPY_BYTES
 from grapevine.training.evaluate import Cancelled
 
 log = logging.getLogger("grapevine.cluster")

@@ -24,6 +24,7 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.assembly.parts import has_sites
+from grapevine.balancing.evaluation_pace import MIN_PAUSE, Pace, pause_after
 from grapevine.daemon.control_links import Change, ControlLinks
 from grapevine.gossip.ending import is_hung
 from grapevine.members.digest import MAX_COUNT
@@ -41,7 +42,7 @@ from grapevine.tasks.quorum import Quorum
 from grapevine.tasks.task_end import TaskEnd
 from grapevine.tasks.task_events import TaskEvents
 from grapevine.tasks.validation.best_model import RETRY_SECONDS, BestModel
-from grapevine.tasks.validation.evaluation import MIN_PAUSE, STOP_SECONDS, EvaluationThread, Pace, pause_after
+from grapevine.tasks.validation.evaluation import STOP_SECONDS, EvaluationThread
 from grapevine.tasks.validation.good_model import GoodModel
 from grapevine.training.evaluate import Cancelled, Evaluator
 from grapevine.training.lost_changes import LostChange
