@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -46,7 +47,7 @@ def test_a_site_on_a_slow_link_waits_within_its_share(mean_seconds: float, inter
 class _Gossip:
     """The model's weight is the step, and that of a mean is its negative."""
 
-    is_over, _request = False, ClusterRequest([])
+    is_over, _request, _data = False, ClusterRequest([]), MagicMock(share=None)
 
     def __init__(self, model: Any, *_: Any, **__: Any) -> None:
         self.weight, self.step, self.asked = model.weight.detach(), 0, list[int]()
