@@ -109,7 +109,7 @@ class Loop:
     def __init__(self, dtype: torch.dtype, local_steps: int) -> None:
         self.steps, self.now, self.copying = 0, 1.0, 0.0
         self.model: Any = nn.Sequential(nn.Conv2d(3, 4, 2), nn.BatchNorm2d(4))
-        self.model.to(dtype=dtype, memory_format=torch.channels_last)
+        self.model.to(dtype=dtype, memory_format=torch.channels_last)  # type: ignore[call-overload]
         self.model.register_parameter("scalar", nn.Parameter(torch.zeros((), dtype=dtype)))
         transfers = Transfers()
         replica = Replica(self.model, [torch.optim.SGD(self.model.parameters())])
