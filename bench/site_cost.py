@@ -88,7 +88,7 @@ def timed_rank(layout: str, layers: int, address: str, rank: int, folder: str) -
         sys.stdin.read()
 
 
-def learning_site(number: int, address: str, page: str, folder: str) -> None:
+def learning_site(number: int, address: str, folder: str) -> None:
     """Print the seconds of a step, the models that the edge has carried per step after a warm-up, and the held-out loss."""
     torch.manual_seed(0)
     teacher = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 10)).requires_grad_(False)
@@ -104,9 +104,12 @@ def learning_site(number: int, address: str, page: str, folder: str) -> None:
         return sum(map(float, re.findall(rf"^grapevine_{name}(?:{{.*}})? (\S+)$", text, re.MULTILINE)))
 
     torch.manual_seed(1 + number)
-    options: dict[str, Any] = {"metrics_port": int(page.rpartition(":")[2]), "secret_file": f"{folder}/secret"}
+    options: dict[str, Any] = {"secret_file": f"{folder}/secret"}
+    log = Path(folder, f"log{number}")  # it names the page, which listens on the loopback interface
+    os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT), 2)
     times, models, exchanges = list[float](), list[float](), 0.0
     with grapevine.Gossip(model, optimizer, address, scheduler=scheduler, peers=2, **options) as gossip:
+        page = re.findall(r"http://([\w.]+:\d+)", log.read_text())[0]
         for _ in gossip.steps(STEPS):
             optimizer.zero_grad()
             torch.autograd.backward(loss_of(torch.randn(16, 32)))
@@ -143,7 +146,7 @@ class Processes:
     def read(self, process: subprocess.Popen[bytes]) -> list[float]:
         assert process.stdout is not None
         if not (line := process.stdout.readline()):
-            raise SystemExit(Path(self._log.name).read_text())
+            raise SystemExit("".join(each.read_text() for each in Path(self.folder).glob("log*")))
         return [*json.loads(line)]
 
 
@@ -188,8 +191,7 @@ def show_link(name: str, hosts: Sequence[Sequence[str]], address: str) -> None:
     with processes() as run:
         Path(run.folder, "secret").touch(0o600)
         Path(run.folder, "secret").write_text(secrets.token_hex(32))
-        pages = [f"{slow_links.address(n)}:7001" if host else free_address() for n, host in enumerate(hosts)]
-        sites = [run.start(learning_site, n, address, pages[n], host=host) for n, host in enumerate(hosts)]
+        sites = [run.start(learning_site, n, address, host=host) for n, host in enumerate(hosts)]
         seconds, models, loss = map(mean, zip(*map(run.read, sites), strict=True))
     print(f"| {name} | {1000 * seconds:.0f} ms | {models:.3f} | {loss:.4f} |", flush=True)
 
