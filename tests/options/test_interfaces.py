@@ -89,6 +89,9 @@ def test_a_site_has_whole_batches_with_any_file(line: str, tmp_path: Path) -> No
     assert request_of_join(ADDRESSES, str(file), {"peers": 2}, GOSSIP).whole_batches
 
 
-def test_a_site_all_reduces_no_gradients() -> None:
-    with pytest.raises(ConfigError, match="exchanges models"):
-        request_of_join(ADDRESSES, None, {"algorithm": "ring-all-reduce"}, GOSSIP)
+def test_a_site_all_reduces_gradients_but_shards_no_batch() -> None:
+    request = request_of_join(ADDRESSES, None, {"algorithm": "ring-all-reduce", "compress": True, "peers": 2}, GOSSIP)
+    assert request.sums_gradients
+    assert request.compress_ratio
+    with pytest.raises(ConfigError, match="can't shard a batch"):
+        request_of_join(ADDRESSES, None, {"algorithm": "shared-batch"}, GOSSIP)

@@ -33,9 +33,9 @@ class StateWriter:
         layout = tree_layout(tree)
         return self._placeholder(layout.nbytes, torch.uint8, self._file(layout))
 
-    def joined(self, tensors: Sequence[Tensor]) -> Tensor:
-        """Return a placeholder for the float32 vector with all elements of these tensors."""
-        pieces = (piece.float() for each in tensors for piece in pieces_of(each))
+    def joined(self, tensors: Sequence[Tensor], read: Callable[[Tensor], Tensor] = lambda each: each) -> Tensor:
+        """Return a placeholder for the float32 vector with all elements of these tensors, as `read` returns them."""
+        pieces = (piece.float() for each in tensors for piece in pieces_of(read(each)))
         return self._placeholder(sum(each.numel() for each in tensors), torch.float32, self._bytes(pieces))
 
     def deferred(self, like: Tensor, read: Callable[[], Tensor]) -> Tensor:

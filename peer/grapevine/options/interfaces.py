@@ -27,7 +27,6 @@ OWN_VALUE: Final = object()
 NOT_SIMULATED: Final = Without((SIMULATE, COMPARE))
 ONLY_SCRIPTS: Final = Without((UP, FIT, PEER, SIMULATE, COMPARE))
 ONLY_RUN: Final = Without((*ONLY_SCRIPTS.interfaces, LOOP, GOSSIP), "only `grapevine run` starts processes")
-NO_ALL_REDUCE: Final = Without((GOSSIP,), "sites exchange models, and all-reduce no gradients")
 NO_SHARDS: Final = Without((GOSSIP,), "each site computes its own batches")
 
 T = TypeVar("T")

@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar, Final, Literal, Protocol, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from grapevine.options.interfaces import LOOP, NO_ALL_REDUCE, NO_SHARDS, RUN, SCRIPTS, OfTask, Without
+from grapevine.options.interfaces import LOOP, NO_SHARDS, RUN, SCRIPTS, OfTask, Without
 from grapevine.options.request import COMPRESS_RATIO
 from grapevine.system.limits import MAX_PEERS
 
@@ -221,11 +221,11 @@ class RandomGraphs(Options):
 
 
 class Compressing(Options):
-    compress: Annotated[Alike[bool], NO_ALL_REDUCE] = Field(
+    compress: Alike[bool] = Field(
         default=False,
         description="For slow links: compress gradients with PowerSGD and int8 quantization. This changes the result slightly",
     )
-    compress_ratio: Annotated[Alike[float], NO_ALL_REDUCE] = Field(
+    compress_ratio: Alike[float] = Field(
         default=COMPRESS_RATIO,
         ge=4,
         description="PowerSGD compression ratio of --compress. Use 4 for int8 quantization alone",

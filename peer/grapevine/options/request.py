@@ -10,7 +10,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
 
-from grapevine.options.interfaces import GOSSIP, LOOP, NO_ALL_REDUCE, NO_SHARDS, OWN_VALUE, Without
+from grapevine.options.interfaces import GOSSIP, LOOP, NO_SHARDS, OWN_VALUE, Without
 
 if TYPE_CHECKING:
     from pydantic import Field
@@ -100,7 +100,7 @@ class ClusterRequest(NamedTuple):
     trusted_network: Annotated[
         bool,
         "All-reduce gradients between hosts with torch.distributed (NCCL or gloo). It is faster, but has no encryption or authentication",
-        NO_ALL_REDUCE,
+        Without((GOSSIP,), "the traffic between sites always passes through their daemons"),
     ] = False
     reload_data: Annotated[
         bool,

@@ -15,7 +15,8 @@ A loop's peer starts when the model is known. **For most algorithms,** the loop 
 4. To evaluate or save, the loop borrows the mean of all models (daemon/interim_means.py).
 5. When enough loops have ended (grapevine/gossip/ending.py), the peers average their models (grapevine/daemon/final_model.py).
 
-**With `ring-all-reduce` without local steps,** it contributes gradients instead. Only unchanged scripts do so.
+**With `ring-all-reduce` without local steps,** it contributes gradients instead. For `grapevine.Gossip`, see api/ring_leader.py,
+and daemon/site_ring.py for the length of its rounds.
 
 1. The loop hands each gradient to daemon/gradient_link.py.
 2. daemon/gradient_ring.py all-reduces small headers, and then the gradients. With the headers, the peers also vote on the optimizer

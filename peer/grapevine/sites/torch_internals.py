@@ -17,6 +17,8 @@ NormBase: Final[type[nn.Module]] = find("torch.nn.modules.batchnorm:_NormBase")
 #: The iterator with the persistent workers.
 KEPT_ITERATOR: Final = field("torch.utils.data:DataLoader._iterator")
 INNER_SCHEDULERS: Final = field("torch.optim.lr_scheduler:SequentialLR._schedulers")
+#: None until a GradScaler has scaled a loss.
+LOSS_SCALE: Final = field("torch.amp.grad_scaler:GradScaler._scale")
 
 
 class FsdpGradients:

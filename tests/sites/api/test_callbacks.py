@@ -37,14 +37,14 @@ def _shown(port: int, loss: float) -> dict[str, Any]:
     return wait_for_state(port, lambda state: state["evaluation"].get("loss") == pytest.approx(loss, rel=1e-4))
 
 
-def _with_trainer(address: str) -> tuple[Tensor, int]:
+def _with_trainer(address: str, algorithm: str) -> tuple[Tensor, int]:
     import transformers
 
     os.environ.update(RANK=str(rank()), LOCAL_RANK=str(rank()), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="1")  # the group exists already
     options = {"use_cpu": True, "ddp_backend": "gloo", "disable_tqdm": True, "eval_strategy": "steps", "eval_steps": 5}
     arguments = transformers.TrainingArguments("out", max_steps=STEPS, learning_rate=0.02, logging_steps=2, **options)
-    model, callback = Classifier(), for_trainer(address, peers=2, metrics_port=-1)
+    model, callback = Classifier(), for_trainer(address, algorithm=algorithm, peers=2, metrics_port=-1)
     trainer = transformers.Trainer(model, arguments, train_dataset=DATA, eval_dataset=DATA[:16], callbacks=[callback])
     model.register_forward_hook(lambda *_: time.sleep(0.15))  # Lightning is faster, also on a busy host
     trainer.train()
@@ -52,7 +52,7 @@ def _with_trainer(address: str) -> tuple[Tensor, int]:
     return flat(model), trainer.state.global_step
 
 
-def _with_lightning(address: str) -> tuple[Tensor, int]:
+def _with_lightning(address: str, algorithm: str) -> tuple[Tensor, int]:
     import lightning
 
     class Module(lightning.LightningModule):  # type: ignore[misc]
@@ -68,11 +68,13 @@ def _with_lightning(address: str) -> tuple[Tensor, int]:
             self.layers(batch["x"])
 
         def configure_optimizers(self) -> Any:
-            optimizer = torch.optim.AdamW(self.parameters(), 0.02)
+            # The ring needs the same groups at all sites, and these are those of the Trainer.
+            groups = [{"params": [each for each in self.parameters() if each.dim() == dim]} for dim in (2, 1)]
+            optimizer = torch.optim.AdamW(groups, 0.02, weight_decay=0.0)
             scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, STEPS)
             return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
-    module, callback = Module(), for_lightning(address, peers=2, metrics_port=-1)
+    module, callback = Module(), for_lightning(address, algorithm=algorithm, peers=2, metrics_port=-1)
     options = {"logger": False, "enable_progress_bar": False, "val_check_interval": 50}
     trainer = lightning.Trainer(max_steps=STEPS, callbacks=[callback], accumulate_grad_batches=2, **options)
     data: Any = DATA
@@ -81,8 +83,14 @@ def _with_lightning(address: str) -> tuple[Tensor, int]:
 
 
 @pytest.mark.scripts
-def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(group: StartGroup, tmp_path: Path) -> None:
-    sites = [group(2, _with_trainer, address := free_address()), group(0, _with_lightning, address)]
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(
+    algorithm: str, group: StartGroup, tmp_path: Path
+) -> None:
+    sites = [
+        group(2, _with_trainer, address := free_address(), algorithm),
+        group(0, _with_lightning, address, algorithm),
+    ]
     (weights, trainer_steps), *others = (each for site in sites for each in site.results())
 
     assert trainer_steps < STEPS

@@ -15,8 +15,8 @@ from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.gossip.core.algorithm import PeerState, Update
 from grapevine.gossip.core.effects import Accumulate, Accumulated, GetView, Inbox, View
 from grapevine.gossip.core.round import advance
-from grapevine.sites.channel.gossip import NUM_MARKS, GradientReady
-from grapevine.sites.daemon.gradient_log import AFTER, MAX_SUMS, SumLog
+from grapevine.sites.channel.gossip import AFTER, NUM_MARKS, GradientReady
+from grapevine.sites.daemon.gradient_log import MAX_SUMS, SumLog
 from grapevine.sites.daemon.gradient_ring import GradientRing
 from grapevine.sites.daemon.gradient_trainer import CommonOptimizer
 from grapevine.sites.daemon.state_copy import StateCopy

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from torch import nn
 
@@ -29,6 +29,17 @@ UNREDUCED: Final = (
     "gossip.chunks() has ended before HSDP has all-reduced the gradients; call set_requires_all_reduce(True) in the "
     "last chunk, and do not leave the loop before it"
 )
+
+
+class Ring(Protocol):
+    """What a loop needs of sites/api/ring.py."""
+
+    is_behind: bool
+    has_deadline: bool
+
+    def has_closed(self, chunk_seconds: float) -> bool: ...
+
+    def after_chunks(self, share: float, started: float) -> None: ...
 
 
 class StepWork(NamedTuple):
@@ -82,10 +93,11 @@ class Chunks:
 
     Args:
         waited: Returns for how many seconds this rank has waited for its daemon so far.
+        ring: With one, it decides when a loop ends, and replaces the gradients.
     """
 
-    def __init__(self, model: nn.Module, ranks: Ranks, waited: Callable[[], float]) -> None:
-        self.pace = ChunkPace()
+    def __init__(self, model: nn.Module, ranks: Ranks, waited: Callable[[], float], ring: Ring | None = None) -> None:
+        self.pace, self._ring = ChunkPace(), ring
         self._ranks, self._waited, self._gradients = ranks, waited, ChunkGradients(model, ranks)
         self._is_open = self._is_closed = False
         self._error: Exception | None = None
@@ -107,7 +119,11 @@ class Chunks:
         self.require_ended("another loop of chunks")
         self._is_open = True
         try:
-            yield from self._iterate(sizes)
+            if self._ring is not None and self._ring.is_behind:
+                self._loops.append((len(sizes), StepWork(0.0, 0.0)))
+                self._ring.after_chunks(0.0, 0.0)
+            else:
+                yield from self._iterate(sizes)
         finally:
             self._is_open = False
             self._gradients.release()
@@ -116,7 +132,7 @@ class Chunks:
         gradients, pace, total = self._gradients, self.pace, len(sizes)
         gradients.begin()
         # A device works behind its host, so only a wait shows how long the chunks take.
-        if is_slow := pace.is_slow:
+        if is_slow := pace.is_slow if self._ring is None else self._ring.has_deadline:
             gradients.wait_for_device()
         began, num_planned, finished = self._clock(), pace.num_chunks(total), list[float]()
 
@@ -127,6 +143,8 @@ class Chunks:
                 gradients.wait_for_device()
             seconds = self._clock() - began
             is_due = len(finished) >= num_planned or pace.is_overdue(num_planned, total, seconds)
+            if self._ring is not None:
+                is_due = not self._ranks.rank and self._ring.has_closed(seconds / (total - len(left)))
             state = gradients.is_local, gradients.has_earlier, gradients.needs_own_reduction
             own = _Standing(len(finished), sum(finished), sum(sizes), is_due and not self._ranks.rank, has_left, *state)
             return _Standing(*self._ranks.add_up(own, LEAVING_SECONDS + seconds if has_left else None))
@@ -157,6 +175,8 @@ class Chunks:
         self._gradients.finish(1 / share, may_differ=bool(site.is_local or (site.has_earlier and share != 1)))
         self.pace.add_loop(self._clock() - began, num_started / total)
         self._loops.append((total, StepWork(share, num_started / total, round(site.num_finished / self._ranks.size))))
+        if self._ring is not None:
+            self._ring.after_chunks(share * bool(site.finished), num_started / total)
 
     @property
     def work(self) -> StepWork:
@@ -169,7 +189,8 @@ class Chunks:
 
     def end_step(self) -> StepWork:
         work, now = self.work, self._clock()
-        self.pace.end_step(now - self._stepped_at, work.share)
+        if work.started:
+            self.pace.end_step(now - self._stepped_at, work.share)
         self._loops, self._stepped_at = [], now
         return work
 

@@ -31,6 +31,7 @@ from grapevine.sites.api.options import (
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica, refusal
 from grapevine.sites.api.results import TOO_LATE, checked_metrics
+from grapevine.sites.api.ring import Ring, sums_gradients
 from grapevine.sites.api.schedule import Schedule
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_state import SiteState
@@ -88,7 +89,7 @@ class Gossip:
             generators of `random`, numpy and torch, and a site stops if its first batches still equal those of the others.
         config: TOML file with options. Keyword arguments take precedence over it.
         **options: Those of `grapevine.join` for gossip, such as `peers`, `secret_file`, `local_steps` or `checkpoint`. The default
-            `algorithm` is `"dpsgd"`.
+            `algorithm` is `"dpsgd"`. With `"ring-all-reduce"`, all sites apply the same mean gradient, so they keep the same weights.
 
     Raises:
         ClusterError: On all ranks, if an argument is invalid, the model is not supported, or the site can't join or stay in the run.
@@ -165,8 +166,14 @@ class Gossip:
         self._request = ranks.lead(self._start_daemon)
         self._losses = Losses(ranks, self._request.local_steps + MAX_LOSSES)
         parts = SiteParts(replica, states.transfers, states, self._losses)
+        ring = self._ring = self._make_ring()
         if self._daemon is not None:
-            self._leader = Leader(self._daemon, self._request, parts, self._facts._replace(ranks=ranks.size))
+            facts = self._facts._replace(ranks=ranks.size)
+            self._leader = (
+                ring.make_leader(self._daemon, parts, facts)
+                if ring
+                else Leader(self._daemon, self._request, parts, facts)
+            )
         joined, self._reply, self._mixes_gradients = ranks.lead(lambda: self._leader.begin(self._step))
         self._site, self._step, self._num_resets = (
             joined.peer,
@@ -184,13 +191,18 @@ class Gossip:
         self._cleanup.callback(self._data.close)
         self._batches = FirstBatches(self._model)
         self._cleanup.callback(self._batches.close)
-        self._chunks = Chunks(self._model, ranks, lambda: 0.0 if self._daemon is None else self._daemon.waited)
+        self._chunks = Chunks(self._model, ranks, lambda: 0.0 if self._daemon is None else self._daemon.waited, ring)
         self._cleanup.callback(self._chunks.close)
         is_ignored = partial(replica.is_initializing, ranks)
         self._hooks = StepHooks(
-            self._optimizers, self._before_update, self._settings.restore, self._after_step, is_ignored
+            self._optimizers, self._before_update, (ring or self._settings).restore, self._after_step, is_ignored
         )
         self._cleanup.callback(self._hooks.close)
+
+    def _make_ring(self) -> Ring | None:
+        if not sums_gradients(self._request, self._replica):
+            return None
+        return Ring(self._ranks, self._replica, self._request, lambda: self._hooks.paused(), lambda: self._batches.size)
 
     def _start_daemon(self) -> ClusterRequest:
         process, listener, request = start_daemon(
@@ -252,12 +264,21 @@ class Gossip:
             self._losses.end_iteration()
             self._hooks.end_iteration()
             # After an overflow, a GradScaler skips the optimizer, but the script steps its scheduler.
-            self._step = max(self._step, min(self._schedule.step, step + 1))
+            if self._ring is None or self._reply.is_over:
+                self._step = max(self._step, min(self._schedule.step, step + 1))
+            elif self._step == step:
+                self._follow_ring(self._ring, min(self._schedule.step, step + 1))
             if (num_idle := (num_idle + 1) * (self._step == step)) >= MAX_IDLE:
                 raise refusal(
                     f"{MAX_IDLE} iterations of gossip.steps() made no optimizer step; accumulate gradients inside one "
                     "iteration, and pass the optimizer that updates the weights"
                 )
+
+    def _follow_ring(self, ring: Ring, scheduled: int) -> None:
+        """End an iteration whose optimizers have completed no step. The other sites may still have made one."""
+        self._reply = ring.end_iteration(scheduled, has_stepped=not self._hooks.is_between_steps)
+        self._step = int(min(self._reply.position, self._total))
+        self._schedule.advance(self._step)
 
     def batches(self, data: Iterable[Any]) -> Iterator[Any]:
         """Return an endless iterator over the batches of this site and rank. Pass the same data at all ranks.
@@ -282,12 +303,15 @@ class Gossip:
         synchronized between the ranks, also after `no_sync` or `break`. A chunk without a backward pass does not count, and gradients
         from before the loop are not scaled. All ranks must call this with the same number of chunks.
 
+        With `algorithm="ring-all-reduce"`, the gradients are then the mean over the chunks of all sites. A site that has missed such a
+        mean gets it in a loop without any chunk. So apply each one with the same code at all sites, and run all backward passes here.
+
         Args:
             chunks: Their number, if you divide each chunk's mean loss by it. If you divide each chunk's summed loss by the tokens of the
                 whole batch, pass a list with the tokens of each chunk instead.
 
         Yields:
-            The index of the chunk, at least once. With `closing="barrier"`, all chunks run.
+            The index of the chunk. With `closing="barrier"`, all chunks run.
         """
         self._require_training("chunks()")
         return self._chunks.run(sizes_of(chunks))
@@ -446,6 +470,9 @@ class Gossip:
         self._settings.restore()  # a closure can run several times
         if not self._ranks.rank:
             self._leader.before_step(optimizer, number)
+        if self._ring is not None:
+            self._ring.before_update(number)
+            return
         groups = optimizer.param_groups
         if rate := common_rate(self._reply, number, rate_of(groups), SitePlan()):
             self._settings.apply(groups, with_rate(groups, rate))
@@ -463,14 +490,17 @@ class Gossip:
         self._schedule.check(self._step)
         self._losses.end_step()
         work = self._chunks.end_step()
-        if self._batches.is_open:
+        if self._batches.is_open and work.started:
             self._describe_batches(work.started)
-        if not self._ranks.rank:
+        if work.started and not self._ranks.rank:
             self._leader.note_chunks(work, self._chunks.pace)
         was_over = self.is_over
         self._step, self._num_own = self._step + 1, self._num_own + 1
         # The daemon can ask for the state in an exchange, but the script updates its EMA and its scaler after the optimizer.
-        self._exchange(was_over=was_over, may_wait=self._is_iterating and self._states.has_objects and not was_over)
+        may_wait = (
+            self._is_iterating and self._states.has_objects and self._ring is None
+        )  # a ring asks in its next step
+        self._exchange(was_over=was_over, may_wait=may_wait and not was_over)
 
     def _catch_up(self) -> None:
         """Make the exchange that has waited for the rest of its iteration, if any."""
@@ -487,6 +517,9 @@ class Gossip:
         self._reply, is_scheduled = reply, is_late and self._schedule.step >= self._step
         # A late jump leaves the last step to the loop, so that `every` sees it.
         self._step = max(self._step, int(min(max(reply.standing.step, reply.position), self._total - is_late)))
+        if self._ring is not None:  # a site is at the step of its weights
+            self._ring.end_step()
+            self._step = int(min(reply.position, self._total))
         self._chunks.begin_step(self._step, reply.standing.pacemaker)
         self._schedule.advance(self._step - (not is_scheduled))  # otherwise the script makes the last step
         self._data.after_step(self._step, self._reply.standing, is_described=not self._batches.is_open)

@@ -136,7 +136,7 @@ class Leader:
             joined = self._daemon.join()
         if joined.has_other_buffers:
             print_warning(OWN_BUFFERS)
-        if self._gradients is not None and not request.has_own_data:
+        if self._gradients is not None and not (request.has_own_data or request.sums_gradients):
             self._times.mixes_gradients()
         self._site.report()
         if self._site.reply.position == LATER_PHASE:
@@ -158,12 +158,7 @@ class Leader:
         return describe(self._replica, step, frozen)
 
     def _opaque(self) -> str | None:
-        """Return the name of an optimizer whose gradients must stay here. With private data, an unknown one may add noise to them."""
-        is_trusted = self._request.trust_optimizer or not self._request.has_own_data
-        for each in self._replica.optimizers:
-            if isinstance(each, LBFGS) or not (is_trusted or type(each).__module__.startswith(KNOWN_MODULES)):
-                return type(each).__name__
-        return None
+        return opaque_optimizer(self._request, self._replica.optimizers)
 
     def _for_one_rank(self, message: PhaseModel) -> PhaseModel:
         """Let the estimate of the memory count only the shards of this rank."""
@@ -225,12 +220,15 @@ class Leader:
             is_first and self._request.has_own_data and not self.skips
         ):  # unchanged scripts wait for the lengths of all sites
             site.ask(Lengths())
+        self._report_progress(steps, total)
+        return site.reply
+
+    def _report_progress(self, steps: int, total: float) -> None:
         if (now := time.monotonic()) >= self._progress_at:
             self._progress_at = now + PROGRESS_SECONDS
             progress = ("steps", min(steps / total, 1.0)) if 0 < total < math.inf else ()
             self._daemon.send(ProgressReport(devices_text(self._model.parameters), *progress))
             self._print_standing()
-        return site.reply
 
     def _print_standing(self) -> None:
         standing = self._site.reply.standing
@@ -327,6 +325,15 @@ class Leader:
 
     def save(self) -> None:
         self._site.save(self._states.read)
+
+
+def opaque_optimizer(request: ClusterRequest, optimizers: Sequence[Optimizer]) -> str | None:
+    """Return the name of an optimizer whose gradients must stay here. With private data, an unknown one may add noise to them."""
+    is_trusted = request.trust_optimizer or not request.has_own_data
+    for each in optimizers:
+        if isinstance(each, LBFGS) or not (is_trusted or type(each).__module__.startswith(KNOWN_MODULES)):
+            return type(each).__name__
+    return None
 
 
 def _raise_lost(reason: str) -> NoReturn:

@@ -55,6 +55,11 @@ class FirstBatches:
         return zlib.crc32(repr(self._inputs[:NUM_MEASURED]).encode()) if is_evidence else 0
 
     @property
+    def size(self) -> int:
+        """The samples of the current step so far."""
+        return self._size
+
+    @property
     def is_open(self) -> bool:
         return len(self._sizes) < NUM_MEASURED
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -45,6 +46,15 @@ class StepHooks:
     def end_iteration(self) -> None:
         """Forget an `optimizer.step` that has raised an exception, which the script has caught."""
         self._depth = 0
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Ignore the optimizers inside a block."""
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
 
     @property
     def is_between_steps(self) -> bool:

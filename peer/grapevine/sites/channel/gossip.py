@@ -188,6 +188,8 @@ class PhaseModel(NamedTuple):
 OLD_RUN: Final = SitePlan(former_steps=-1)
 #: Identifies an all-reduce: (the step, counted from 1; the all-reduce's index within that step).
 SumKey: TypeAlias = tuple[int, int]
+#: The key (step, AFTER) sorts after all reduced gradients of that step.
+AFTER: Final = 1 << 20
 NUM_MARKS: Final = 16
 
 
@@ -240,7 +242,7 @@ class GradientReady(NamedTuple):
     Attributes:
         key: Identifies the all-reduce.
         applied: The last all-reduce whose result the loop applied to its weights.
-        weight: The gradient's weight in the average.
+        weight: The gradient's weight in the average. `grapevine.Gossip` gives its share of a batch, which its daemon converts.
         is_finite: Whether the gradient is finite.
         overflows: Whether the loop's GradScaler must skip the step.
         settings: The optimizer's hyperparameters, as JSON.
@@ -397,6 +399,8 @@ class MixedModel(NamedTuple):
         sum: With gradient all-reduce: the reply to a `GradientReady`.
         applied: With gradient all-reduce: the last all-reduce that the new model includes.
         moments: With gradient all-reduce: the path of the common optimizer state after `applied`.
+        newest: For `grapevine.Gossip` with gradient all-reduce: the last all-reduce of the run.
+        closes_at: Likewise: the `time.monotonic` at which a faster site is expected to end the open round.
         has_drifted: Whether this peer ever had to copy a state because its weights diverged.
         frozen_at: The step after which all scripts freeze BatchNorm; 0 if no site requested that.
         num_resets: How often this peer has returned from quarantine. Each time, the script resets the optimizers of its local steps.
@@ -424,6 +428,8 @@ class MixedModel(NamedTuple):
     applied: SumKey | None = None
     moments: str = ""
     must_end: bool = False
+    newest: SumKey = (0, 0)
+    closes_at: float = math.inf
     has_drifted: bool = False
     frozen_at: int = 0
     num_resets: int = 0

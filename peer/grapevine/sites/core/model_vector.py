@@ -174,6 +174,11 @@ class ModelVector:
         """Copy any vector [d] into the model."""
         self.transfers.from_host([*self._pairs(vector)[: len(self.parameters)], *self._repaired_buffers(vector)])
 
+    def read_buffers(self, target: Tensor) -> Tensor:
+        """Copy only the buffers into another vector, and return it."""
+        self.transfers.to_host(pairs_of(target, self.tensors()[len(self.parameters) :]))
+        return target
+
     def write_buffers(self) -> None:
         """Copy only the buffers into the model. The vector keeps invalid variances, so that their repair is a part of the next change."""
         self.transfers.from_host(self._repaired_buffers(self.vector))

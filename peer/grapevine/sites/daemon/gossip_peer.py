@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from torch import Tensor
 
@@ -48,6 +48,7 @@ from grapevine.sites.daemon.script_link import ScriptLink
 from grapevine.sites.daemon.script_peer import OnCaller, ScriptPeer
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
 from grapevine.sites.daemon.shared_moments import SharedMoments
+from grapevine.sites.daemon.site_ring import Punctual, SiteRingLink
 from grapevine.sites.daemon.site_watch import SiteWatch
 from grapevine.sites.daemon.snapshots import ScriptSnapshots
 from grapevine.sites.daemon.time_left import TimeLeft
@@ -143,7 +144,7 @@ class GossipPeer(ScriptPeer, Peer):
     def _build(self) -> LoopValidations:
         script, trainer, is_stopped = self._script, self._trainer, self._is_stopped
         self._link_to_script: ScriptLink = (
-            GradientLink(script, self, trainer, is_stopped)
+            (SiteRingLink if self._model.site.ranks else GradientLink)(script, self, trainer, is_stopped)
             if isinstance(trainer, GradientTrainer)
             else (NeighborLink if isinstance(trainer, NeighborTrainer) else ScriptLink)(
                 script, self, trainer, is_stopped
@@ -232,7 +233,10 @@ class GossipPeer(ScriptPeer, Peer):
         algorithm = make_algorithm(config, state)
         if isinstance(trainer, GradientTrainer):
             algorithm = GradientRing(algorithm.state, model.shapes, config.compression, trainer.pending, trainer.log)
-        if isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
+        is_site_ring = isinstance(algorithm, GradientRing) and model.site.ranks > 0
+        if is_site_ring and config.partition != "own":
+            closing = Punctual(closing, lambda cut_at: cast(SiteRingLink, self._link_to_script).grace(cut_at))
+        elif isinstance(algorithm, RingAlgorithm if config.partition == "own" else GradientRing):
             closing = Patient(closing, lambda: self._link_to_script.round_seconds, config.round_timeout / 2)
         if isinstance(trainer, NeighborTrainer):
             connect_gradients(algorithm, ScriptGradientMixing(algorithm, config, trainer))
@@ -244,6 +248,10 @@ class GossipPeer(ScriptPeer, Peer):
             mixing["--freeze-batch-norm"] = str(model.freeze_batch_norm)
         places = sorted((place, name) for name, place in json.loads(model.names).items() if place)
         tensors = [TensorFacts(name, tuple(shape), dtype) for (_, shape, dtype), name in places]
+        if is_site_ring:  # other loops, or other dtypes, would not stay equal
+            mixing["the dtypes of grapevine.Gossip with ring-all-reduce"] = str(
+                sorted({each.dtype for each in tensors})
+            )
         # The sites of a fixed cluster may have other optimizers. All sites copy the frozen weights of the first one.
         required = Problem(settings=model.problem.settings * config.is_open)
         saved = model.problem._replace(frozen=()) if peer else model.problem

@@ -18,8 +18,7 @@ from grapevine.checkpoints.snapshot import unpack_tree
 from grapevine.checkpoints.state_files import move_to_file
 from grapevine.daemon.peer import Peer
 from grapevine.members.loop_progress import LoopProgress
-from grapevine.sites.channel.gossip import GradientReady, MixedModel, StepsReport
-from grapevine.sites.daemon.gradient_log import AFTER
+from grapevine.sites.channel.gossip import AFTER, GradientReady, MixedModel, StepsReport
 from grapevine.sites.daemon.gradient_ring import GradientRing
 from grapevine.sites.daemon.gradient_trainer import GradientTrainer
 from grapevine.sites.daemon.script_connection import ScriptConnection

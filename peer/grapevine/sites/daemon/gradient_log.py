@@ -15,10 +15,8 @@ from torch import Tensor
 from grapevine.allreduce.pending import SlotGradients
 from grapevine.gossip.core.algorithm import is_finite, zeros
 from grapevine.gossip.robustness.gradient_screen import Screens
-from grapevine.sites.channel.gossip import SumKey
+from grapevine.sites.channel.gossip import AFTER, SumKey
 
-#: The key (step, AFTER) sorts after all reduced gradients of that step.
-AFTER: Final = 1 << 20
 #: The log keeps at most MAX_SUMS gradients. Their total size is limited to MAX_MODELS models or MIN_ELEMENTS, whichever is larger.
 MAX_SUMS, MAX_MODELS, MIN_ELEMENTS = 64, 6, 1 << 23
 #: The log keeps one unused vector for each of this many sizes. Each optimizer of a script has its own size.
@@ -64,6 +62,7 @@ class SumLog:
 
     Attributes:
         newest: The key of the last reduced gradient.
+        closed: The key of the last gradient that takes no further contributions. Its all-reduce may still be running.
         applied: The key of the last gradient that the script applied.
         is_stale: Whether the script has missed a reduced gradient.
         since_saved: The serialized gradients since the script last saved its state. None if there were too many, or that state is outdated.
@@ -92,6 +91,7 @@ class SumLog:
         self.applied = self._taken = key
         self._lacks_moments = False
         self.newest, self._entries, self.is_stale = entries[-1].key if entries else key, entries, False
+        self.closed = self.newest
         self.keep_from(key)
 
     def skip_to(self, key: SumKey, *, lacks_moments: bool = False) -> None:
@@ -112,7 +112,7 @@ class SumLog:
         return [each for each in self._entries if each.key > key]
 
     def append(self, entry: Entry) -> None:
-        self.newest = entry.key
+        self.newest = self.closed = entry.key
         self._entries.append(entry)
         while self._is_too_long(self._entries):
             self.is_stale |= self._entries.pop(0).key > self._taken

@@ -223,6 +223,7 @@ class GradientRing(RingAllReduce):
             if slots != wanted:
                 self._pending.put_back(own)
                 own = self._take(slots)
+            self._log.closed = key
             limited, late = self._screen(round, own, waiting)
             mean, settings = yield from self._average(own, text if chosen == self.state.peer else bytes(length), late)
         except RoundBroken:

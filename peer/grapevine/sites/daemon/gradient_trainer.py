@@ -18,9 +18,10 @@ from grapevine.allreduce.pending import PRESENT, AccumulatedGradients
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot
 from grapevine.gossip.core.algorithm import zeros
-from grapevine.sites.channel.gossip import GradientReady, PhaseModel, StepsReport, SumKey
+from grapevine.gossip.core.run_weights import delay, stale_worth
+from grapevine.sites.channel.gossip import AFTER, GradientReady, PhaseModel, StepsReport, SumKey
 from grapevine.sites.channel.slots import map_slots
-from grapevine.sites.daemon.gradient_log import AFTER, Entry, SumLog, read_entry
+from grapevine.sites.daemon.gradient_log import Entry, SumLog, read_entry
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
 from grapevine.training.chunks.trainer import ChunkEvent
 
@@ -104,8 +105,14 @@ class GradientTrainer(ScriptTrainer):
         if not saved.is_new:
             log.reach(offer.key, offer.applied)
         is_fresh = offer.key > saved.copied and log.newest[0] < offer.key[0] + MAX_STALENESS
-        for slot in slots if offer.weight and is_fresh and not (log.is_stale or saved.is_new) else ():
-            self.pending.add(slot, self._slots[slot], offer.weight, is_present=flags[slot] == PRESENT)
+        weight = offer.weight
+        if (
+            report.site.ranks and offer.key <= log.closed
+        ):  # an unchanged script gets a smaller shard instead of being late
+            staleness = log.closed[0] - offer.key[0] + (log.closed[1] >= offer.key[1])
+            weight *= stale_worth(delay([staleness], offer.evidence.descent))
+        for slot in slots if weight and is_fresh and not (log.is_stale or saved.is_new) else ():
+            self.pending.add(slot, self._slots[slot], weight, is_present=flags[slot] == PRESENT)
         if self.is_quarantined():  # it need not exit, because its model stays healthy
             self._num_nonfinite = 0
         if report.num_steps:

@@ -42,11 +42,8 @@ def request_of_join(
     request = read_options(typed, None if file is None else Path(file), interface=interface).request(
         addresses, grows=grows
     )
-    if interface == GOSSIP and (not request.is_gossip or request.sums_gradients):
-        raise ConfigError(
-            f"grapevine.Gossip exchanges models, but {request.options['algorithm']} all-reduces each gradient; use dpsgd "
-            "or matcha, or ring-all-reduce with local_steps"
-        )
+    if interface == GOSSIP and not request.is_gossip:
+        raise ConfigError("grapevine.Gossip can't shard a batch, as shared-batch does; use ring-all-reduce or dpsgd")
     if request.checkpoint is not None:
         if not request.is_gossip:
             raise ConfigError("--checkpoint: with shared-batch, only `grapevine run` can save and continue a script")

@@ -16,20 +16,14 @@ from grapevine.scripts.gossip.hooks.saved_state import state_apart
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.sites.channel.gossip import GradientReady, MixedModel
 from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.core.ring_slots import DRIFTED, OVERRIDDEN, marks_of, values_of
 from grapevine.sites.core.step_settings import rate_of
 from grapevine.system.exit_codes import ExitCode
 from grapevine.training.feature_shift import FeatureShift, LayerCheck, is_safe_to_freeze
 
-DRIFTED: Final = (
-    "this peer's weights differed from the global model, so they were overwritten with it; load or change weights, "
-    "and call the optimizers, in the same way on all peers"
-)
 SMALL_SITE_DRIFTED: Final = (
     "this site's weights differed from the global model, so they were overwritten with it. If the script changes its weights "
     "between steps, a small site must copy the model often, which is slow; equally many batches at all sites avoid that"
-)
-OVERRIDDEN: Final = (
-    "the peers differ in the optimizer setting {!r}, so this one uses the value of another, whatever the script prints"
 )
 #: If gradients still overflow at this loss scale, the cause is not their precision.
 MIN_SCALE: Final = 2.0**-16
@@ -84,7 +78,8 @@ class CommonSteps(Participant):
             weight *= count.plan.size * count.plan.stride
             settings, rate = self._settings(optimizer, own)
             offer = GradientReady(count.key, self._applied, weight, own.is_finite, overflows, settings, rate)
-            offer = offer._replace(marks=slots.marks(count.key[0]), stride=count.plan.stride, base=history.base)
+            marks = values_of(marks_of(self.model.parameters, count.key[0]))
+            offer = offer._replace(marks=marks, stride=count.plan.stride, base=history.base)
             self._offered, offer = offer.key[0], offer._replace(evidence=self._evidence(optimizer))
             self.site.report(offer=offer._replace(should_freeze=self._shift.should_freeze))
             if not self._daemon.is_open:

@@ -102,9 +102,5 @@ class ScriptVector(ModelVector):
     def read_parameters(self) -> None:
         copy_to_host(self._real_pairs()[: len(self.parameters)])
 
-    def read_buffers(self, target: Tensor) -> Tensor:
-        copy_to_host(pairs_of(target, self.tensors()[len(self.parameters) :]))
-        return target
-
     def _real_pairs(self) -> list[Pair]:
         return pairs_of(self.vector, [*map(as_real, self.tensors())])

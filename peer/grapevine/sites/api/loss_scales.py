@@ -1,0 +1,43 @@
+"""Finds the GradScaler of a loop. Its gradients are still scaled at the end of `Gossip.chunks`, and each site has its own scale."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from weakref import WeakSet
+
+from torch.amp.grad_scaler import GradScaler
+
+from grapevine.sites.api.replica import refusal
+from grapevine.sites.torch_internals import LOSS_SCALE
+
+
+class LossScales:
+    """Create it after a backward pass of the loop."""
+
+    def __init__(self) -> None:
+        kinds = [*_with_subclasses(GradScaler)]
+        self._scalers = WeakSet(each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+
+    def current(self) -> list[GradScaler]:
+        """Return the scalers that have scaled a loss. All have the same scale. Raises ClusterError."""
+        if self._disagree():
+            gc.collect()  # one may belong to an earlier training
+        if self._disagree():
+            raise refusal(
+                "this process has several GradScalers with different scales, so gossip.chunks can't unscale the gradients "
+                "for ring-all-reduce; use one for all losses, and delete the others"
+            )
+        return self._used()
+
+    def _used(self) -> list[GradScaler]:
+        return [each for each in self._scalers if getattr(each, LOSS_SCALE, None) is not None]
+
+    def _disagree(self) -> bool:
+        return len(used := self._used()) > 1 and len({each.get_scale() for each in used}) > 1
+
+
+def _with_subclasses(kind: type[GradScaler]) -> Iterator[type[GradScaler]]:
+    yield kind
+    for each in kind.__subclasses__():
+        yield from _with_subclasses(each)
