@@ -73,6 +73,12 @@ def test_a_slow_site_keeps_the_pace_and_takes_no_steps_from_the_fast_one(slowdow
     assert len(slow.between(8)) == pytest.approx(len(fast.between(8)), rel=0.13)
 
 
+def test_a_site_whose_chunk_just_fits_into_a_step_runs_one() -> None:
+    _run(fast := _steady(1), slow := _Site(lambda now: 0.235), jitter=0.0)
+    assert len(fast.counts) >= 0.98 * fast.step
+    assert len(slow.between(8)) >= 0.9 * len(fast.between(8))
+
+
 @pytest.mark.parametrize("num_sites", [1, 6])
 def test_equal_sites_run_all_chunks_despite_noise(num_sites: int) -> None:
     _run(*(sites := [_steady(1 + number / 50) for number in range(num_sites)]), jitter=0.3)

@@ -91,8 +91,8 @@ class ChunkPace:
         rest = median_low(each.rest for each in self._recent)
         # If not even one chunk fits, the site misses steps anyway, and fills their time.
         num_spanned = max(math.ceil((rest + chunk) / self._pace - (PACE - 1)), 1)
-        fitting = round((num_spanned * self._pace - rest) / chunk)
-        return min(max(fitting, math.ceil((self._until_due - rest) / chunk), 1), total)
+        seconds = max(num_spanned * self._pace, self._until_due)
+        return min(max(round((seconds - rest) / chunk), 1), total)
 
     def is_overdue(self, num_planned: int, total: int, seconds: float) -> bool:
         """Return whether a loop that has run for `seconds` takes much longer than both its plan and a step of the fastest site."""
