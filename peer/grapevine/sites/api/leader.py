@@ -203,7 +203,7 @@ class Leader:
         """Record the work of the step that `after_step` is about to count. This needs no other rank."""
         self._work = work._replace(num_chunks=self._work.num_chunks + work.num_chunks)
         finished = pace.usual_share if work.num_chunks else None
-        self.facts = self.facts._replace(step_seconds=pace.step_seconds, finished=finished)
+        self._site.facts = self.facts = self.facts._replace(step_seconds=pace.step_seconds, finished=finished)
 
     @restarting
     def after_step(self, steps: int, total: float) -> MixedModel:

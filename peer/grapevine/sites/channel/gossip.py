@@ -348,12 +348,14 @@ class StepReached(NamedTuple):
 
     steps: int = 0
     rates: tuple[float, ...] = ()
+    site: SiteFacts = SiteFacts()
 
 
 class RunStep(NamedTuple):
-    """From the daemon, between two reports: the new value of `SiteStanding.step`."""
+    """From the daemon, between two reports: the new values of these fields of `SiteStanding`."""
 
     step: int
+    pacemaker: Pacemaker | None = None
 
 
 class MeanReport(NamedTuple):

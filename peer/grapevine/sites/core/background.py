@@ -81,7 +81,7 @@ class BackgroundSite(Site):
             if isinstance(message, SaveState):
                 self._loop.save()
             elif isinstance(message, RunStep):
-                self.reply = self.reply._replace(standing=self.reply.standing._replace(step=message.step))
+                self.reply = self.reply._replace(standing=self.reply.standing._replace(**message._asdict()))
             elif isinstance(message, MixedModel):
                 self.awaits_reply = False
                 self._load(message)
@@ -114,7 +114,7 @@ class BackgroundSite(Site):
         elif self.has_update and not self.awaits_reply and (is_due or (is_full and not self._is_large)):
             self._begin_report(is_full=is_full)
         else:
-            self._daemon.send(StepReached(self._loop.steps, tuple(self._rates.values())))
+            self._daemon.send(StepReached(self._loop.steps, tuple(self._rates.values()), self.facts))
 
     def _begin_report(self, *, is_full: bool) -> None:
         self._wait_for_device()

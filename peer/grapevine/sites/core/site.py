@@ -30,6 +30,7 @@ from grapevine.sites.channel.gossip import (
     MixedModel,
     MixGradient,
     ReportRequest,
+    SiteFacts,
     StepsReport,
     WritingState,
 )
@@ -98,6 +99,7 @@ class Site:
 
     Attributes:
         reply: The daemon's last reply.
+        facts: What a loop of `grapevine.Gossip` sends between its reports.
         has_update: Whether the model has changed in a step that counts, since the last report.
         awaits_reply: Whether a request is open. One stays open if the script catches a ctrl-C that comes meanwhile.
     """
@@ -110,7 +112,7 @@ class Site:
         shared: SharedModel[ModelVector],
         loop: Loop,
     ) -> None:
-        self.reply, self.say_once = MixedModel(), cache(print_notice)
+        self.reply, self.facts, self.say_once = MixedModel(), SiteFacts(), cache(print_notice)
         self.has_update = self.awaits_reply = self._is_pausing = False
         self._daemon, self._request, self._times, self._loop = daemon, request, times, loop
         self._model, self._moments = shared.model, shared.moments

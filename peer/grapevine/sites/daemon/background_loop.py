@@ -7,7 +7,7 @@ from typing import Final
 
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.gossip.robustness.screening import Screening
-from grapevine.sites.channel.gossip import RunStep, StepReached
+from grapevine.sites.channel.gossip import Pacemaker, RunStep, StepReached
 
 #: A loop reads its messages only at a step. Until its next one, it gets at most this many updates of the run's step.
 MAX_UNREAD: Final = 64
@@ -24,16 +24,17 @@ class BackgroundLoop:
         self.reached = StepReached()
         self._send = send
         self._told = self._num_allowed = 0
+        self._pacemaker: Pacemaker | None = None
         self._counts = 0, 0, 0
 
     def reach(self, reached: StepReached) -> None:
         self.reached, self._num_allowed = reached, MAX_UNREAD
 
-    def tell(self, run_step: int) -> None:
-        """Send the step of the run if it is news for the loop."""
-        if self._num_allowed and run_step > max(self._told, self.reached.steps):
-            self._told, self._num_allowed = run_step, self._num_allowed - 1
-            self._send(RunStep(run_step))
+    def tell(self, run_step: int, pacemaker: Pacemaker | None = None) -> None:
+        """Send the step of the run and its fastest other site, if one of them is new to the loop."""
+        if self._num_allowed and (run_step > max(self._told, self.reached.steps) or pacemaker != self._pacemaker):
+            self._told, self._pacemaker, self._num_allowed = run_step, pacemaker, self._num_allowed - 1
+            self._send(RunStep(run_step, pacemaker))
 
     def has_withheld(self, screening: Screening, optimizer: ScriptOptimizer) -> bool:
         """Return whether the quarantine has withheld an update of the loop, or has ended, since the last call."""

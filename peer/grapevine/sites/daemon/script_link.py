@@ -207,6 +207,7 @@ class ScriptLink:
     def _on_step(self, reached: StepReached) -> None:
         if not self._is_over:
             self._background.reach(reached)
+            self.last = self.last._replace(site=reached.site) if reached.site.ranks else self.last
             self._publish()
 
     @property
@@ -403,7 +404,8 @@ class ScriptLink:
         if self._is_site and not self.last.keeps_training:
             self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._peer.control))
         if self._background.reached.steps and not self.has_ended:
-            self._background.tell(highest_step(self.progress, self._trusted(other_loops(self._peer.control)).values()))
+            others = self._trusted(other_loops(self._peer.control))
+            self._background.tell(highest_step(self.progress, others.values()), self._pacemaker(others))
 
     def _trusted(self, loops: Mapping[int, LoopProgress]) -> dict[int, LoopProgress]:
         held = self._peer.control.coordination.members.held
