@@ -38,7 +38,7 @@ def train(given: argparse.Namespace, folder: Path, names: Sequence[str]) -> str:
             return stack.enter_context(running([*prefixes[names.index(name)], *words], folder / name))
 
         began, host = time.monotonic(), start("host", ADDRESS)
-        invitation = host.invitation(ADDRESS)
+        invitation = host.invitation(prefixes[0], ADDRESS)
         sites = {"host": host} | {name: start(name, invitation) for name in names[1:]}
         if "killed" in sites:
             host.wait(lambda: max(host.steps, default=0) >= 0.4 * given.steps)
@@ -56,7 +56,9 @@ def train(given: argparse.Namespace, folder: Path, names: Sequence[str]) -> str:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=500)
-    parser.add_argument("--sample-seconds", type=float, default=0.008, help="the emulated time of a sample on a fast host")
+    parser.add_argument(
+        "--sample-seconds", type=float, default=0.008, help="the emulated time of a sample on a fast host"
+    )
     parser.add_argument("--mbit", type=int, default=100)
     parser.add_argument("--round-trip-ms", type=float, default=60.0)
     parser.add_argument("--folder", type=Path, help="keep the logs and models in this new folder")

@@ -37,6 +37,7 @@ def passages(source: str, years: range) -> torch.Tensor:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--address", help="HOST:PORT of the first site")
+    parser.add_argument("--secret-file", default="cluster.secret")
     parser.add_argument("--model", default=MODEL)
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--lr", type=float, default=1e-4)
@@ -58,16 +59,8 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), given.lr, fused=True)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, given.steps)
 
-    gossip = given.address and grapevine.Gossip(
-        model,
-        optimizer,
-        given.address,
-        scheduler=scheduler,
-        peers=2,
-        local_steps=4,
-        preset="wan",
-        secret_file="cluster.secret",
-    )
+    options = {"peers": 2, "preset": "wan", "secret_file": given.secret_file}
+    gossip = given.address and grapevine.Gossip(model, optimizer, given.address, scheduler=scheduler, **options)
     with gossip or contextlib.nullcontext():
         torch.manual_seed((gossip.seed if gossip else 0) + rank)
         for step in gossip.steps(given.steps) if gossip else range(given.steps):

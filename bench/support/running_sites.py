@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -29,9 +30,9 @@ class RunningSite:
 
     def __init__(self, words: Sequence[str], folder: Path) -> None:
         folder.mkdir(exist_ok=True)
-        self._log, variables = folder / "log", os.environ | VARIABLES | {"XDG_STATE_HOME": str(folder)}
+        self._log, self._variables = folder / "log", os.environ | VARIABLES | {"XDG_STATE_HOME": str(folder)}
         with self._log.open("a") as log:
-            self.process = subprocess.Popen(words, cwd=folder, env=variables, stdout=log, stderr=log)
+            self.process = subprocess.Popen(words, cwd=folder, env=self._variables, stdout=log, stderr=log)
 
     def find(self, pattern: str) -> list[str]:
         return re.findall(pattern, self._log.read_text(), re.MULTILINE)
@@ -40,16 +41,24 @@ class RunningSite:
     def steps(self) -> list[int]:
         return [*map(int, self.find(r"^step (\d+):"))]
 
-    def invitation(self, address: str) -> str:
-        pattern = rf"{re.escape(address)}/[\w-]+"
-        self.wait(lambda: self.find(pattern))
-        return self.find(pattern)[0]
+    def invitation(self, host: Sequence[str], address: str) -> str:
+        """Ask the run for its invitation, which it prints only to a terminal. `host` is the command prefix of this site."""
+        self.wait(lambda: self.find("grapevine invite"))
+        words = [*host, sys.executable, "-m", "grapevine", "invite", address]
+        while not (found := re.search(rf"{re.escape(address)}/\S+", self._output_of(words))):
+            self.wait(lambda: self.process.poll() is None)
+        return found[0]
+
+    def _output_of(self, words: Sequence[str]) -> str:
+        return subprocess.run(words, env=self._variables, capture_output=True, text=True, timeout=120).stdout
 
     def wait(self, is_done: Callable[[], object]) -> None:
         until = time.monotonic() + TIMEOUT
         while not is_done():
             if time.monotonic() > until or (self.process.poll() is not None and not is_done()):
-                raise SystemExit(f"{self._log.parent.name} has failed or ended too early:\n{self._log.read_text()[-3000:]}")
+                raise SystemExit(
+                    f"{self._log.parent.name} has failed or ended too early:\n{self._log.read_text()[-3000:]}"
+                )
             time.sleep(0.2)
 
     def finish(self) -> None:

@@ -268,15 +268,18 @@ def site_data(site: int, *, is_same: bool = False, **options: Any) -> SiteData:
 
 
 def test_sites_with_equal_seeds_get_different_random_numbers() -> None:
-    def numbers(site: int | None, *, is_same: bool = False) -> set[float]:
+    def numbers(site: int | None, *, is_same: bool = False, trains: bool = True) -> set[float]:
         with preserved_generators():
             random.seed(0)
             np.random.seed(0)
-            network() if site is None else site_data(site, is_same=is_same)  # both seed torch
+            made = network() if site is None else site_data(site, is_same=is_same)  # both seed torch
+            if trains and isinstance(made, SiteData):
+                made.begin_training()
             return {random.random(), np.random.rand(), float(torch.rand(()))}
 
     assert numbers(None) == numbers(0) == numbers(1, is_same=True)
     assert numbers(1) == numbers(1)
+    assert numbers(1, trains=False) == numbers(None), "a random_split before the first step would leak held-out samples"
     assert len(numbers(0) | numbers(1) | numbers(2)) == 9
 
 

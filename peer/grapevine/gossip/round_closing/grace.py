@@ -21,6 +21,8 @@ PACE: Final = 1.35
 FRACTION: Final = 0.9
 #: If nobody waits for a peer, this replaces both `PACE` and `FRACTION`. A slower peer would mix too rarely.
 LAG: Final = 3.0
+#: A peer is a straggler once its round takes this many times as long as expected.
+STRAGGLING: Final = 1.5
 
 
 class Grace:

@@ -22,13 +22,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, Protocol, TypeAlias
 
+from grapevine.gossip.round_closing.grace import STRAGGLING
 from grapevine.members.deadlines import median_and_mad
 
 #: Neighbours stop waiting for a peer that is this many rounds behind them. The peer then skips rounds until it has caught up. A difference
 #: of one round is normal: one peer has already finished its batch, and its neighbour still works on the round before.
 LEFT_BEHIND = 2
-#: `Patient` treats a peer as a straggler once its round takes this many times as long as expected.
-STRAGGLING = 1.5
 
 
 class CloseReason(enum.StrEnum):

@@ -85,8 +85,8 @@ class Gossip:
         weight: A factor for this site's updates, which replaces the one from the batch sizes and speeds.
         step: The step of your own checkpoint, if you have loaded one. A run starts from the site with the highest one. A run that is
             already training takes precedence, also with its weights.
-        same_batches: Whether the sites may train on the same batches. By default, the `with` statement mixes `seed` into the global
-            generators of `random`, numpy and torch, and a site stops if its first batches still equal those of the others.
+        same_batches: Whether the sites may train on the same batches. By default, `steps` or else the first step mixes `seed` into the
+            global generators of `random`, numpy and torch, and a site stops if its first batches still equal those of the others.
         config: TOML file with options. Keyword arguments take precedence over it.
         **options: Those of `grapevine.join` for gossip, such as `peers`, `secret_file`, `local_steps` or `checkpoint`. The default
             `algorithm` is `"dpsgd"`. With `"ring-all-reduce"`, all sites apply the same mean gradient, so they keep the same weights.
@@ -250,6 +250,7 @@ class Gossip:
         """
         self._require_training("steps()")
         self.set_total(total)
+        self._data.begin_training()
         num_idle, is_over = 0, self.is_over
         while (step := self._step) < total and not is_over:
             self._is_iterating = True

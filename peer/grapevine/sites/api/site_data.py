@@ -59,11 +59,17 @@ class SiteData:
         own_seed = order_seed if is_same else seed
         self._reader = Reader(self.share or Share(0, 1), *data_rank(model, ranks), order_seed, own_seed)
         self._iterators: dict[int, tuple[object, Batches]] = {}
-        self.reseed()
+        self._has_begun = False
 
     @property
     def is_compared(self) -> bool:
         return self.share is not None and not self.is_divided
+
+    def begin_training(self) -> None:
+        """Call `reseed` once. What the script draws before, such as a `random_split`, must stay equal at all sites."""
+        if not self._has_begun:
+            self._has_begun = True
+            self.reseed()
 
     def reseed(self) -> None:
         """Mix the site's seed into each global generator. Ranks with equal states keep equal ones, as tensor parallelism needs."""
@@ -107,6 +113,7 @@ class SiteData:
         Args:
             is_described: Whether the first steps are over, from which the sites compare their batches.
         """
+        self.begin_training()
         self._step = 0  # data that the loop opens later begins at its start
         if self.share is not None:
             self.share.grow(standing.num_sites)

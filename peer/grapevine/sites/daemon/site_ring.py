@@ -14,7 +14,8 @@ from collections.abc import Callable
 from typing import Final
 
 from grapevine.daemon.peer import Peer
-from grapevine.gossip.round_closing.policies import STRAGGLING, CloseReason, ClosingPolicy, Patient, RoundView
+from grapevine.gossip.round_closing.grace import STRAGGLING
+from grapevine.gossip.round_closing.policies import CloseReason, ClosingPolicy, Patient, RoundView
 from grapevine.sites.channel.gossip import MixedModel, ReportRequest, StepsReport
 from grapevine.sites.daemon.gradient_link import GradientLink
 from grapevine.sites.daemon.gradient_trainer import GradientTrainer

@@ -15,8 +15,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from grapevine.balancing.medians import median_low
-from grapevine.gossip.round_closing.grace import LAG, PACE
-from grapevine.gossip.round_closing.policies import STRAGGLING
+from grapevine.gossip.round_closing.grace import LAG, PACE, STRAGGLING
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.sites.channel.gossip import Pacemaker
 
