@@ -211,7 +211,9 @@ class RingLeader(Leader):
         self.steps = self._last_own = steps if self.skips else self._run_step
         self._replica.check_trained(self._model)
         share, self._share = self._share, 0.0
-        self._num_own += share > 0
+        if share:
+            self._num_own += 1
+            self._scales.add_step(self._site.reply, share)
         self._site.add_step(share * (self.facts.batch_size or self.facts.ranks), counts=share > 0)
         self._report_progress(self.steps, total)
         return self._reply()

@@ -62,7 +62,7 @@ class GradientLink(ScriptLink):
 
     async def _wait_for_answer(self, report: StepsReport) -> MixedModel:
         trainer, offer, off_loop = self._trainer, report.offer, self._peer.runner.off_loop
-        self._pacing.measure(report.fraction, report.step_seconds)
+        self._pacing.measure(report.fraction * report.share, report.step_seconds)
         slots = [] if offer is None else await off_loop(partial(trainer.hand_over, report, offer))
         if offer is None and report.num_steps:
             await off_loop(partial(trainer.count, report, is_valid=True, is_last=False))

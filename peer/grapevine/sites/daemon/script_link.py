@@ -308,7 +308,7 @@ class ScriptLink:
 
     async def _add(self, report: StepsReport) -> bool:
         config, trainer = self._peer.config, self._trainer
-        self._pacing.measure(report.fraction, report.step_seconds)
+        self._pacing.measure(report.fraction * report.share, report.step_seconds)
         weight = 1.0
         if report.site.ranks:
             weight = 1.0 if self._weighs_own_steps() else self._batch_weight()
