@@ -46,6 +46,12 @@ def test_a_faster_link_gets_no_default(transfer: float) -> None:
     assert proposal(walked(transfer, 50), None, 8, 1) == 0
 
 
+def test_the_default_counts_the_steps_of_long_rounds() -> None:
+    edge = walked(100)
+    assert proposal(edge, None, 8, 1) == 0
+    assert proposal(edge, None, 8, 5) > 0.5
+
+
 def test_a_given_momentum_applies_to_every_quantized_edge() -> None:
     assert proposal(walked(50, 50), 0.5, 8, 1) == 0.5
     assert proposal(walked(0.01, 50), 0.5, 8, 1) == 0

@@ -31,7 +31,7 @@ MIN_STEPS, HALF_STEPS = 12, 10
 MIN_SECONDS: Final = 1.0
 
 
-def proposal(edge: SlicedEdge, given: float | None, num_peers: float, local_steps: int) -> float:
+def proposal(edge: SlicedEdge, given: float | None, num_peers: float, steps_per_round: int) -> float:
     """Return the momentum that a peer proposes for the next exchange on an edge.
 
     Args:
@@ -43,7 +43,7 @@ def proposal(edge: SlicedEdge, given: float | None, num_peers: float, local_step
     warm_up = edge.quantized_passes / (edge.quantized_passes + WARM_UP)
     if given is not None:
         return min(given, warm_up)
-    steps = edge.rounds_per_model * local_steps
+    steps = edge.rounds_per_model * steps_per_round
     if steps < MIN_STEPS or not edge.is_narrow or edge.least_seconds < MIN_SECONDS:
         return 0.0
     return max(min(warm_up, LARGEST, 1 - SPARE_PEERS / num_peers, steps / (steps + HALF_STEPS)), 0.0)

@@ -158,7 +158,8 @@ class SliceMixing:
             headers |= {j: headers[j]._replace(num_bytes=mixing.num_bytes(span)) for j, span in spans.items()}
             with self._state.memory_wait():
                 send |= mixing.encode(spans) if spans and self._has_model else {}
-        weights = dict(zip(plan.neighbors, (plan.lazy() if self._state.mixes_lazily else plan).weights, strict=True))
+        is_late = self._state.unmixed_steps > self._state.local_steps  # full corrections would then oscillate
+        weights = dict(zip(plan.neighbors, (plan.lazy() if is_late else plan).weights, strict=True))
         # An element of a sliced edge is mixed only once in many rounds, so it gets the weights of these rounds.
         weights |= {j: weights[j] * (edges[j].span.total / edges[j].span.size) for j in weights.keys() & edges.keys()}
         slow = frozenset(j for j, edge in edges.items() if not edge.is_fast)
@@ -187,7 +188,8 @@ class SliceMixing:
             header = header._replace(allows_quantized=False)
         if state.plan.outer_momentum:
             num_peers = min(state.num_peers + state.num_added, state.num_averaged)
-            momentum = outer_momentum.proposal(edge, self._options.outer_momentum, num_peers, state.local_steps)
+            steps = max(state.local_steps, state.unmixed_steps)
+            momentum = outer_momentum.proposal(edge, self._options.outer_momentum, num_peers, steps)
             header = header._replace(outer_momentum=momentum)
         if self._drift is not None:
             header = header._replace(drift_gain=self._drift.proposal(j, edge.span, is_quantized=edge.is_quantized))

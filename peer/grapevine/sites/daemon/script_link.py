@@ -289,7 +289,7 @@ class ScriptLink:
         if report.leaves:
             return await self._end_loop()
         await self._keep_in_step(unless=lambda: not report.has_update)
-        state.mixes_lazily = report.trains_on and report.num_steps > state.local_steps
+        state.unmixed_steps = report.num_steps if report.trains_on else 0
         round_id = 0
         if self._is_over:
             self._publish()
