@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from torch.optim import SGD, lr_scheduler
+from torch.optim import SGD, AdamW, lr_scheduler
 
 from grapevine.scripts.gossip.hooks.first_statistics import FirstStatistics
 from grapevine.sites.core.base_settings import SettingsHistory
@@ -41,6 +41,17 @@ def test_the_base_settings_depend_on_neither_the_step_nor_the_length(schedule: C
             bases.add(history.base)
             optimizer.step()
             scheduler.step()
+    assert len(bases) == 1
+
+
+@pytest.mark.parametrize("kind", [SGD, AdamW])
+def test_a_site_that_resumes_within_a_cycle_of_the_momentum_has_the_same_base_settings(kind: Any) -> None:
+    optimizer = kind([torch.zeros(1, requires_grad=True)], 0.1)
+    scheduler, bases = lr_scheduler.OneCycleLR(optimizer, 1.0, 10), set()
+    for _ in range(9):
+        bases.add(SettingsHistory(optimizer, 0).base)
+        optimizer.step()
+        scheduler.step()
     assert len(bases) == 1
 
 

@@ -24,7 +24,7 @@ class SettingsHistory:
     """
 
     def __init__(self, optimizer: Optimizer, number: int) -> None:
-        groups = [*map(numbers, optimizer.param_groups)]
+        groups = [_without_cycle(numbers(group)) for group in optimizer.param_groups]
         rates = [max(group.get(name, 0.0) for name in RATES) for group in groups]
         # Integers are left out, because they count steps, which depend on the size of a site.
         others = [
@@ -63,3 +63,10 @@ class SettingsHistory:
                     ]
         self._differing = {each: self._differing.get(each, 0) + 1 for each in found}
         return {name for (_, name, _), steps in self._differing.items() if steps > 4 * stride and "_lr" not in name}
+
+
+def _without_cycle(group: dict[str, Any]) -> dict[str, Any]:
+    """Leave out a momentum that OneCycleLR or CyclicLR sets, because a resumed site begins elsewhere in the cycle."""
+    if "max_momentum" not in group:
+        return group
+    return group | ({"betas": group["betas"][1:]} if "betas" in group else {"momentum": 0.0})
