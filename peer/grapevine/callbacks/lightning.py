@@ -39,6 +39,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             total if total > 0 else math.inf, trainer.max_steps / num_optimizers if trainer.max_steps > 0 else math.inf
         )
         self._begin(module, trainer.optimizers, schedulers, trainer.global_step // num_optimizers, total)
+        trainer.should_stop |= self._is_finished
         self._loaders: list[Any] = []
         self._ahead = self._steps_ahead(trainer.global_step) * trainer.accumulate_grad_batches
         self.on_train_epoch_start(trainer)  # a resume inside an epoch skips that event

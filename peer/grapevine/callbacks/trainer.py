@@ -23,6 +23,8 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
         follows_steps = scheduler is not None and not hasattr(scheduler, "patience")
         self._begin(model, optimizer, [scheduler] * follows_steps, state.global_step, state.max_steps)
         self._is_resumed = state.global_step > 0
+        if self._is_finished:
+            self._end()
 
     def on_epoch_begin(self, args: Any, state: Any, control: Any, *, train_dataloader: Any = None, **_: Any) -> None:
         loader = base_of(train_dataloader)
@@ -35,6 +37,10 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
             self._is_resumed = False
             self._data.reseed()
         self._show_replica()
+
+    def on_pre_optimizer_step(self, args: Any, state: Any, control: Any, *, model: Any, **_: Any) -> None:
+        if not self._is_in_run:  # the run had finished before, but a Trainer can stop only after a step
+            model.zero_grad()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if self._is_finished and not control.should_training_stop:

@@ -166,3 +166,49 @@ def test_a_callback_reports_each_evaluation_and_that_of_the_final_mean(train: An
 def test_a_callback_reports_no_evaluation_of_private_data(group: StartGroup) -> None:
     (states,) = group(0, _evaluating_trainer, free_block(1), {"partition": "own"}).results()
     assert [each["evaluation"] for each in states] == [{}, {}]
+
+
+def _twice(framework: str) -> list[Tensor]:
+    """Run the same program again after its end, and return the weights after each run."""
+    address, weights = free_address(), []
+    options = {"peers": 2, "min_peers": 1, "metrics_port": -1, "checkpoint": "saved"}
+    for _ in range(2):
+        model = Classifier()
+        (_train if framework == "trainer" else _fit)(model, address, options)
+        weights.append(flat(model))
+    return weights
+
+
+def _train(model: Classifier, address: str, options: dict[str, Any]) -> None:
+    import transformers
+
+    common = {"use_cpu": True, "disable_tqdm": True, "lr_scheduler_type": "constant"}
+    arguments = transformers.TrainingArguments("out", max_steps=3, learning_rate=0.02, **common)
+    transformers.Trainer(model, arguments, train_dataset=DATA, callbacks=[for_trainer(address, **options)]).train()
+
+
+def _fit(model: Classifier, address: str, options: dict[str, Any]) -> None:
+    import lightning
+
+    class Module(lightning.LightningModule):  # type: ignore[misc]
+        def __init__(self) -> None:
+            super().__init__()
+            self.classifier = model
+
+        def training_step(self, batch: dict[str, Tensor]) -> Any:
+            return self.classifier(**batch)
+
+        def configure_optimizers(self) -> Any:
+            optimizer = torch.optim.AdamW(self.parameters(), 0.02)
+            return [optimizer], [{"scheduler": torch.optim.lr_scheduler.LinearLR(optimizer), "interval": "step"}]
+
+    common = {"logger": False, "enable_progress_bar": False, "enable_checkpointing": False}
+    trainer = lightning.Trainer(max_steps=3, callbacks=[for_lightning(address, **options)], **common)
+    trainer.fit(Module(), torch.utils.data.DataLoader[Any](DATA, 8))  # type: ignore[arg-type]
+
+
+@pytest.mark.scripts
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_a_callback_that_resumes_a_finished_run_keeps_its_final_model(framework: str, group: StartGroup) -> None:
+    ((first, second),) = group(0, _twice, framework).results()
+    assert torch.equal(first, second)
