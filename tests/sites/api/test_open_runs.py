@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch import nn
 
-from grapevine import ClusterError, Gossip
+from grapevine import ClusterError, Gossip, register_state
 from grapevine.callbacks.framework_site import FrameworkSite
 from grapevine.launch.addresses import is_used
 from grapevine.options.problem import Problem, difference
@@ -29,7 +29,8 @@ from tests.sites.api.groups import Group, StartGroup, flat, network, random_rows
 
 def _site(layout: str, address: str, options: dict[str, Any], blocks: int = 1) -> list[dict[str, Any]]:
     """Train until the run ends, or until the file `stop-BLOCK` exists."""
-    os.environ["XDG_STATE_HOME"] = os.path.abspath(options.pop("home", "."))
+    os.environ["XDG_STATE_HOME"] = os.path.abspath(home := options.pop("home", "."))
+    register_state("trained by", trained_by := dict[str, bool]())
     model, results = network(layout, seed=len(address)), []
     optimizer, pause = torch.optim.AdamW(model.parameters(), options.pop("lr", 0.01)), options.pop("pause", 0.02)
     for block in range(blocks):
@@ -37,11 +38,13 @@ def _site(layout: str, address: str, options: dict[str, Any], blocks: int = 1) -
             first = gossip.step
             for count, step in enumerate(gossip.steps(10**6)):
                 train_on(model, optimizer, random_rows(gossip.seed, step))
+                trained_by[home] = True
                 print(f"block {block}, own step {count}, step {gossip.step}.")  # noqa: T201
                 time.sleep(pause)
                 if count >= 3 and Path(f"stop-{block}").exists():
                     break
         results.append({"site": gossip.site, "first": first, "step": gossip.step, "weights": flat(model)})
+        results[-1] |= {"trained by": {*trained_by}, "updates": int(next(iter(optimizer.state.values()))["step"])}
     return results
 
 
@@ -137,6 +140,8 @@ def test_a_restarted_host_gives_way_to_the_newer_checkpoint_of_a_friend(group: S
     assert "has a newer state" in host.output
     assert 0 < ours["first"] < lost_at + 1000 < theirs["first"]
     assert theirs["site"] == 1
+    assert ours["trained by"] == {".", "b"}  # the newer state has also replaced its registered objects and its moments
+    assert ours["updates"] > 1000
     assert torch.equal(ours["weights"], theirs["weights"])
 
 

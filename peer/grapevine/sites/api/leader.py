@@ -61,6 +61,7 @@ OLDER_RUN: Final = (
     "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
     "resume from them, stop all sites before this one saves, and start this one first. In an open run, give its files to the host"
 )
+CONTINUING: Final = "{}; continuing from it"
 NO_STEP: Final = (
     "the weights have changed, but the optimizer that grapevine.Gossip got has made no step; if another object wraps that "
     "optimizer, pass the one that updates the weights"
@@ -95,7 +96,7 @@ def restarting(method: Callable[Concatenate[Leader, P], T]) -> Callable[Concaten
             try:
                 return method(leader, *arguments, **keywords)
             except Outdated as outdated:
-                print_notice(f"{outdated}; continuing from it")
+                print_notice(CONTINUING.format(outdated))
             leader.begin(0)
 
     return run
@@ -124,7 +125,16 @@ class Leader:
 
     def begin(self, step: int) -> tuple[Joined, MixedModel, bool]:
         """Join the run, and load its state. Also return whether the site mixes its gradients."""
+        while True:
+            try:
+                return self._join(step)
+            except Outdated as outdated:
+                print_notice(CONTINUING.format(outdated))
+            step = 0
+
+    def _join(self, step: int) -> tuple[Joined, MixedModel, bool]:
         request, replica = self._request, self._replica
+        self.steps = self._num_own = 0  # only a loop without any step gets the optimizers and the registered objects
         make_vector = partial(replica.make_vector, self._transfers, has_own_data=request.has_own_data)
         with shared_model(make_vector, request, replica.optimizers, self._opaque(), is_site=True) as shared:
             self._model, self._gradients = shared.model, shared.gradients
@@ -228,12 +238,8 @@ class Leader:
             self._progress_at = now + PROGRESS_SECONDS
             progress = ("steps", min(steps / total, 1.0)) if 0 < total < math.inf else ()
             self._daemon.send(ProgressReport(devices_text(self._model.parameters), *progress))
-            self._print_standing()
-
-    def _print_standing(self) -> None:
-        standing = self._site.reply.standing
-        if standing.has_other_rates:
-            self._warn_once(OTHER_RATES)
+            if self._site.reply.standing.has_other_rates:
+                self._warn_once(OTHER_RATES)
 
     @restarting
     def show_mean(self, steps: int, seconds: float, *, is_budgeted: bool = False) -> bool:

@@ -90,6 +90,8 @@ class DaemonConnection:
         """Wait until the daemon has joined the cluster. Raises ClusterError."""
         try:
             self._joined = self._joined or self._join()
+        except Outdated:
+            raise  # the next call waits for the new peer
         except ClusterError as error:
             self._joined = error
         if isinstance(self._joined, ClusterError):

@@ -278,6 +278,7 @@ class GossipPeer(ScriptPeer, Peer):
             return self.summary()
         finally:
             following.cancel()
+            self._script.on_step = lambda reached: None  # a loop that joins again expects no `RunStep` of this peer
             self._link_to_script.end.means.close()
             if following.done() and not following.cancelled():
                 following.result()
