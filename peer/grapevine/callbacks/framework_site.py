@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from grapevine.sites.api.gossip import Gossip
+from grapevine.sites.api.gossip import FrameworkGossip
 from grapevine.sites.api.options import as_list
 from grapevine.sites.api.results import usable_metrics
 from grapevine.sites.api.schedule import position_of
@@ -27,7 +27,7 @@ class FrameworkSite:
         address = [*map(hide, as_list(address))]
         if given := sorted(options.keys() & {"scheduler", "step"}):
             raise TypeError(f"the callback takes {given[0]} from the Trainer; leave it out")
-        self.gossip: Gossip | None = None
+        self.gossip: FrameworkGossip | None = None
         self._address, self._options = address, options
         self._mean: ExitStack | None = None
         self._is_open = self._is_in_run = self._has_mean = False
@@ -36,14 +36,16 @@ class FrameworkSite:
         """Join the run. `steps` counts only this site's own steps, so the position of a scheduler takes precedence."""
         self._end(is_complete=False)  # an earlier training has failed
         step = min(map(position_of, schedulers), default=steps) if steps else 0
-        self.gossip = Gossip(model, optimizers, self._address, scheduler=schedulers, step=step, **self._options)
+        self.gossip = FrameworkGossip(
+            model, optimizers, self._address, scheduler=schedulers, step=step, **self._options
+        )
         self.gossip.__enter__().set_total(total)
         self._is_open, self._is_in_run, self._total = True, True, total
 
     @property
     def _data(self) -> SiteData:
         assert self.gossip is not None
-        return self.gossip._data
+        return self.gossip.data
 
     def _steps_ahead(self, own_steps: int) -> int:
         """Return the steps that the run has made before this site began, if the framework has not resumed its position in the data."""
@@ -59,7 +61,7 @@ class FrameworkSite:
 
     def _log_metrics(self, metrics: Mapping[str, object]) -> None:
         """Report the results of an evaluation. Those of a site with private data stay in its process."""
-        if self.gossip is not None and self._is_in_run and not self.gossip._request.has_own_data:
+        if self.gossip is not None and self._is_in_run and not self.gossip.has_own_data:
             self.gossip.log_metrics(usable_metrics(metrics))
 
     def _show_mean(self, *, budgeted: bool = True) -> bool:
@@ -80,7 +82,7 @@ class FrameworkSite:
             self._is_open = False
             try:
                 self._show_replica()
-                self.gossip._end_training()
+                self.gossip.end_training()
             except BaseException:
                 self._end(is_complete=False)
                 raise

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 from grapevine.balancing.evaluation_pace import SHARE
 from grapevine.callbacks import for_lightning, for_trainer, framework_site
-from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.mean_pace import MeanPace
 from grapevine.sites.channel.gossip import MixedModel
 from tests.sites.api.groups import StartGroup
@@ -47,7 +46,7 @@ def test_a_site_on_a_slow_link_waits_within_its_share(mean_seconds: float, inter
 class _Gossip:
     """The model's weight is the step, and that of a mean is its negative."""
 
-    is_over, _request, _data = False, ClusterRequest([]), MagicMock(share=None)
+    is_over, has_own_data, data = False, False, MagicMock(share=None)
 
     def __init__(self, model: Any, *_: Any, **__: Any) -> None:
         self.weight, self.step, self.asked = model.weight.detach(), 0, list[int]()
@@ -77,11 +76,11 @@ class _Gossip:
         yield has_mean
         self.weight.fill_(self.step)
 
-    def _end_training(self) -> None:
+    def end_training(self) -> None:
         self.weight.fill_(-self.step)
 
     def close(self, *, is_complete: bool) -> None:
-        self._end_training()
+        self.end_training()
 
 
 def _loss(model: Any, site: Any) -> Tensor:
@@ -141,7 +140,7 @@ def _with_lightning(monitor: str | None) -> tuple[list[int], float]:
 
 
 def _train_all() -> list[Any]:
-    vars(framework_site)["Gossip"] = _Gossip
+    vars(framework_site)["FrameworkGossip"] = _Gossip
     by_epoch = {"eval_strategy": "epoch"}
     runs = [_with_trainer(each) for each in ({}, by_epoch, by_epoch | {"metric_for_best_model": "loss"})]
     return [*runs, _with_lightning(None), _with_lightning("loss")]

@@ -6,6 +6,7 @@ import math
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -18,15 +19,19 @@ from grapevine.checkpoints.checkpoints import CheckpointFolder, adopt_checkpoint
 from grapevine.checkpoints.snapshot import pack_tree
 from grapevine.checkpoints.state_files import move_to_file
 from grapevine.members.loop_progress import LoopProgress, batch_sizes
+from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.hooks.saved_state import Received
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
+from grapevine.sites.api.leader import Leader, SiteParts
 from grapevine.sites.api.observations import FirstBatches, Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
+from grapevine.sites.api.position import Position
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica
 from grapevine.sites.api.schedule import Schedule
 from grapevine.sites.api.step_hooks import StepHooks
-from grapevine.sites.channel.gossip import FrozenWeight, MixedModel
+from grapevine.sites.channel.gossip import FrozenWeight, MixedModel, PhaseModel, SiteFacts, SiteStanding, StepsReport
+from grapevine.sites.core.daemon_connection import Outdated
 from grapevine.sites.core.saved_state import IN_VECTOR_ORDER
 from grapevine.sites.core.transfers import Transfers
 from grapevine.sites.daemon.frozen_copy import differing
@@ -78,6 +83,50 @@ def test_a_chain_of_schedulers_follows_a_jump_and_must_be_stepped() -> None:
     schedule.check(7)
     with pytest.raises(ClusterError, match="once after each optimizer step"):
         schedule.check(8)
+
+
+@pytest.mark.parametrize(
+    ("is_late", "is_scheduled", "of_run", "step", "scheduled"),
+    [
+        (False, False, 0, 1, 0),
+        (False, False, 99, 10, 9),
+        (True, False, 5, 5, 4),
+        (True, True, 5, 5, 5),
+        (True, True, 99, 9, 9),
+    ],
+)
+def test_a_jump_leaves_to_the_script_what_it_has_not_done_yet(
+    is_late: bool, is_scheduled: bool, of_run: int, step: int, scheduled: int
+) -> None:
+    scheduler = lr_scheduler.ExponentialLR(optimizer := sgd(), 0.5)
+    (position := Position(0, Schedule([scheduler]))).set_total(10)
+    optimizer.step()
+    position.count_step()
+    if is_scheduled:
+        scheduler.step()
+    position.follow(MixedModel(standing=SiteStanding(of_run)), is_late=is_late)
+    assert (position.step, scheduler.last_epoch) == (step, scheduled)
+
+
+def test_a_site_joins_again_if_a_newer_state_arrives_while_it_joins() -> None:
+    def receive(*, waits: bool = True) -> Any:
+        """Reply as a daemon whose first peer gives way before its first reply."""
+        if isinstance(reply := next(replies), Outdated):
+            raise reply
+        return reply
+
+    replies = iter([Outdated("peer 1 has a newer state"), MixedModel(position=7)])
+    replica = Replica(model := network(), [torch.optim.SGD(model.parameters())])
+    daemon, states = Mock(receive=receive), OptimizerStates(replica, Ranks(), Transfers())
+    parts = SiteParts(replica, Transfers(), states, Losses(Ranks(), 1))
+    leader = Leader(daemon, ClusterRequest([], {"algorithm": "dpsgd"}), parts, SiteFacts(ranks=1))
+    leader.steps = 3  # as inside a loop
+    leader.begin(3)
+
+    sent = [each.args[0] for each in daemon.send.call_args_list]
+    assert [each.steps for each in sent if isinstance(each, PhaseModel)] == [3, 0]
+    assert [each.steps for each in sent if isinstance(each, StepsReport)] == [0, 0]  # these get the saved optimizers
+    assert leader.steps == 7
 
 
 class Calling(torch.optim.SGD):
@@ -135,6 +184,16 @@ def test_a_loss_is_evidence_only_if_it_precedes_its_step(events: str, losses: li
             torch.tensor(float(each))
         ) if each.isdigit() else found.end_step() if each == "step" else found.end_iteration()
     assert (found.of_last_steps(2), found.are_exact) == (losses, are_exact)
+
+
+def test_a_step_that_only_applies_a_missed_mean_needs_no_loss() -> None:
+    found = Losses(Ranks(), 3)
+    for loss, has_batch in ((1.0, True), (None, False), (1.0, False), (5.0, True)):
+        if loss is not None:
+            found.add(loss)
+        found.end_step(has_batch=has_batch)
+        found.end_iteration()
+    assert (found.of_last_steps(2), found.are_exact) == ([1.0, 5.0], True)
 
 
 def _adam_states() -> tuple[nn.Module, list[dict[str, Any]]]:

@@ -1,60 +1,35 @@
-"""`grapevine.Gossip`. All ranks run this code, and get the same answers from rank 0."""
+"""`grapevine.Gossip`: the public methods, and in which state of the block each one is allowed. All ranks run this code."""
 
 from __future__ import annotations
 
 import inspect
-import math
 import os
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from grapevine.members.site_lengths import SitePlan
-from grapevine.options.request import ClusterRequest
-from grapevine.sites.api.chunks import Chunks, sizes_of
-from grapevine.sites.api.intervals import Intervals
-from grapevine.sites.api.leader import Leader, SiteParts
-from grapevine.sites.api.observations import FirstBatches, Losses
-from grapevine.sites.api.options import (
-    as_list,
-    check_numbers,
-    checked_optimizers,
-)
-from grapevine.sites.api.ranks import Ranks
-from grapevine.sites.api.replica import Replica, refusal
+from grapevine.sites.api.chunks import sizes_of
+from grapevine.sites.api.loop_steps import LoopSteps
+from grapevine.sites.api.options import as_list, check_numbers, checked_optimizers
+from grapevine.sites.api.position import Position
+from grapevine.sites.api.replica import refusal
 from grapevine.sites.api.results import TOO_LATE, checked_metrics
-from grapevine.sites.api.ring import Ring, sums_gradients
 from grapevine.sites.api.schedule import Schedule
 from grapevine.sites.api.site_data import SiteData
-from grapevine.sites.api.site_state import SiteState
-from grapevine.sites.api.step_hooks import StepHooks
-from grapevine.sites.channel.gossip import MetricsReport, MixedModel, SiteFacts
+from grapevine.sites.api.site_rank import SiteRank
+from grapevine.sites.channel.gossip import MetricsReport, SiteFacts
 from grapevine.sites.channel.messages import Interrupt
 from grapevine.sites.core import daemon_connection
-from grapevine.sites.core.background import MAX_LOSSES
-from grapevine.sites.core.daemon_connection import DaemonConnection, connect
-from grapevine.sites.core.daemon_process import start_daemon, wait_for
-from grapevine.sites.core.optimizers import parameters_of
-from grapevine.sites.core.site import common_rate
-from grapevine.sites.core.step_settings import StepSettings, rate_of, with_rate
 from grapevine.system.invitation import hide
-from grapevine.system.own_process import print_notice, print_warning
-from grapevine.training.step.optimizer_reset import reset_state
+from grapevine.system.own_process import print_warning
 
-#: `steps` raises an error after this many iterations without an optimizer step.
-MAX_IDLE: Final = 1000
-UNKNOWN_BATCH: Final = (
-    "this site can't measure its batch size, for instance inside a compiled function, so all sites count by their ranks; "
-    "pass batch_size to grapevine.Gossip"
-)
 NOT_ALL_RANKS: Final = (
     "only some ranks of this site have entered gossip.mean(); enter it on all ranks, and put `if rank == 0:` inside the block. "
     "If the others only come much later than rank 0, call torch.distributed.barrier() first"
@@ -110,7 +85,10 @@ class Gossip:
         ```
     """
 
-    _leader: Leader  # only on rank 0
+    # These exist once the block has begun.
+    _own: SiteRank
+    _data: SiteData
+    _loop: LoopSteps
 
     def __init__(
         self,
@@ -133,16 +111,13 @@ class Gossip:
             )
         check_numbers(step, batch_size, weight)
         self._model, self._optimizers = model, checked_optimizers(model, optimizer)
-        self._schedule, self._settings = Schedule(as_list(scheduler)), StepSettings()
-        self._arguments = [address, config, options]
+        self._position, self._arguments = Position(step, Schedule(as_list(scheduler))), [address, config, options]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
-        self._step, self._total, self._reply = step, math.inf, MixedModel()
-        self._has_total, self._is_same = False, same_batches
-        self._site = self._seed = self._num_resets = self._num_own = 0
-        self._state = "new"  # then "training", "showing the mean", "ended" and "closed"
-        self._has_mean = self._is_iterating = self._is_exchange_due = False
+        self._site = self._seed = 0
+        self._state: Literal["new", "training", "showing the mean", "ended", "closed"] = "new"
+        self._has_mean, self._is_same = False, same_batches
         self._cleanup, self._pid = ExitStack(), os.getpid()
-        self._daemon: DaemonConnection | None = None
+        self._daemon: daemon_connection.DaemonConnection | None = None  # only on rank 0
 
     def __enter__(self) -> Gossip:
         if self._state != "new":
@@ -157,62 +132,20 @@ class Gossip:
         return self
 
     def _begin(self) -> None:
-        ranks = self._ranks = Ranks()
-        self._cleanup.callback(ranks.close)
-        replica = self._replica = Replica(self._model, self._optimizers)
-        replica.check_layout(ranks)
-        states = self._states = SiteState(replica, ranks)
-        self._cleanup.callback(states.close)
-        self._request = ranks.lead(self._start_daemon)
-        self._losses = Losses(ranks, self._request.local_steps + MAX_LOSSES)
-        parts = SiteParts(replica, states.transfers, states, self._losses)
-        ring = self._ring = self._make_ring()
-        if self._daemon is not None:
-            facts = self._facts._replace(ranks=ranks.size)
-            self._leader = (
-                ring.make_leader(self._daemon, parts, facts)
-                if ring
-                else Leader(self._daemon, self._request, parts, facts)
-            )
-        joined, self._reply, self._mixes_gradients = ranks.lead(lambda: self._leader.begin(self._step))
-        self._site, self._step, self._num_resets = (
-            joined.peer,
-            ranks.lead(lambda: self._leader.steps),
-            self._reply.num_resets,
+        model, position, cleanup = self._model, self._position, self._cleanup
+        own = SiteRank(
+            model, self._optimizers, self._arguments, self._facts, cleanup, lambda: self._loop.hooks.paused()
         )
-        self._seed = (
-            zlib.crc32(f"{self._request.options.get('seed', 0)} {self._site} {self._step} {next(_BLOCKS)}".encode())
-            >> 1
-        )
-        if (lead := self._schedule.begin(self._step)) and not ranks.rank:
+        self._own, self._daemon, request = own, own.daemon, own.request
+        joined, reply, step = own.join(position.step)
+        self._site = joined.peer
+        self._seed = zlib.crc32(f"{request.options.get('seed', 0)} {self._site} {step} {next(_BLOCKS)}".encode()) >> 1
+        if (lead := position.begin(step, reply, keeps_training=request.keep_training)) and not own.ranks.rank:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
-        self._intervals = Intervals(self._step)
-        self._data = SiteData(self._model, ranks, self._request, joined, self._step, self._seed, is_same=self._is_same)
-        self._cleanup.callback(self._data.close)
-        self._batches = FirstBatches(self._model)
-        self._cleanup.callback(self._batches.close)
-        self._chunks = Chunks(self._model, ranks, lambda: 0.0 if self._daemon is None else self._daemon.waited, ring)
-        self._cleanup.callback(self._chunks.close)
-        is_ignored = partial(replica.is_initializing, ranks)
-        self._hooks = StepHooks(
-            self._optimizers, self._before_update, (ring or self._settings).restore, self._after_step, is_ignored
-        )
-        self._cleanup.callback(self._hooks.close)
-
-    def _make_ring(self) -> Ring | None:
-        if not sums_gradients(self._request, self._replica):
-            return None
-        return Ring(self._ranks, self._replica, self._request, lambda: self._hooks.paused(), lambda: self._batches.size)
-
-    def _start_daemon(self) -> ClusterRequest:
-        process, listener, request = start_daemon(
-            "grapevine.sites.daemon.site_daemon", self._arguments, self._ranks.keep_alive
-        )
-        self._cleanup.callback(wait_for, process)
-        self._daemon = DaemonConnection(connect(listener, 0))
-        self._cleanup.callback(self._daemon.close)
-        self._daemon.on_wait = self._ranks.keep_alive
-        return request
+        self._data = SiteData(model, own.ranks, request, joined, step, self._seed, is_same=self._is_same)
+        cleanup.callback(self._data.close)
+        self._loop = LoopSteps(model, own, position, self._data, self._require_training)
+        cleanup.callback(self._loop.close)
 
     @property
     def step(self) -> int:
@@ -220,7 +153,7 @@ class Gossip:
 
         It follows the fastest site, so it jumps at a slow or restarted one. Test for intervals with `every`, not with `%`.
         """
-        return self._step
+        return self._position.step
 
     @property
     def seed(self) -> int:
@@ -235,9 +168,7 @@ class Gossip:
     @property
     def is_over(self) -> bool:
         """Whether the other sites or `grapevine evict --all` have ended the run. Further steps of this site are discarded."""
-        last = self._reply.last
-        is_last = last is not None and self._step >= last and not self._request.keep_training
-        return self._reply.is_over or self._reply.must_end or is_last
+        return self._position.is_over
 
     def steps(self, total: int) -> Iterator[int]:
         """Iterate over the steps of the run. Each iteration should make one optimizer step.
@@ -251,35 +182,7 @@ class Gossip:
         self._require_training("steps()")
         self.set_total(total)
         self._data.begin_training()
-        num_idle, is_over = 0, self.is_over
-        while (step := self._step) < total and not is_over:
-            self._is_iterating = True
-            try:
-                yield step
-            finally:
-                self._is_iterating = False
-            is_over = self.is_over  # if only the next exchange brings the end, the loop still gets to see the last step
-            self._ranks.pass_by()
-            self._catch_up()
-            self._intervals.end_iteration()
-            self._losses.end_iteration()
-            self._hooks.end_iteration()
-            # After an overflow, a GradScaler skips the optimizer, but the script steps its scheduler.
-            if self._ring is None or self._reply.is_over:
-                self._step = max(self._step, min(self._schedule.step, step + 1))
-            elif self._step == step:
-                self._follow_ring(self._ring, min(self._schedule.step, step + 1))
-            if (num_idle := (num_idle + 1) * (self._step == step)) >= MAX_IDLE:
-                raise refusal(
-                    f"{MAX_IDLE} iterations of gossip.steps() made no optimizer step; accumulate gradients inside one "
-                    "iteration, and pass the optimizer that updates the weights"
-                )
-
-    def _follow_ring(self, ring: Ring, scheduled: int) -> None:
-        """End an iteration whose optimizers have completed no step. The other sites may still have made one."""
-        self._reply = ring.end_iteration(scheduled, has_stepped=not self._hooks.is_between_steps)
-        self._step = int(min(self._reply.position, self._total))
-        self._schedule.advance(self._step)
+        yield from self._loop.iterate(total)
 
     def batches(self, data: Iterable[Any]) -> Iterator[Any]:
         """Return an endless iterator over the batches of this site and rank. Pass the same data at all ranks.
@@ -315,7 +218,7 @@ class Gossip:
             The index of the chunk. With `closing="barrier"`, all chunks run.
         """
         self._require_training("chunks()")
-        return self._chunks.run(sizes_of(chunks))
+        return self._loop.chunks.run(sizes_of(chunks))
 
     def set_total(self, total: float) -> None:
         """Set the length of the run in a loop without `steps`. It gives the page its progress, and `step` never jumps beyond it.
@@ -325,7 +228,7 @@ class Gossip:
         Args:
             total: The number of steps, or `math.inf`.
         """
-        self._total, self._has_total = total, True
+        self._position.set_total(total)
 
     def log_loss(self, loss: Tensor | float) -> None:
         """Report the training loss, for the web page and the metrics. Calling this method is optional, and does not wait for the device.
@@ -338,7 +241,7 @@ class Gossip:
         if isinstance(loss, Tensor) and loss.numel() != 1:
             raise ValueError(f"the loss must be one number, but has the shape {[*loss.shape]}")
         if self._state == "training":
-            self._losses.add(loss if isinstance(loss, Tensor) else float(loss))
+            self._own.losses.add(loss if isinstance(loss, Tensor) else float(loss))
 
     def every(self, interval: int) -> bool:
         """Return True once in each interval, like `step % interval == 0`, although `step` jumps.
@@ -355,7 +258,8 @@ class Gossip:
         if self._state == "new":
             self._require_training("every()")
         caller = (frame := inspect.currentframe()) and frame.f_back
-        return self._intervals.is_due(caller and (caller.f_code.co_filename, caller.f_lineno), interval, self._step)
+        place = caller and (caller.f_code.co_filename, caller.f_lineno)
+        return self._position.intervals.is_due(place, interval, self.step)
 
     def log_metrics(self, metrics: Mapping[str, Tensor | float] | None = None, /, **more: Tensor | float) -> None:
         """Report validation metrics, for the web pages and the Prometheus metrics of all sites. Call this inside the `with` block.
@@ -379,7 +283,7 @@ class Gossip:
         if values and self._daemon is not None and self._state == "closed":
             print_warning(TOO_LATE)
         elif values and self._daemon is not None:
-            self._daemon.send(MetricsReport(self._step, self._has_mean, (*values.items(),)))
+            self._daemon.send(MetricsReport(self.step, self._has_mean, (*values.items(),)))
 
     @contextmanager
     def mean(self, timeout: float = 600.0, *, budgeted: bool = False) -> Iterator[bool]:
@@ -396,26 +300,27 @@ class Gossip:
             Whether the model holds the mean. Otherwise it has this site's weights. After a timeout, Grapevine prints a warning.
         """
         self._require_training("mean()")
-        if self._step > 0 and not self._ranks.meet():
+        own = self._own
+        if self.step > 0 and not own.ranks.meet():
             self.close(is_complete=False)
             raise refusal(NOT_ALL_RANKS)
-        self._catch_up()
+        self._loop.catch_up()
         # Before the first step of a run, all sites have the same weights.
-        is_shown = self._step > 0 and self._ranks.lead(
-            lambda: self._leader.show_mean(self._step, timeout, is_budgeted=budgeted)
+        is_shown = self.step > 0 and own.ranks.lead(
+            lambda: own.leader.show_mean(self.step, timeout, is_budgeted=budgeted)
         )
-        self._state, self._has_mean = "showing the mean", is_shown or not self._step
+        self._state, self._has_mean = "showing the mean", is_shown or not self.step
         try:
             yield self._has_mean
         except BaseException:
-            if self._ranks.size > 1:  # the other ranks may not have failed, and would never come to restore the weights
+            if own.ranks.size > 1:  # the other ranks may not have failed, and would never come to restore the weights
                 self.close(is_complete=False)
             raise
         finally:
             if self._state == "showing the mean":
                 self._state, self._has_mean = "training", False
                 if is_shown:
-                    self._ranks.lead(lambda: self._leader.show_replica())
+                    own.ranks.lead(lambda: own.leader.show_replica())
 
     def close(self, *, is_complete: bool = True) -> None:
         """Leave the run, and remove the hooks. The end of the `with` block calls this. A second call has no effect.
@@ -430,18 +335,19 @@ class Gossip:
             try:
                 if is_complete:
                     self._end_training()
-                    self._ranks.lead(lambda: self._leader.leave())
+                    self._own.ranks.lead(lambda: self._own.leader.leave())
             finally:
                 self._state = "closed"
 
     def _end_training(self) -> None:
         """Load the final mean. The site stays in the run until `close`, so that it can report the metrics of that mean."""
         if self._state != "ended":
-            self._ranks.pass_by()
-            self._catch_up()
+            own = self._own
+            own.ranks.pass_by()
+            self._loop.catch_up()
             self._state, self._has_mean = "ended", True
-            self._replica.before_write()
-            self._ranks.lead(lambda: self._leader.end(self._step))
+            own.replica.before_write()
+            own.ranks.lead(lambda: own.leader.end(self.step))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         if isinstance(error, KeyboardInterrupt | SystemExit) and self._daemon is not None:
@@ -457,86 +363,18 @@ class Gossip:
             )
             raise refusal(f"{what} is not allowed {where}")
 
-    # the hooks
 
-    def _before_update(self, optimizer: Optimizer, number: int) -> None:
-        self._require_training("optimizer.step()")
-        self._chunks.require_ended("optimizer.step()")
-        self._catch_up()
-        if self._schedule and not (self._has_total and self._step < self._total):
-            raise refusal(
-                "the scheduler follows the step of the run, which can jump, so this loop could pass the end of its "
-                "schedule; iterate over gossip.steps(total), or call gossip.set_total and stop when gossip.step reaches it"
-            )
-        self._settings.restore()  # a closure can run several times
-        if not self._ranks.rank:
-            self._leader.before_step(optimizer, number)
-        if self._ring is not None:
-            self._ring.before_update(number)
-            return
-        groups = optimizer.param_groups
-        if rate := common_rate(self._reply, number, rate_of(groups), SitePlan()):
-            self._settings.apply(groups, with_rate(groups, rate))
-        share = self._chunks.work.share if self._request.weights_samples else 1.0
-        self._settings.scale_rates(groups, self._reply.standing.rate_scale(share))
-        if not self._num_own:
-            self._replica.check_gradients(self._ranks, optimizer)
-        if self._mixes_gradients and not self._reply.is_over:
-            scale, is_first = float(getattr(optimizer, "grad_scale", None) or 1), self._hooks.is_between_steps
-            if not self._ranks.lead(lambda: self._leader.mix_gradient(optimizer, scale, share, is_first=is_first)):
-                for parameter in parameters_of(optimizer):
-                    parameter.grad = None
+class FrameworkGossip(Gossip):
+    """Adds what `grapevine.callbacks` need, because a framework has its own loaders, and evaluates after its last step."""
 
-    def _after_step(self) -> None:
-        self._schedule.check(self._step)
-        self._losses.end_step()
-        work = self._chunks.end_step()
-        if self._batches.is_open and work.started:
-            self._describe_batches(work.started)
-        if work.started and not self._ranks.rank:
-            self._leader.note_chunks(work, self._chunks.pace)
-        was_over = self.is_over
-        self._step, self._num_own = self._step + 1, self._num_own + 1
-        # The daemon can ask for the state in an exchange, but the script updates its EMA and its scaler after the optimizer.
-        may_wait = (
-            self._is_iterating and self._states.has_objects and self._ring is None
-        )  # a ring asks in its next step
-        self._exchange(was_over=was_over, may_wait=may_wait and not was_over)
+    @property
+    def data(self) -> SiteData:
+        return self._data
 
-    def _catch_up(self) -> None:
-        """Make the exchange that has waited for the rest of its iteration, if any."""
-        if self._is_exchange_due:
-            self._exchange(was_over=False)
+    @property
+    def has_own_data(self) -> bool:
+        return self._own.request.has_own_data
 
-    def _exchange(self, *, was_over: bool, may_wait: bool = False) -> None:
-        """Report the last step, and follow the run. `may_wait` of rank 0 postpones that until `_catch_up`."""
-        is_late, self._is_exchange_due = self._is_exchange_due, False
-        reply = self._ranks.lead(lambda: None if may_wait else self._leader.after_step(self._step, self._total))
-        if reply is None:
-            self._is_exchange_due = True
-            return
-        self._reply, is_scheduled = reply, is_late and self._schedule.step >= self._step
-        # A late jump leaves the last step to the loop, so that `every` sees it.
-        self._step = max(self._step, int(min(max(reply.standing.step, reply.position), self._total - is_late)))
-        if self._ring is not None:  # a site is at the step of its weights
-            self._ring.end_step()
-            self._step = int(min(reply.position, self._total))
-        self._chunks.begin_step(self._step, reply.standing.pacemaker)
-        self._schedule.advance(self._step - (not is_scheduled))  # otherwise the script makes the last step
-        self._data.after_step(self._step, self._reply.standing, is_described=not self._batches.is_open)
-        if self._reply.num_resets > self._num_resets:  # it has returned from the quarantine
-            self._num_resets = self._reply.num_resets
-            for each in self._optimizers:
-                reset_state(each)
-        if self.is_over and not was_over and self._step < self._total - is_late and not self._ranks.rank:
-            who = "the operator has" if self._reply.must_end else "the other sites have"
-            print_notice(f"{who} ended the run, so the steps after step {self._step} do not count")
-
-    def _describe_batches(self, started: float) -> None:
-        sizes = self._ranks.all_gather(self._batches.end_step(started))
-        if not self._ranks.rank:
-            facts = self._leader.facts
-            checksum = self._batches.checksum if self._data.is_compared else 0
-            self._leader.facts = facts._replace(batch_size=self._facts.batch_size or sum(sizes), first_sample=checksum)
-            if not (self._batches.is_open or self._leader.facts.batch_size or self._facts.weight):
-                print_warning(UNKNOWN_BATCH)
+    def end_training(self) -> None:
+        """Load the final mean, but stay in the run until `close`."""
+        self._end_training()

@@ -118,9 +118,11 @@ class Losses:
         self.are_exact &= not (self._current and self._has_stepped)
         self._has_stepped = False
 
-    def end_step(self) -> None:
-        self.are_exact &= bool(self._current)
-        self._steps.append(self._current)
+    def end_step(self, *, has_batch: bool = True) -> None:
+        """End a step. One in which a ring only delivers a missed mean has no batch, so it needs no loss."""
+        if has_batch:
+            self.are_exact &= bool(self._current)
+            self._steps.append(self._current)
         self._current, self._has_stepped = [], True
 
     def of_last_steps(self, count: int) -> list[float]:
