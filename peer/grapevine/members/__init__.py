@@ -38,7 +38,9 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `loop` | the end of a script | with shared data half of the peers; with private data one site, unless `--keep-training` is set |
 | `loop` | the shards and the rates of scripts | a speed sizes its own shard; outvoted and quarantined sites set no rate |
 | `loop` | the step of `grapevine.Gossip` | the highest step outside the quarantine. Its own `step` counts only before the run starts |
-| `loop` | the weights of sites | a larger batch only lowers those of the others, and each of them prints its weight |
+| `loop` | the weights of sites | only its own batch size; the weight of a step has a limit |
+| `loop` | its `step_seconds` shorten their chunks | only while it advances, and one remains. A ring waits within `--round-timeout` |
+| `loop` | stops a site with the same first batches | half of the others, and only in that site's first minute |
 | `state`, `is_complete` | they stop waiting for it | only about itself. A missing site fails the run, or is named in its result |
 | `broken_links`, `extra_links` | the graph | only its own links |
 | `stalled_edges` | the run fails | only if its own edges disconnect the graph |

@@ -3,7 +3,7 @@
     api/       `grapevine.Gossip`, for one process or all ranks of a group. `grapevine.callbacks` builds on it
     core/      runs in the loop's process. api/ drives it, or scripts/gossip/hooks/ for an unchanged script
     daemon/    a separate process, which makes the loop the trainer of a peer. The round itself is in grapevine/gossip/
-    protocol/  keeps the loops of all peers in step
+    protocol/  keeps the loops of all peers in step, and sets the pace of `Gossip.chunks`
     channel/   the messages between the two processes
 
 A loop's peer starts when the model is known. **For most algorithms,** the loop is a trainer with local steps:
@@ -12,7 +12,7 @@ A loop's peer starts when the model is known. **For most algorithms,** the loop 
 2. daemon/script_trainer.py adds the change to the open round. So a round closes without asking a slow or paused loop.
 3. daemon/script_link.py gives the loop the mixed model, plus its steps that are in no round yet. A loop of `Gossip` trains on
    meanwhile (core/background.py).
-4. To evaluate or save, the loop borrows the mean of all models (daemon/interim_means.py).
+4. To evaluate, the loop borrows the mean of all models (daemon/interim_means.py). An unchanged script also does so to save.
 5. When enough loops have ended (grapevine/gossip/ending.py), the peers average their models (grapevine/daemon/final_model.py).
 
 **With `ring-all-reduce` without local steps,** it contributes gradients instead. For `grapevine.Gossip`, see api/ring_leader.py,
@@ -21,7 +21,7 @@ and daemon/site_ring.py for the length of its rounds.
 1. The loop hands each gradient to daemon/gradient_link.py.
 2. daemon/gradient_ring.py all-reduces small headers, and then the gradients. With the headers, the peers also vote on the optimizer
    settings (protocol/settings_vote.py). Only its sender withholds a gradient, so different verdicts can't split the ring.
-3. The mean becomes an entry of daemon/gradient_log.py. Each loop applies these in order, one in each step; a straggler does so later.
+3. The mean becomes an entry of daemon/gradient_log.py. Each loop applies all of these in order; a straggler does so later.
 4. A loop that missed entries, or has different weights, gets a snapshot: a state of the loop, and the entries after it.
 
 **Design decisions.**
@@ -32,7 +32,9 @@ and daemon/site_ring.py for the length of its rounds.
   often.
 - The daemon compresses the gradients of a ring, because the second factors are needed while the loop of a straggler computes.
 - An unknown optimizer never sends gradients, because nothing shows where it adds noise. Its weights after the step are safe to send.
-- Without a barrier, a site keeps its round open for as long as it usually needs (`Patient` in
+- Without a barrier, a site with private data keeps its round open for as long as it usually needs (`Patient` in
   grapevine/gossip/round_closing/policies.py). Otherwise the smallest site would run ahead, and all other gradients would be stale,
   without any speedup.
+- With common data, a site of `Gossip` gets the weights and the factor of a task's peer (grapevine/gossip/core/site_paces.py). They
+  multiply its learning rate during each step (api/step_rates.py).
 """

@@ -1,13 +1,27 @@
 """`grapevine.Gossip`: one process or one torch.distributed group is a site, and trains as one peer. Start reading at gossip.py.
 
-Only rank 0 has a daemon, and runs the core (sites/core) through leader.py. Meanwhile the other ranks serve its requests for
-tensors (ranks.py, group_transfers.py). So they need no logic of their own, and can't take another branch.
+Only rank 0 has a daemon, and runs the core (sites/core) through leader.py. Meanwhile the other ranks serve its requests for tensors. All
+ranks then get its result, and decide only by that, or by a sum over the ranks. So they can't take different branches.
+
+    the block    gossip.py has the public methods, site_rank.py builds the parts, and leader.py drives the core.
+                 options.py and replica.py check the arguments, and identity.py describes them to other sites
+    a step       loop_steps.py, from the hooks in step_hooks.py. position.py, schedule.py and intervals.py follow the step of the run.
+                 observations.py and step_rates.py record batches, losses and factors
+    chunks       chunks.py and chunk_gradients.py. protocol/chunk_pace.py decides how many run
+    the ring     ring.py, ring_leader.py, ring_ranks.py and loss_scales.py
+    data         site_data.py, batches.py, shares.py and loaders.py
+    state        optimizer_states.py, and site_state.py for registered objects
+    evaluation   mean_pace.py and results.py
+    ranks        ranks.py, group_transfers.py and shards.py
 
 **Design decisions.**
 
 - The daemon sees the unsharded model. Pairing rank r with rank r of another site would need equal layouts.
 - The ranks communicate through a gloo group and host memory. So a wait for other sites leaves no collective of NCCL pending, and no
   device holds more than its shard.
-- A slow or restarted site jumps to the step of the run, and its scheduler follows. Nothing is replayed.
+- A slow or restarted site jumps to the step of the run, and its scheduler follows. Only the ring replays what a site has missed, because
+  all its sites must keep the same weights.
 - Each site reads all data, from a start of its own (shares.py). So the sites need no agreement about it, and may come and go.
+- If a late site has a newer state, the daemon starts a new peer, and any request of `Leader` can raise `Outdated`. So a method that waits
+  for the daemon needs `@restarting`.
 """
