@@ -19,6 +19,8 @@ KEPT_ITERATOR: Final = field("torch.utils.data:DataLoader._iterator")
 INNER_SCHEDULERS: Final = field("torch.optim.lr_scheduler:SequentialLR._schedulers")
 #: None until a GradScaler has scaled a loss.
 LOSS_SCALE: Final = field("torch.amp.grad_scaler:GradScaler._scale")
+#: Has the id of each optimizer that a GradScaler has unscaled or stepped since its last update.
+SCALED_OPTIMIZERS: Final = field("torch.amp.grad_scaler:GradScaler._per_optimizer_states")
 
 
 class FsdpGradients:

@@ -23,6 +23,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.hooks.saved_state import Received
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
 from grapevine.sites.api.leader import Leader, SiteParts
+from grapevine.sites.api.loss_scales import LossScales
 from grapevine.sites.api.observations import FirstBatches, Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.position import Position
@@ -305,3 +306,18 @@ def test_the_moments_of_a_scalar_follow_their_parameter() -> None:
     states.load(move_to_file(pack_tree({IN_VECTOR_ORDER: [state]}))[0])
     loaded = [(float(each), each.dtype) for each in optimizer.state[model[0]].values()]
     assert loaded == [(3.0, torch.float32), (0.5, torch.float64), (0.25, torch.float64)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fused", [False, True])
+def test_the_ring_refuses_a_scaler_that_the_optimizer_does_not_use(fused: bool) -> None:
+    model, scaler = nn.Linear(2, 1), torch.GradScaler("cpu")
+    optimizer = torch.optim.AdamW(model.parameters(), fused=fused)
+    torch.autograd.backward(scaler.scale(model(torch.ones(2)).sum()))
+    scales = LossScales()
+    optimizer.register_step_pre_hook(lambda *_: scales.check(optimizer))
+
+    scaler.step(optimizer)
+    scaler.update()
+    with pytest.raises(ClusterError, match="scaler of an earlier training"):
+        optimizer.step()

@@ -7,28 +7,37 @@ from collections.abc import Iterator
 from weakref import WeakSet
 
 from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
 
 from grapevine.sites.api.replica import refusal
-from grapevine.sites.torch_internals import LOSS_SCALE
+from grapevine.sites.torch_internals import LOSS_SCALE, SCALED_OPTIMIZERS
 
 
 class LossScales:
     """Create it after a backward pass of the loop."""
 
     def __init__(self) -> None:
+        gc.collect()  # a scaler may belong to an earlier training
         kinds = [*_with_subclasses(GradScaler)]
         self._scalers = WeakSet(each for each in gc.get_referrers(*kinds) if type(each) in kinds)
 
     def current(self) -> list[GradScaler]:
         """Return the scalers that have scaled a loss. All have the same scale. Raises ClusterError."""
         if self._disagree():
-            gc.collect()  # one may belong to an earlier training
-        if self._disagree():
             raise refusal(
                 "this process has several GradScalers with different scales, so gossip.chunks can't unscale the gradients "
                 "for ring-all-reduce; use one for all losses, and delete the others"
             )
         return self._used()
+
+    def check(self, optimizer: Optimizer) -> None:
+        """Raise ClusterError if this optimizer, which is about to step, would get scaled gradients."""
+        used = self._used()
+        if used and not any(id(optimizer) in getattr(each, SCALED_OPTIMIZERS) for each in used):
+            raise refusal(
+                "this process has a GradScaler that the optimizer's step does not use, so gossip.chunks can't tell the scale "
+                "of the gradients for ring-all-reduce; call scaler.step(optimizer), or delete the scaler of an earlier training"
+            )
 
     def _used(self) -> list[GradScaler]:
         return [each for each in self._scalers if getattr(each, LOSS_SCALE, None) is not None]

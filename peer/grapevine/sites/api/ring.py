@@ -97,6 +97,8 @@ class Ring:
     def before_update(self, number: int) -> None:
         """Prepare the step of an optimizer."""
         if self._overrides is not None:
+            assert self._scales is not None
+            self._scales.check(self._replica.optimizers[number])
             self._parts.use_settings(number, self._overrides.get(number, ""))
             return
         self._check(number)
