@@ -58,7 +58,7 @@ def main() -> None:
             for _ in gossip.chunks(CHUNKS):
                 loss = loss_of(model, next(batches).to(device))
                 gossip.log_loss(loss)
-                (loss / CHUNKS).backward()
+                (loss / CHUNKS).backward()  # type: ignore[no-untyped-call]
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             for optimizer, scheduler in zip(optimizers, schedulers, strict=True):
                 optimizer.step()

@@ -309,7 +309,7 @@ def test_a_registered_state_that_cannot_be_saved_is_reported_at_once(capfd: pyte
 
 def test_only_an_object_with_both_methods_can_be_registered() -> None:
     with pytest.raises(TypeError, match=r"can't register 'pool': list has no method state_dict\(\)"):
-        grapevine.register_state("pool", [])  # type: ignore[arg-type]
+        grapevine.register_state("pool", [])
 
 
 @pytest.mark.slow
