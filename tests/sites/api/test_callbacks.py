@@ -99,7 +99,8 @@ def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(
     assert torch.equal(flat(model), weights)
     assert (model.net(X).argmax(1) == Y).float().mean() > 0.9
     assert not any("grapevine: warning" in site.output for site in sites)
-    assert all(re.search("plan: .*model weights, learning-rate scaling", site.output) for site in sites)
+    scales_rates = {bool(re.search("plan: .*model weights, learning-rate scaling", site.output)) for site in sites}
+    assert scales_rates == {algorithm == "dpsgd"}
 
 
 def _evaluating_trainer(port: int, options: dict[str, Any]) -> list[dict[str, Any]]:

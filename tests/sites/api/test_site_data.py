@@ -24,12 +24,13 @@ ROWS: Final[Any] = range(96)
 
 
 def _three_lines(layout: str, address: str) -> tuple[list[int], list[int]]:
-    """Draw rows from the global generator, and train on those of `batches`."""
+    """Draw a number from the global generator before the loop and in each step, and train on the rows of `batches`."""
     optimizer = torch.optim.SGD((model := network(layout)).parameters(), 0.01)
     with Gossip(model, optimizer, address, **OPTIONS) as gossip:
-        drawn, used = torch.randint(10**6, (4,)).tolist(), []
+        drawn, used = [int(torch.randint(10**9, ()))], []
         batches = gossip.batches(DataLoader(ROWS, 4 if layout == "fsdp" else 8, shuffle=True))
         for _ in gossip.steps(6):
+            drawn.append(int(torch.randint(10**9, ())))
             train_on(model, optimizer, rows := next(batches))
             used += rows.tolist()
     return drawn, used
@@ -39,7 +40,8 @@ def _three_lines(layout: str, address: str) -> tuple[list[int], list[int]]:
 def test_sites_and_ranks_with_equal_seeds_divide_an_epoch(group: StartGroup) -> None:
     sites = [group(2, _three_lines, "fsdp", address := free_address()), group(0, _three_lines, "plain", address)]
     first, second, other = (each for site in sites for each in site.results())
-    assert first[0] == second[0] != other[0]
+    assert first[0] == second[0]
+    assert [a == b for a, b in zip(first[0], other[0], strict=True)] == [True] + [False] * 6
     assert sorted(first[1] + second[1] + other[1]) == [*ROWS]
 
 
