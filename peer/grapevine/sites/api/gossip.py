@@ -170,6 +170,11 @@ class Gossip:
         """Whether the other sites or `grapevine evict --all` have ended the run. Further steps of this site are discarded."""
         return self._position.is_over
 
+    @property
+    def has_final_model(self) -> bool:
+        """Whether the training has ended with the final model of the run. It is False if this site has left while others train on."""
+        return self._state in ("ended", "closed") and self._has_mean
+
     def steps(self, total: int) -> Iterator[int]:
         """Iterate over the steps of the run. Each iteration should make one optimizer step.
 
@@ -375,6 +380,14 @@ class FrameworkGossip(Gossip):
     def has_own_data(self) -> bool:
         return self._own.request.has_own_data
 
-    def end_training(self) -> None:
-        """Load the final mean, but stay in the run until `close`."""
+    def set_total(self, total: float, *, is_estimate: bool = False) -> None:
+        """`is_estimate` is whether the total comes from a number of epochs, so that it may differ between the sites."""
+        super().set_total(total)
+
+    def end_training(self, reason: Literal["total", "early_stop", "leave"] = "total") -> None:
+        """Load the mean, but stay in the run until `close`.
+
+        Args:
+            reason: Whether the loop has run to its end, a validation of the mean stops it at all sites, or it leaves the run alone.
+        """
         self._end_training()
