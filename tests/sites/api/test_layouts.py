@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Final
 
@@ -16,21 +17,24 @@ from grapevine.sites.api.group_transfers import GroupTransfers
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica
+from grapevine.sites.api.ring_ranks import RingRanks
+from grapevine.sites.api.shards import local_of
 from grapevine.sites.api.site_data import data_rank
 from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.sites.core.device_copies import pairs_of
+from grapevine.sites.core.ring_slots import marks_of, values_of
 from grapevine.sites.core.transfers import Part
 from tests.sites.api.groups import StartGroup, flat, rank, train_on, whole, wrapped
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
-LAYOUTS: Final = ("ddp", "fsdp", "hybrid", "columns", "tensor parallel")
+LAYOUTS: Final = ("ddp", "fsdp", "hybrid", "columns", "tensor parallel", "partly tensor parallel", "ddp")
 
 
 def _model(layout: str) -> nn.Module:
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import Shard
+    from torch.distributed.tensor import Replicate, Shard
     from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
     torch.manual_seed(0)
@@ -44,6 +48,9 @@ def _model(layout: str) -> nn.Module:
         fully_shard(model, shard_placement_fn=lambda each: Shard(each.dim() - 1))
     elif layout == "tensor parallel":
         parallelize_module(model, mesh["inner"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
+        fully_shard(model, mesh=mesh["outer"])
+    elif layout == "partly tensor parallel":
+        parallelize_module(model, mesh["inner"], {"0": ColwiseParallel(output_layouts=Replicate())})
         fully_shard(model, mesh=mesh["outer"])
     return wrapped(model, layout)
 
@@ -63,6 +70,11 @@ class _Rank:
     def save(self) -> str:
         writer = StateWriter()
         return str(writer.write(self.states.read(writer), lambda: None))
+
+    def check_marks(self) -> None:
+        ring = RingRanks(self.ranks, self.replica, nullcontext)
+        expected = values_of(marks_of([*map(whole, self.replica.parameters)], 1))
+        assert self.ranks.lead(lambda: ring.marks(1)) == pytest.approx(expected, rel=1e-5)
 
     def check_transfers(self) -> None:
         parameters, expected = self.replica.parameters, flat(self.model)
@@ -90,12 +102,13 @@ def _check_all_layouts() -> None:
     ranks, path, moments = Ranks(), "", list[Tensor]()
     for layout in LAYOUTS:
         own = _Rank(layout, ranks)
-        assert data_rank(own.model, ranks) == ((rank() // 2, 2) if layout == "tensor parallel" else (rank(), 4))
+        assert data_rank(own.model, ranks) == ((rank() // 2, 2) if "tensor parallel" in layout else (rank(), 4))
         if path:
             ranks.lead(partial(own.states.load, path))
             assert all(torch.equal(*pair) for pair in zip(own.moments(), moments, strict=True)), layout
         train_on(own.model, own.optimizer, torch.arange(8))
         own.check_transfers()
+        own.check_marks()
         path, moments = ranks.lead(own.save), own.moments()
 
 
@@ -147,7 +160,23 @@ def _check_clipped_gradients() -> None:
         Replica(model, [optimizer]).check_gradients(Ranks(), optimizer)
 
 
+def _check_copies_on_submeshes() -> None:
+    """The ranks of a tensor-parallel group must have equal copies of what their plan leaves out."""
+    own = _Rank("partly tensor parallel", ranks := Ranks())
+    train_on(own.model, own.optimizer, torch.arange(8) + 8 * (rank() // 2))
+    own.replica.check_gradients(ranks, own.optimizer)
+    own.replica.check_layout(ranks)
+    with torch.no_grad():
+        local_of(own.replica.parameters[-1].grad).add_(rank() == 3)
+        local_of(own.replica.parameters[-1]).add_(rank() == 3)
+    with pytest.raises(ClusterError, match="different gradients"):
+        own.replica.check_gradients(ranks, own.optimizer)
+    with pytest.raises(ClusterError, match="different values"):
+        own.replica.check_layout(ranks)
+
+
 def _check_all() -> list[str]:
+    _check_copies_on_submeshes()
     _check_all_layouts()
     _check_compiled_root()
     _check_clipped_gradients()

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import re
+from collections import ChainMap
 from collections.abc import Hashable, Iterator, Sequence
-from typing import Final
+from itertools import chain
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -13,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from grapevine.sites.api.ranks import Ranks
-from grapevine.sites.api.shards import boxes_of, is_sharded, local_of, reshard, shape_of
+from grapevine.sites.api.shards import boxes_of, copies_among, is_on_submesh, is_sharded, local_of, reshard, shape_of
 from grapevine.sites.core.buffer import saved_buffers
 from grapevine.sites.core.checksums import has_checksum
 from grapevine.sites.core.daemon_connection import ClusterError
@@ -58,6 +60,12 @@ def unwrapped(model: nn.Module) -> nn.Module:
     inner = getattr(model, ORIGINAL_MODULE, model)
     inner = inner.module if isinstance(inner, DistributedDataParallel | nn.DataParallel) else inner
     return model if inner is model else unwrapped(inner)
+
+
+def _norm_and_sum(gradient: Tensor) -> tuple[float, float]:
+    """After clipping, all ranks have the same total norm, so the sums are compared too."""
+    values = as_real(gradient.coalesce().values() if gradient.is_sparse else gradient).float()
+    return float(values.norm()), float(values.sum())
 
 
 class Replica:
@@ -124,14 +132,28 @@ class Replica:
     def check_layout(self, ranks: Ranks) -> None:
         """Raise ClusterError unless the ranks hold one model, in shards or in equal replicas."""
         problem = next(filter(None, (self._problem(name, ranks) for name in self._named)), "")
-        shapes = [(name, each.shape, each.dtype) for name, each in self._named.items()]
-        replicated = [each for each in self.parameters if ranks.size > 1 and not is_sharded(each)]
-        found = ranks.all_gather((problem, shapes, checksum_of(replicated)))
-        if problem := next((each[0] for each in found if each[0]), ""):
+        if problem := next(filter(None, ranks.all_gather(problem or self._lacks_ranks(ranks))), ""):
             raise refusal(problem)
-        if any(each[1:] != found[0][1:] for each in found):
-            what = "values" if all(each[1] == shapes for each in found) else "parameters"
+        shapes = [
+            (name, each.shape, each.dtype, is_on_submesh(each, ranks.size) and boxes_of(each, ranks.size))
+            for name, each in self._named.items()
+        ]
+        copies = copies_among(self.parameters, ranks.rank, ranks.size)
+        found = ranks.all_gather((shapes, {key: checksum_of([each]) for key, each in copies.items()}))
+        first = dict(ChainMap(*(checksums for _, checksums in found)))
+        has_same_shapes = all(each == shapes for each, _ in found)
+        if not (has_same_shapes and all(checksums.items() <= first.items() for _, checksums in found)):
+            what = "values" if has_same_shapes else "parameters"
             raise refusal(f"the ranks of this site have different {what} in their models, as in a pipeline; {FIX}")
+
+    def _lacks_ranks(self, ranks: Ranks) -> str:
+        """Return a problem if no DTensor spans all ranks. The stages of a pipeline can have equal parameters."""
+        sharded: list[Any] = [each for each in self._named.values() if is_sharded(each)]
+        size = max((each.device_mesh.size() for each in sharded), default=ranks.size)
+        problem = (
+            f"the largest device mesh of the model has only {size} of the {ranks.size} ranks, as in a pipeline; {FIX}"
+        )
+        return problem if size < ranks.size else ""
 
     def _problem(self, name: str, ranks: Ranks) -> str:
         parameter = self._named[name]
@@ -157,14 +179,13 @@ class Replica:
         """Raise ClusterError if the replicas are not synchronized. Only the steps of rank 0 would count then."""
         if ranks.size == 1:
             return
-        gradients = [each.grad for each in parameters_of(optimizer) if each.grad is not None and not is_sharded(each)]
-        dense = (each.coalesce().values() if each.is_sparse else each for each in gradients)
-        # After clipping, all ranks have the same total norm, so the sums are compared too.
-        values = (as_real(each).float() for each in dense)
-        found = ranks.all_gather([float(number) for each in values for number in (each.norm(), each.sum())])
-        distances = [math.dist(found[0], each) if len(each) == len(found[0]) else math.inf for each in found]
-        is_finite = all(math.isfinite(number) for each in found for number in each)
-        if is_finite and max(distances) > TOLERANCE * math.hypot(*found[0]):
+        copies = copies_among((each.grad for each in parameters_of(optimizer)), ranks.rank, ranks.size)
+        found = ranks.all_gather({key: _norm_and_sum(each) for key, each in copies.items()})
+        first = dict(ChainMap(*found))
+        distance = max(math.hypot(*(math.dist(pair, first[key]) for key, pair in each.items())) for each in found)
+        is_finite = all(math.isfinite(number) for each in found for pair in each.values() for number in pair)
+        are_alike = len({tuple(number for number, _ in each) for each in found}) == 1
+        if is_finite and not (are_alike and distance <= TOLERANCE * math.hypot(*chain(*first.values()))):
             raise refusal(f"the ranks of this site have different gradients, so they do not train one model; {FIX}")
 
     def is_initializing(self, ranks: Ranks, optimizer: Optimizer) -> bool:

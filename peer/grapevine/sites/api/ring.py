@@ -28,7 +28,7 @@ class Ring:
 
     Args:
         without_hooks: See `RingRanks`.
-        batch_size: Returns the samples that this rank has had in the first step.
+        batch_size: Returns this rank's part of the samples of the first step.
 
     Attributes:
         is_behind: Whether the next mean exists already. It is False at first, so that the loop has defined its variables before
@@ -44,7 +44,7 @@ class Ring:
         replica: Replica,
         request: ClusterRequest,
         without_hooks: Callable[[], AbstractContextManager[object]],
-        batch_size: Callable[[], int],
+        batch_size: Callable[[], float],
     ) -> None:
         self._parts = RingRanks(ranks, replica, without_hooks)
         self._ranks, self._replica, self._request, self._batch_size = ranks, replica, request, batch_size

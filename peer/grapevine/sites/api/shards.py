@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Iterable
 from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -33,19 +35,47 @@ def reshard(model: nn.Module) -> None:
             module.reshard()
 
 
+def is_on_submesh(tensor: Any, num_ranks: int) -> bool:
+    """Return whether this is a DTensor of only some ranks, such as a norm that a tensor-parallel plan leaves to FSDP2 alone."""
+    return is_sharded(tensor) and tensor.device_mesh.size() < num_ranks
+
+
+def places_in(mesh: Tensor, num_ranks: int) -> list[list[int]]:
+    """Return the coordinates of each rank in a mesh. Raises ValueError.
+
+    A rank knows only its own slice of a larger mesh. The slices of the other ranks are parallel, so they have the same strides.
+    """
+    ranks: Any = mesh.numpy()
+    own = {int(rank): [*place] for place, rank in np.ndenumerate(ranks)}
+    if len(own) == num_ranks:
+        return [own[rank] for rank in range(num_ranks)]
+    axes = [(int(np.diff(ranks, axis=axis).max(initial=1)), size) for axis, size in enumerate(ranks.shape)]
+    places = [[rank // stride % size for stride, size in axes] for rank in range(num_ranks)]
+    if any(places[rank] != place for rank, place in own.items()):
+        raise ValueError(f"its device mesh {ranks.tolist()} is no slice of a mesh from init_device_mesh")
+    return places
+
+
+def copies_among(tensors: Iterable[Any], rank: int, num_ranks: int) -> dict[tuple[int, Box | None], Tensor]:
+    """Return the local tensors that other ranks must have too, although their layout does not say so. Copies have equal keys."""
+    return {
+        (number, boxes_of(each, num_ranks)[rank] if is_sharded(each) else None): local_of(each)
+        for number, each in enumerate(tensors)
+        if each is not None and num_ranks > 1 and (not is_sharded(each) or is_on_submesh(each, num_ranks))
+    }
+
+
 def boxes_of(tensor: Any, num_ranks: int) -> list[Box]:
     """Return the shard of each rank. Raises ValueError with the reason if the layout is not supported."""
     ranks = tensor.device_mesh.mesh
-    if ranks.numel() != num_ranks:
-        raise ValueError(f"its device mesh has only {ranks.numel()} of the {num_ranks} ranks, as in a pipeline")
     splits = [(axis, each) for axis, each in enumerate(tensor.placements) if not each.is_replicate()]
     if unknown := [each for _, each in splits if not hasattr(each, "dim")]:
         raise ValueError(f"it has the placement {unknown[0]}")
     # FSDP2 splits what tensor parallelism has left, although its axis of the mesh comes first.
     splits.sort(key=lambda split: hasattr(split[1], "split_factor"))
     boxes = []
-    for rank in range(num_ranks):
-        place, box = (ranks == rank).nonzero()[0].tolist(), [(0, size) for size in tensor.shape]
+    for place in places_in(ranks, num_ranks):
+        box = [(0, size) for size in tensor.shape]
         for axis, placement in splits:
             start, stop = box[placement.dim]
             size = math.ceil((stop - start) / ranks.shape[axis])

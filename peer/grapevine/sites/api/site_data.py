@@ -142,7 +142,7 @@ def data_rank(model: nn.Module, ranks: Ranks) -> tuple[int, int]:
     fsdp = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
     if not any(isinstance(each, fsdp) for each in model.modules()):
         return 0, 1
-    widest = max(sharded, key=lambda each: len(each.placements))
+    widest = max(sharded, key=lambda each: (each.device_mesh.size(), len(each.placements)))
     num_axes = 1 + next((axis for axis, each in enumerate(widest.placements) if not each.is_replicate()), 0)
     mesh = widest.device_mesh.mesh
     groups = mesh.reshape(math.prod(mesh.shape[:num_axes]), -1)

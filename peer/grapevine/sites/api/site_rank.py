@@ -16,6 +16,7 @@ from grapevine.sites.api.observations import FirstBatches, Losses
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica
 from grapevine.sites.api.ring import Ring, sums_gradients
+from grapevine.sites.api.site_data import data_rank
 from grapevine.sites.api.site_state import SiteState
 from grapevine.sites.channel.gossip import MixedModel, SiteFacts
 from grapevine.sites.channel.messages import Joined
@@ -69,8 +70,9 @@ class SiteRank:
         request = self.request = ranks.lead(partial(self._start_daemon, arguments, cleanup))
         self.losses, self.first_batches = Losses(ranks, request.local_steps + MAX_LOSSES), FirstBatches(model)
         cleanup.callback(self.first_batches.close)
+        self._num_copies = ranks.size // data_rank(model, ranks)[1]  # tensor-parallel ranks have the same batch
         if sums_gradients(request, replica):
-            self.ring = Ring(ranks, replica, request, without_hooks, lambda: self.first_batches.size)
+            self.ring = Ring(ranks, replica, request, without_hooks, lambda: self.first_batches.size / self._num_copies)
         if (daemon := self.daemon) is not None:
             parts, facts = SiteParts(replica, states.transfers, states, self.losses), facts._replace(ranks=ranks.size)
             self.leader = (
@@ -99,7 +101,7 @@ class SiteRank:
         batches, given = self.first_batches, self._facts
         sizes = self.ranks.all_gather(batches.end_step(started))
         if not self.ranks.rank:
-            size, checksum = given.batch_size or sum(sizes), batches.checksum if is_compared else 0
+            size, checksum = given.batch_size or sum(sizes) // self._num_copies, batches.checksum if is_compared else 0
             self.leader.facts = self.leader.facts._replace(batch_size=size, first_sample=checksum)
             if not (batches.is_open or size or given.weight):
                 print_warning(UNKNOWN_BATCH)
