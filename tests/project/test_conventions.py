@@ -47,8 +47,9 @@ def test_no_module_unpickles_data() -> None:
 
     host_batches.py reads only from the DataLoader workers of the same command, through a socket in a folder with mode 700.
     training/problem.py reads only what it has just written to memory, to copy a dataset.
-    caller_code.py reads only what the caller of `grapevine.fit` has written, in a folder with mode 700."""
-    allowed = ("host_batches.py", "training/problem.py", "system/caller_code.py")
+    caller_code.py reads only what the caller of `grapevine.fit` has written, in a folder with mode 700.
+    rank_group.py reads only from the other ranks of the script's own process group, as the object collectives of torch.distributed do."""
+    allowed = ("host_batches.py", "training/problem.py", "system/caller_code.py", "sites/api/rank_group.py")
     for path in (each for each in SOURCES if not any(map(each.match, allowed))):
         assert not re.search(r"^\s*(import|from) pickle\b|torch\.load\(", path.read_text(), re.MULTILINE), path
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from datetime import timedelta
 from typing import Any, Final
 
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from grapevine.system.torch_internals import field, find, member
@@ -21,6 +24,39 @@ INNER_SCHEDULERS: Final = field("torch.optim.lr_scheduler:SequentialLR._schedule
 LOSS_SCALE: Final = field("torch.amp.grad_scaler:GradScaler._scale")
 #: Has the id of each optimizer that a GradScaler has unscaled or stepped since its last update.
 SCALED_OPTIMIZERS: Final = field("torch.amp.grad_scaler:GradScaler._per_optimizer_states")
+
+_DEFAULT_STORE: Final = "torch.distributed.distributed_c10d:_get_default_store"
+if dist.is_available():  # some builds lack it
+    find(_DEFAULT_STORE)
+    find("torch.distributed:ProcessGroup._device_types")
+    find("torch.distributed:ProcessGroup._get_backend")
+if dist.is_available() and dist.is_gloo_available():
+    find("torch.distributed:ProcessGroupGloo._Options._devices")
+    find("torch.distributed:ProcessGroupGloo._Options._timeout")
+
+
+def default_store() -> Any:
+    """Return the store of the script's process group."""
+    return find(_DEFAULT_STORE)()
+
+
+def default_timeout() -> timedelta:
+    """Return the timeout of the script's process group."""
+    world: Any = dist.group.WORLD
+    for device in world._device_types:
+        with suppress(AttributeError):  # the backend of another package may have no options
+            backend = world._get_backend(device)
+            timeout: timedelta = getattr(backend, "wrapped_pg", backend).options._timeout
+            return timeout
+    return timedelta(minutes=30)
+
+
+def gloo_options(address: str, timeout: timedelta) -> Any:
+    """Return the options of a gloo group that listens at an IP address."""
+    gloo = find("torch.distributed:ProcessGroupGloo")
+    options = gloo._Options()
+    options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
+    return options
 
 
 class FsdpGradients:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
+import socket
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -48,3 +51,23 @@ def host_of(address: str) -> str:
     with suppress(ConfigError):
         return Address.parse(address).host
     return ""
+
+
+def routes_to(hosts: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the local and the remote IP address for each reachable host, unless its route is loopback. No packet is sent."""
+    for host in hosts:
+        with suppress(OSError, ValueError):
+            family, kind, _, _, target = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
+            with socket.socket(family, kind) as probe:
+                probe.connect(target)
+                source = str(probe.getsockname()[0])
+            if not ipaddress.ip_address(source).is_loopback:
+                yield source, str(target[0])
+
+
+def local_address(hosts: Iterable[str]) -> str:
+    """Return the local IP address that routes to the first reachable one of these hosts.
+
+    Loopback is the last choice, because many systems map their own name to it.
+    """
+    return next((source for source, _ in routes_to(hosts)), "127.0.0.1")

@@ -205,9 +205,6 @@ if torch.distributed.is_available():
     CREATE_STORE: Final = member("torch.distributed.rendezvous:_create_c10d_store")
     #: Takes args, kwargs, a device, and whether to use a side stream. Returns ((args,), (kwargs,)).
     move_arguments: Final[Callable[..., Any]] = find("torch.distributed.utils:_to_kwargs")
-if torch.distributed.is_available() and torch.distributed.is_gloo_available():
-    find("torch.distributed:ProcessGroupGloo._Options._devices")
-    find("torch.distributed:ProcessGroupGloo._Options._timeout")
 
 
 def communication_hook_of(ddp: Any) -> object:
@@ -215,13 +212,6 @@ def communication_hook_of(ddp: Any) -> object:
     if hooks := getattr(ddp, _COMMUNICATION_HOOKS, None):
         return hooks[-1][0]
     return (ddp.logger and _logging_data(ddp).get("comm_hook")) or None
-
-
-def gloo_options(backend: Any, address: str) -> Any:
-    """Return the options that bind a Gloo process group of this class to an address."""
-    options = backend._Options()
-    options._devices = [backend.create_device(hostname=address)]
-    return options
 
 
 def set_timeout(options: Any, timeout: object) -> None:

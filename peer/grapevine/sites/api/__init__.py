@@ -12,7 +12,7 @@ ranks then get its result, and decide only by that, or by a sum over the ranks. 
     data         site_data.py, batches.py, shares.py and loaders.py
     state        optimizer_states.py, and site_state.py for registered objects
     evaluation   mean_pace.py and results.py
-    ranks        ranks.py, group_transfers.py and shards.py
+    ranks        ranks.py, rank_group.py, group_transfers.py and shards.py
 
 **Design decisions.**
 

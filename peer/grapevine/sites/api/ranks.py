@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -11,13 +12,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from grapevine.sites.api.rank_group import RankGroup
 from grapevine.sites.core.daemon_connection import ClusterError
 
 T = TypeVar("T")
 
-#: A rank waits this long for another one. While rank 0 waits for other sites, it shows regularly that it is alive.
-TIMEOUT: Final = timedelta(minutes=30)
-#: In `meet`, rank 0 waits this long for the others. They wait longer for it, because it often evaluates or saves alone.
+#: While rank 0 waits for other sites, it shows this often in each timeout that it is alive.
+SIGNS_OF_LIFE: Final = 10
+#: In `meet`, rank 0 waits at most this long for the others. They wait longer for it, because it often evaluates or saves alone.
 MEETING: Final = timedelta(minutes=1)
 #: Keeps the messages of `add_up` apart from the transfers of tensors.
 SUMS_TAG: Final = 1
@@ -34,14 +36,18 @@ class _Done(NamedTuple):
 
 
 class Ranks:
-    """The processes of a site. All of them create this object, and call `lead` and `all_gather` in the same order."""
+    """The processes of a site. All of them create this object, and call `lead` and `all_gather` in the same order.
+
+    A rank waits for another one as long as in the script's own process group, and then raises RuntimeError.
+    """
 
     def __init__(self) -> None:
         is_group = dist.is_available() and dist.is_initialized()
         self.size, self.rank = (dist.get_world_size(), dist.get_rank()) if is_group else (1, 0)
-        self._group: Any = dist.new_group(backend="gloo", timeout=TIMEOUT) if self.size > 1 else None
+        self._group: Any = RankGroup() if self.size > 1 else None
         self._handlers: dict[str, Callable[..., object]] = {}
-        self._is_asking = False
+        self._is_asking = self._is_leading = False
+        self._announced_at = time.monotonic()
 
     def serve(self, *handlers: Callable[..., object]) -> None:
         """Allow `asking` and `everywhere` to call these methods. Their names must differ."""
@@ -51,6 +57,7 @@ class Ranks:
         """Run a function on rank 0, while the others serve its requests. All ranks return its result, or raise its error."""
         if self.rank:
             return cast(T, self._follow())
+        self._is_leading = True
         try:
             result = work()
         except Exception as error:
@@ -61,6 +68,8 @@ class Ranks:
                 with suppress(RuntimeError):  # another rank has died
                     self._announce(_Done(None, failure))
             raise
+        finally:
+            self._is_leading = False
         self._announce(_Done(result))
         return result
 
@@ -73,24 +82,20 @@ class Ranks:
         return message.result
 
     def _announce(self, message: _Request | _Done | None) -> _Request | _Done | None:
-        box = [message]
         if self.size > 1:
-            dist.broadcast_object_list(box, 0, self._group, torch.device("cpu"))
-        return box[0]
+            message, self._announced_at = self._group.broadcast_object(message), time.monotonic()
+        return message
 
     def all_gather(self, value: T) -> list[T]:
-        values = [value] * self.size
-        if self.size > 1:
-            dist.all_gather_object(values, value, self._group)
-        return values
+        return self._group.all_gather_object(value) if self.size > 1 else [value]
 
     def meet(self) -> bool:
         """Return whether all ranks make this call. They don't if one calls `pass_by` instead, or keeps rank 0 waiting."""
         if self.size == 1:
             return True
-        count = torch.ones(1, device="cpu")
+        count, timeout = torch.ones(1, device="cpu"), self._group.timeout
         try:
-            self._add_up(count, TIMEOUT if self.rank else MEETING).wait()
+            self._add_up(count, timeout if self.rank else min(timeout, MEETING)).wait()
         except RuntimeError:
             return False
         return int(count) == self.size
@@ -98,40 +103,38 @@ class Ranks:
     def pass_by(self) -> None:
         """Tell a rank that is in `meet` that this one does not come. All ranks call this at the same places, and it does not wait."""
         if self.size > 1:
-            self._add_up(torch.zeros(1, device="cpu"), TIMEOUT)
+            self._add_up(torch.zeros(1, device="cpu"), self._group.timeout)
 
     def _add_up(self, count: Tensor, timeout: timedelta) -> Any:
         options = dist.AllreduceOptions()
         options.timeout = timeout
-        return self._group.allreduce([count], options)
+        return self._group.backend.allreduce([count], options)
 
     def add_up(self, numbers: Sequence[float], seconds: float | None = None) -> Sequence[float]:
         """Return the sums of these numbers over all ranks. Raises RuntimeError after `seconds`, and the group is broken then."""
         if self.size == 1:
             return numbers
         # Only the transfers between two ranks can have a timeout of their own.
-        timeout = TIMEOUT if seconds is None else timedelta(seconds=seconds)
+        timeout, backend = self._group.timeout, self._group.backend
+        timeout = timeout if seconds is None else min(timeout, timedelta(seconds=seconds))
         rows = torch.tensor(numbers, dtype=torch.float64, device="cpu").repeat(self.size, 1)
 
         def transfer(start: Callable[..., Any], pairs: Sequence[tuple[Tensor, int]]) -> None:
-            for work in [start(values, rank, self._group, SUMS_TAG) for values, rank in pairs]:
+            for work in [start([values], rank, SUMS_TAG) for values, rank in pairs]:
                 work.wait(timeout)
 
         if self.rank:
-            transfer(dist.isend, [(rows[0], 0)])
-            transfer(dist.irecv, [(sums := rows[1], 0)])
+            transfer(backend.send, [(rows[0], 0)])
+            transfer(backend.recv, [(sums := rows[1], 0)])
         else:
-            transfer(dist.irecv, [(rows[rank], rank) for rank in range(1, self.size)])
+            transfer(backend.recv, [(rows[rank], rank) for rank in range(1, self.size)])
             sums = rows.sum(0)
-            transfer(dist.isend, [(sums, rank) for rank in range(1, self.size)])
+            transfer(backend.send, [(sums, rank) for rank in range(1, self.size)])
         return sums.tolist()
 
     def close(self) -> None:
         """Free the group. This needs no other rank."""
-        group, self._group, self._handlers = self._group, None, {}
-        if group is not None and dist.is_initialized():
-            with suppress(ValueError):  # the script has destroyed it
-                dist.destroy_process_group(group)
+        self._group, self._handlers = None, {}
 
     # inside `lead`
 
@@ -149,13 +152,16 @@ class Ranks:
             return handler(*arguments)
 
     def keep_alive(self) -> None:
-        self._announce(None)
+        """Restart the timeout of the ranks that wait for this one, if that is due."""
+        others_wait = self.size > 1 and self._is_leading and not self._is_asking
+        if others_wait and time.monotonic() - self._announced_at > self._group.timeout.total_seconds() / SIGNS_OF_LIFE:
+            self._announce(None)
 
     def send(self, values: Tensor, rank: int) -> None:
-        dist.send(values.view(torch.uint8), rank, self._group)
+        self._group.backend.send([values.view(torch.uint8)], rank, 0).wait()
 
     def receive(self, values: Tensor, rank: int) -> None:
-        dist.recv(values.view(torch.uint8), rank, self._group)
+        self._group.backend.recv([values.view(torch.uint8)], rank, 0).wait()
 
     def broadcast(self, values: Tensor) -> None:
-        dist.broadcast(values.view(torch.uint8), 0, self._group)
+        self._group.backend.broadcast([values.view(torch.uint8)]).wait()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,7 +31,7 @@ from grapevine.system.own_process import print_notice
 #: Grapevine prints a notice if no peer answers within this many seconds.
 SILENT_SECONDS: Final = 30.0
 #: The interval of `DaemonConnection.on_wait`, in seconds.
-WAIT_SECONDS: Final = 10.0
+WAIT_SECONDS: Final = 0.25
 DEPARTURES: Final = {"": "", "ended": "a peer left; ", "lost": "a peer is lost; "}
 #: Whether `grapevine run` started this process. scripts/script_process.py sets it.
 is_launched = False
@@ -146,7 +147,11 @@ class DaemonConnection:
     def has_message(self, seconds: float) -> bool:
         since = time.monotonic()
         try:
-            return self._connection.poll(seconds)
+            while self.on_wait is not None and (left := seconds - (time.monotonic() - since)) > 0:
+                self.on_wait()
+                if self._connection.poll(min(left, WAIT_SECONDS)):
+                    return True
+            return self._connection.poll(seconds if self.on_wait is None else 0)
         finally:
             self.waited += time.monotonic() - since
 
@@ -182,8 +187,8 @@ class DaemonConnection:
         return True
 
     def _next(self) -> Message:
-        while self.on_wait is not None and not self.has_message(WAIT_SECONDS):
-            self.on_wait()
+        if self.on_wait is not None:
+            self.has_message(math.inf)
         return receive(self._connection, self._encoding)
 
     def lose(self, reason: str) -> None:

@@ -22,7 +22,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.cuda import nccl
 
-from grapevine.scripts.system.torch_internals import gloo_options, set_timeout
+from grapevine.scripts.system.torch_internals import set_timeout
+from grapevine.sites.torch_internals import gloo_options
 from grapevine.system.own_process import print_notice
 
 #: "on": also use a group on the CPU, where the daemon is faster. "off": use none.
@@ -201,8 +202,7 @@ def make_backend(device: torch.device, store: Any, rank: int, size: int, address
     """Create the backend for a device. Gloo listens on `address`."""
     make = _backend_class(device)
     if device.type == "cpu":
-        options = gloo_options(make, address)
-        set_timeout(options, timedelta(seconds=START_SECONDS))
+        options = gloo_options(address, timedelta(seconds=START_SECONDS))
     else:
         options = make.Options()
         if device.type == "cuda":

@@ -24,9 +24,9 @@ from grapevine.scripts.forward.hooks.reduction.group import (
     has_backend,
     make_backend,
 )
-from grapevine.scripts.forward.hooks.reduction.rendezvous import MessageStore, local_address
+from grapevine.scripts.forward.hooks.reduction.rendezvous import MessageStore
 from grapevine.scripts.forward.protocol.messages import GroupOffer, GroupPlan
-from grapevine.system.address import host_of
+from grapevine.system.address import host_of, local_address
 from grapevine.system.own_process import print_notice
 
 #: The number of all-reduces between a failure and the next attempt doubles up to this limit.

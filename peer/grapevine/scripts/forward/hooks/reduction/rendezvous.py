@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import ipaddress
-import socket
 import threading
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from typing import Any, Final
 
 import torch.distributed as dist
@@ -62,19 +59,3 @@ class MessageStore(_Store):  # type: ignore[misc]
             self._changed.wait_for(lambda: self._is_closed or self.check(keys), KEY_SECONDS)
         if not self.check(keys):
             raise RuntimeError("a peer did not send its address")
-
-
-def local_address(hosts: Iterable[str]) -> str:
-    """Return the local IP address that routes to the first reachable one of these hosts. No packet is sent.
-
-    Loopback is the last choice, because many systems map their own name to it.
-    """
-    for host in hosts:
-        with suppress(OSError, ValueError):
-            family, kind, _, _, target = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
-            with socket.socket(family, kind) as probe:
-                probe.connect(target)
-                address = str(probe.getsockname()[0])
-                if not ipaddress.ip_address(address).is_loopback:
-                    return address
-    return "127.0.0.1"
