@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, Self
 
 from torch import Tensor
 
-from grapevine.daemon.piece_streams import PIECE, Kind, Message, Rows, Stream, StreamBroken, Streams
+from grapevine.daemon.piece_streams import PIECE, PREFIX, Kind, Message, Rows, Stream, StreamBroken, Streams
 from grapevine.gossip.core.algorithm import zeros
 from grapevine.transport.base import Transport
 
@@ -103,6 +103,7 @@ class MeanModel:
         quarantined: Returns the peers that receive a mean, but do not contribute to it.
         interim: Returns this peer's part in a mean that was requested during the training, after this many steps.
         weight: Returns the weight of the local model.
+        prefix: Begins each message, so that a peer can have several such objects.
 
     Attributes:
         received: The buffer in which incoming pieces of the mean are assembled.
@@ -122,6 +123,7 @@ class MeanModel:
         quarantined: Callable[[], Collection[int]] = tuple,
         interim: Interim | None = None,
         weight: Callable[[], float] = lambda: 1.0,
+        prefix: bytes = PREFIX,
     ) -> None:
         self.received: Tensor | None = None
         self.mean: Tensor | None = None
@@ -130,7 +132,7 @@ class MeanModel:
         self.quarantined, self.interim, self._weight = quarantined, interim, weight
         self._peer, self._num_elements, self._transport, self._read = peer, size, transport, read
         self._surveys: deque[int] = deque(maxlen=KEPT_SURVEYS)
-        self._streams = streams = Streams(peer, transport, self._serve, timeout)
+        self._streams = streams = Streams(peer, transport, self._serve, timeout, prefix)
         self.receive, self.link_down, self.close = streams.receive, streams.link_down, streams.close
 
     def uses(self, neighbor: int) -> bool:

@@ -102,7 +102,7 @@ class Stream:
         if self._at_fault is None:
             header = _ENCODING.encode(Message(self._number, kind, number, rows))
             values = b"" if piece is None else piece.numpy().tobytes()
-            self._owner.transport.send(self.neighbor, b"".join((PREFIX, header, b"\n", values)))
+            self._owner.transport.send(self.neighbor, b"".join((self._owner.prefix, header, b"\n", values)))
 
     def receive(self, message: Message, piece: Tensor | None) -> str:
         """Handle a message. Return "" if it is valid, otherwise what is wrong with it."""
@@ -156,15 +156,21 @@ class Streams:
     Args:
         serve: Handles a stream that a neighbour has opened with this request.
         timeout: How long a neighbour may be silent, in seconds.
+        prefix: Begins each message.
 
     Attributes:
         open: The streams by neighbour and number.
     """
 
     def __init__(
-        self, peer: int, transport: Transport, serve: Callable[[Stream, Message], Awaitable[None]], timeout: float
+        self,
+        peer: int,
+        transport: Transport,
+        serve: Callable[[Stream, Message], Awaitable[None]],
+        timeout: float,
+        prefix: bytes = PREFIX,
     ) -> None:
-        self.peer, self.transport, self.timeout = peer, transport, timeout
+        self.peer, self.transport, self.timeout, self.prefix = peer, transport, timeout, prefix
         self.open: dict[tuple[int, int], Stream] = {}
         self._serve = serve
         self._numbers = itertools.count(step=2)  # one end of a link uses the odd numbers
@@ -181,7 +187,7 @@ class Streams:
 
     def receive(self, neighbor: int, data: bytes) -> str:
         """Handle a message. Return "" if it is valid, otherwise what is wrong with it."""
-        header, _, values = data.removeprefix(PREFIX).partition(b"\n")
+        header, _, values = data.removeprefix(self.prefix).partition(b"\n")
         try:
             message = _ENCODING.decode(header)
         except ValueError:

@@ -41,6 +41,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `loop` | the weights of sites | only its own batch size; the weight of a step has a limit |
 | `loop` | its `step_seconds` shorten their chunks | only while it advances, and one remains. A ring waits within `--round-timeout` |
 | `loop` | stops a site with the same first batches | half of the others, and only in that site's first minute |
+| `offer` | the weights after the final mean, such as the best ones | finite, no quarantine, and only in a stage of their own loops |
 | `state`, `is_complete` | they stop waiting for it | only about itself. A missing site fails the run, or is named in its result |
 | `broken_links`, `extra_links` | the graph | only its own links |
 | `stalled_edges` | the run fails | only if its own edges disconnect the graph |

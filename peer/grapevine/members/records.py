@@ -23,6 +23,7 @@ from grapevine.members.anomaly import ALL_NORMAL, Anomaly, Screened
 from grapevine.members.digest import MAX_AGE_SECONDS, MAX_COUNT, NO_DIGEST, Digest, invalid_field
 from grapevine.members.limits import NO_LIMITS, Limits
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
+from grapevine.members.offer import NO_OFFER, Offer
 from grapevine.members.outcome import NO_OUTCOME, Outcome
 from grapevine.members.validation import Best, Validation
 
@@ -67,6 +68,7 @@ _urgent_fields = attrgetter(
         "loop.mean",
         "loop.checksum",
         "outcome",
+        "offer",
         "validation",
         "kept",
         "is_validating",
@@ -192,6 +194,7 @@ class Member(NamedTuple):
     is_unfit: bool = False
     log_head: tuple[float, ...] = ()
     reading: tuple[int, ...] = ()
+    offer: Offer = NO_OFFER
     digest: Digest = NO_DIGEST
     age_seconds: float = 0.0
 
@@ -295,6 +298,7 @@ def invalid_member_field(member: Member, num_slots: int) -> str | None:
         "validation": member.validation is None or member.validation.is_valid(num_slots),
         "best": member.best is None or member.best.is_valid(num_slots),
         "kept": member.kept is None or member.kept.is_valid(num_slots),
+        "offer": member.offer is NO_OFFER or member.offer.is_valid,
         "log_head": len(member.log_head) in (0, 2) and all(each >= 0 for each in member.log_head),
         "reading": len(member.reading) in (0, 4) and all(0 <= each <= MAX_COUNT for each in member.reading),
         "checksums": len(member.checksums) in (0, NUM_CHECKSUMS),

@@ -11,6 +11,7 @@ from grapevine.members.digest import MAX_AGE_SECONDS, Digest
 from grapevine.members.limits import NO_LIMITS, Limits
 from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
+from grapevine.members.offer import NO_OFFER, Offer
 from grapevine.members.outcome import NO_OUTCOME, Outcome
 from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
 from grapevine.members.script_status import ScriptStatus
@@ -104,6 +105,7 @@ def _encode(member: Member) -> wire.Member:
         validation=member.validation and _encode_validation(member.validation),
         best=member.best and _to_dict(member.best),
         kept=member.kept and _to_dict(member.kept),
+        offer=None if member.offer == NO_OFFER else _to_dict(member.offer),
         digest=_encode_digest(member.digest),
     )
     return wire.Member(**fields)
@@ -124,6 +126,7 @@ def _decode(member: wire.Member) -> Member:
         validation=_decode_validation(member.validation) if member.HasField("validation") else None,
         best=_to_tuple(Best, member.best) if member.HasField("best") else None,
         kept=_to_tuple(Best, member.kept) if member.HasField("kept") else None,
+        offer=_to_tuple(Offer, member.offer) if member.HasField("offer") else NO_OFFER,
         digest=_decode_digest(member.digest),
     )
 

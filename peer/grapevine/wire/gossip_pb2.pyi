@@ -1360,6 +1360,7 @@ class Member(_message.Message):
     IS_UNFIT_FIELD_NUMBER: _builtins.int
     LOG_HEAD_FIELD_NUMBER: _builtins.int
     READING_FIELD_NUMBER: _builtins.int
+    OFFER_FIELD_NUMBER: _builtins.int
     slot: _builtins.int
     """The slot of the member. It is below num_peers, unless the run has grown."""
     incarnation: _builtins.int
@@ -1481,6 +1482,10 @@ class Member(_message.Message):
     def reading(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For a task: the member's position in its order of samples, how far it may soon be beyond that, and the start and end of its last claim."""
 
+    @_builtins.property
+    def offer(self) -> Global___Offer:
+        """For a site: its part in the latest agreement after the final mean."""
+
     def __init__(
         self,
         *,
@@ -1523,14 +1528,69 @@ class Member(_message.Message):
         is_unfit: _builtins.bool = ...,
         log_head: _abc.Iterable[_builtins.float] | None = ...,
         reading: _abc.Iterable[_builtins.int] | None = ...,
+        offer: Global___Offer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["anomaly", b"anomaly", "best", b"best", "digest", b"digest", "kept", b"kept", "loop", b"loop", "offer", b"offer", "outcome", b"outcome", "proposal", b"proposal", "screened", b"screened", "validation", b"validation"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "has_shift", b"has_shift", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "token", b"token", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age_seconds", b"age_seconds", "anomaly", b"anomaly", "best", b"best", "broken_links", b"broken_links", "checkpoints", b"checkpoints", "checksums", b"checksums", "digest", b"digest", "extra_links", b"extra_links", "gives_from", b"gives_from", "has_shift", b"has_shift", "hostname", b"hostname", "incarnation", b"incarnation", "is_complete", b"is_complete", "is_copying", b"is_copying", "is_unfit", b"is_unfit", "is_validating", b"is_validating", "kept", b"kept", "limits", b"limits", "log_head", b"log_head", "loop", b"loop", "offer", b"offer", "outcome", b"outcome", "process", b"process", "progress", b"progress", "proposal", b"proposal", "reading", b"reading", "revision", b"revision", "round", b"round", "screened", b"screened", "site_samples", b"site_samples", "slot", b"slot", "stalled_edges", b"stalled_edges", "start_clock", b"start_clock", "state", b"state", "token", b"token", "update_sizes", b"update_sizes", "validation", b"validation", "version", b"version", "watch", b"watch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Member: _TypeAlias = Member  # noqa: Y015
+
+@_typing.final
+class Offer(_message.Message):
+    """The weights that a site proposes after the final mean, such as its best checkpoint or its moving average."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STAGE_FIELD_NUMBER: _builtins.int
+    HAS_WEIGHTS_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    IS_BEST_FIELD_NUMBER: _builtins.int
+    METRIC_FIELD_NUMBER: _builtins.int
+    SCORE_FIELD_NUMBER: _builtins.int
+    LOOP_FIELD_NUMBER: _builtins.int
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    IS_AGREED_FIELD_NUMBER: _builtins.int
+    stage: _builtins.int
+    """Tells apart the agreements after one training loop. Each site goes through them in ascending order."""
+    has_weights: _builtins.bool
+    """Whether it proposes any weights. Otherwise it only receives them."""
+    steps: _builtins.int
+    """How many updates an average has, or after which step a best checkpoint was saved."""
+    is_best: _builtins.bool
+    """Whether the weights are a best checkpoint. One of those is chosen, and other weights are averaged."""
+    metric: _builtins.int
+    """Identifies the metric of the score; 0 if the score is private."""
+    score: _builtins.float
+    """The lowest one is the best."""
+    loop: _builtins.int
+    """The number of the training loop that has ended."""
+    checksum: _builtins.int
+    """The CRC-32 of the weights."""
+    is_agreed: _builtins.bool
+    """Whether the member has the result. The other fields then describe that."""
+    def __init__(
+        self,
+        *,
+        stage: _builtins.int = ...,
+        has_weights: _builtins.bool = ...,
+        steps: _builtins.int = ...,
+        is_best: _builtins.bool = ...,
+        metric: _builtins.int = ...,
+        score: _builtins.float = ...,
+        loop: _builtins.int = ...,
+        checksum: _builtins.int = ...,
+        is_agreed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "has_weights", b"has_weights", "is_agreed", b"is_agreed", "is_best", b"is_best", "loop", b"loop", "metric", b"metric", "score", b"score", "stage", b"stage", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Offer: _TypeAlias = Offer  # noqa: Y015
 
 @_typing.final
 class Validation(_message.Message):

@@ -13,6 +13,7 @@ from grapevine.balancing.gossip_advice import SlowEdge
 from grapevine.balancing.shards import ShardAssignment
 from grapevine.gossip.core.descent import UNKNOWN, Descent
 from grapevine.members.absence import Absence
+from grapevine.members.offer import Offer
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.memory import Footprint
 from grapevine.options.plan import Choice, TrainingPlan, Workload
@@ -455,6 +456,20 @@ class MeanReply(NamedTuple):
     has_mean: bool
 
 
+class Agreed(NamedTuple):
+    """The daemon's reply to an `Offer` of the weights in the vector, which a loop can send after the final mean.
+
+    Attributes:
+        has_model: Whether the vector holds other weights now.
+        is_foreign: Whether the sites have agreed on weights that this one has not offered.
+        score: That of the agreed weights, if it is known and has the metric of the offer.
+    """
+
+    has_model: bool = False
+    is_foreign: bool = False
+    score: float | None = None
+
+
 class MetricsReport(NamedTuple):
     """From the loop: validation metrics by name, of the mean of all models or else of its own."""
 
@@ -487,4 +502,6 @@ GossipMessage: TypeAlias = (
     | MeanReply
     | MetricsReport
     | WritingState
+    | Offer
+    | Agreed
 )

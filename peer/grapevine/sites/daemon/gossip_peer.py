@@ -34,6 +34,7 @@ from grapevine.options.config import Config
 from grapevine.options.problem import Problem
 from grapevine.sites.channel.gossip import LoopEnded, PhaseModel
 from grapevine.sites.channel.messages import LeftCluster, PeerCountChanged, ProgressReport
+from grapevine.sites.daemon.agreements import Agreements
 from grapevine.sites.daemon.frozen_copy import FrozenCopy
 from grapevine.sites.daemon.gradient_link import GradientLink
 from grapevine.sites.daemon.gradient_ring import GradientRing
@@ -117,7 +118,7 @@ class GossipPeer(ScriptPeer, Peer):
         self.is_complete, self.left = False, LeftCluster()
         self.newer_state: NewerState | None = None
         self.sleepers_at_end: list[int] = []
-        self._script, self._model, self._is_stopped = script, model, is_stopped
+        self._script, self._model, self._vector, self._is_stopped = script, model, vector, is_stopped
         self._session, self._on_caller = session, session.on_caller
         self._advanced, self._script_time_left = ProgressReport(), TimeLeft()
         self._has_started = asyncio.Event()
@@ -160,6 +161,8 @@ class GossipPeer(ScriptPeer, Peer):
         site = self._model.site
         self.control.publish_loop(ranks=site.ranks, batch_size=site.batch_size, resumed_at=self._model.steps)
         self.phase_end = PhaseEnd(self.control)
+        self._agreements = Agreements(self.control, self._vector, self.config.round_timeout)
+        script.on_offer = self._agreements.add
         script.on_advanced, script.on_ended = self._advance, self._see_end
         self._validations = LoopValidations(self.control, self.monitor, is_private=self.config.partition == "own")
         script.on_metrics = lambda report: self._validations.add(report, self.seconds())
@@ -304,7 +307,7 @@ class GossipPeer(ScriptPeer, Peer):
         """Serve the script, and stop this peer when it has ended."""
         script, link = self._script, self._link_to_script
         works = [self._serve(), script.closed.wait(), link.end.run(), link.keep_publishing(), self._report_others()]
-        tasks = [*map(asyncio.ensure_future, [*works, link.interim.run()])]
+        tasks = [*map(asyncio.ensure_future, [*works, link.interim.run(), self._agreements.run(script.send)])]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:

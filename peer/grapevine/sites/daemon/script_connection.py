@@ -11,6 +11,7 @@ from typing import Final
 from torch import Tensor
 
 from grapevine.channel.shared_memory import take_bytes
+from grapevine.members.offer import Offer
 from grapevine.sites.channel.connection import ENCODING, Message
 from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, MetricsReport, StepReached, WritingState
 from grapevine.sites.channel.messages import Interrupt, ProgressReport, StateWritten
@@ -37,6 +38,7 @@ class ScriptConnection:
         self.on_frozen: Callable[[FrozenWeightsFile], object] = lambda reply: None
         self.on_ended: Callable[[LoopEnded], object] = lambda ended: None
         self.on_metrics: Callable[[MetricsReport], object] = lambda report: None
+        self.on_offer: Callable[[Offer], object] = lambda offer: None
         self.on_step: Callable[[StepReached], object] = lambda reached: None
         self.closed = asyncio.Event()
         self._is_awaited, self._num_received = False, 0
@@ -89,6 +91,8 @@ class ScriptConnection:
                 self.on_ended(message)
             case MetricsReport():
                 self.on_metrics(message)
+            case Offer():
+                self.on_offer(message)
             case Interrupt():
                 self.was_interrupted = True
             case WritingState():

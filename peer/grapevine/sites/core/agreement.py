@@ -1,0 +1,31 @@
+"""The loop's side of an agreement on the weights after the final mean (sites/daemon/agreements.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from grapevine.members.offer import Offer
+from grapevine.sites.channel.gossip import Agreed
+from grapevine.sites.channel.messages import SaveState
+from grapevine.sites.core.daemon_connection import DaemonConnection
+from grapevine.system.own_process import print_notice
+
+#: Grapevine prints a message if the other sites need longer than this, in seconds.
+PATIENT_SECONDS: Final = 10.0
+WAITING: Final = "waiting for the other sites to finish, so that all end with the same weights"
+
+
+def agree(daemon: DaemonConnection, offer: Offer, save: Callable[[], object]) -> Agreed:
+    """Offer what the shared vector holds, and wait for the other sites. Raises ClusterError.
+
+    Args:
+        save: Sends the loop's state, if it is requested meanwhile. It must not change the vector.
+    """
+    daemon.send(offer)
+    if daemon.is_open and not daemon.has_message(PATIENT_SECONDS):
+        print_notice(WAITING)
+    while not isinstance(message := daemon.receive(), Agreed | None):
+        if isinstance(message, SaveState):
+            save()
+    return message or Agreed()
