@@ -1,19 +1,42 @@
-"""What the callbacks of all frameworks do with `Gossip`."""
+"""What the callbacks of all frameworks do with `Gossip`.
+
+The user's callbacks may come in any order, and may put other weights into the model. So a site moves itself before them, and has a twin
+after them. It loads a mean before they swap in their average, and restores its replica after they have swapped back.
+
+The run ends before the framework's last evaluation. What the framework loads after that is the subject of an `Agreement`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from enum import IntEnum
+from typing import Any, Final, Literal, TypeAlias
 
 from torch import Tensor, nn
 
+from grapevine.sites.api.agreement import Agreement
 from grapevine.sites.api.gossip import FrameworkGossip
 from grapevine.sites.api.options import as_list
 from grapevine.sites.api.results import usable_metrics
 from grapevine.sites.api.schedule import position_of
 from grapevine.sites.api.site_data import SiteData
 from grapevine.system.invitation import hide
+
+#: The name of the checkpoint in which a site saves the best model of another one.
+BEST_NAME: Final = "best-of-all-sites"
+Reason: TypeAlias = Literal["total", "early_stop", "leave"]
+
+
+class Stage(IntEnum):
+    """The agreements after the final mean. Several callbacks of one kind have consecutive numbers."""
+
+    AVERAGES = 1000
+    BATCH_NORM = 1100
+    LAST_AVERAGES = 1200
+    BEST = 1300
+    END = 1400
+    TEARDOWN = 1500
 
 
 class FrameworkSite:
@@ -30,17 +53,37 @@ class FrameworkSite:
         self.gossip: FrameworkGossip | None = None
         self._address, self._options = address, options
         self._mean: ExitStack | None = None
-        self._is_open = self._is_in_run = self._has_mean = False
+        self._agreement: Agreement | None = None  # while the site is in the run with its final model
+        self._is_open = self._is_in_run = self._has_mean = self._stops_early = False
 
-    def _begin(self, model: nn.Module, optimizers: Any, schedulers: Sequence[Any], steps: int, total: float) -> None:
+    def _begin(
+        self,
+        model: nn.Module,
+        optimizers: Any,
+        schedulers: Sequence[Any],
+        steps: int,
+        total: float,
+        *,
+        is_estimate: bool,
+    ) -> None:
         """Join the run. `steps` counts only this site's own steps, so the position of a scheduler takes precedence."""
-        self._end(is_complete=False)  # an earlier training has failed
+        self._fail(RuntimeError())  # an earlier training has failed
         step = min(map(position_of, schedulers), default=steps) if steps else 0
         self.gossip = FrameworkGossip(
             model, optimizers, self._address, scheduler=schedulers, step=step, **self._options
         )
-        self.gossip.__enter__().set_total(total)
-        self._is_open, self._is_in_run, self._total = True, True, total
+        self.gossip.__enter__()
+        self._is_open, self._is_in_run, self._stops_early, self._total = True, True, False, total
+        with self._leaving_on_error():
+            self.gossip.set_total(total, is_estimate=is_estimate)
+
+    @contextmanager
+    def _leaving_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            self._fail(error)
+            raise
 
     @property
     def _data(self) -> SiteData:
@@ -71,26 +114,47 @@ class FrameworkSite:
             self._has_mean = self._mean.enter_context(self.gossip.mean(budgeted=budgeted))
         return self._has_mean or not self._is_open
 
+    @property
+    def _holds_mean(self) -> bool:
+        return self._mean is not None and self._has_mean
+
     def _show_replica(self) -> None:
         mean, self._mean = self._mean, None
         if mean is not None:
             mean.close()
 
-    def _end_training(self) -> None:
-        """Load the final mean, and stay in the run to report its evaluation."""
-        if self.gossip is not None and self._is_open:
-            self._is_open = False
-            try:
-                self._show_replica()
-                self.gossip.end_training()
-            except BaseException:
-                self._end(is_complete=False)
-                raise
+    def _end_training(self, *, is_stopped: bool) -> None:
+        """Load the final mean, and stay in the run to report its evaluation.
 
-    def _end(self, *, is_complete: bool = True) -> None:
+        Args:
+            is_stopped: Whether the framework ends before its own total. Only a validation of the mean then ends the run for all sites.
+        """
+        if self.gossip is None or not self._is_open:
+            return
+        self._is_open = False
+        reason: Reason = (
+            "total" if self._is_finished or not is_stopped else "early_stop" if self._stops_early else "leave"
+        )
+        with self._leaving_on_error():
+            self._show_replica()
+            self.gossip.end_training(reason)
+            self._agreement = self.gossip.agreement()
+
+    def _average(self, stage: Stage, own_steps: int) -> None:
+        """Give all sites the mean of the weights that callbacks have put into their models."""
+        if self._agreement is not None:
+            with self._leaving_on_error():
+                self._agreement.average(stage, own_steps)
+
+    def _leave(self) -> None:
+        """Leave the run after `_end_training`."""
         if self.gossip is not None and self._is_in_run:
-            self._is_open = self._is_in_run = False
-            if is_complete:
-                self._show_replica()
-            self.gossip.close(is_complete=is_complete)
-            self._show_replica()  # after a failure, this only forgets the mean
+            self._is_in_run, self._agreement = False, None
+            self.gossip.close()
+
+    def _fail(self, error: BaseException) -> None:
+        """Leave the run at once."""
+        if self.gossip is not None and self._is_in_run:
+            self._is_open, self._is_in_run, self._agreement = False, False, None
+            self.gossip.__exit__(type(error), error, None)
+            self._show_replica()  # this only forgets the mean

@@ -10,7 +10,9 @@ from typing import Any
 
 from torch import Tensor
 
-from grapevine.callbacks.framework_site import FrameworkSite
+from grapevine.callbacks.framework_site import FrameworkSite, Stage
+from grapevine.callbacks.lightning_averages import LightningAverages
+from grapevine.callbacks.lightning_best import BestCheckpoints
 from grapevine.sites.api.loaders import copy_with, is_plain
 from grapevine.sites.api.replica import refusal
 
@@ -24,6 +26,14 @@ _BASES: Any = [import_module(name).Callback for name in _PACKAGES]
 class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
     _paused: Sequence[tuple[Any, int]] = ()  # checkpoint callbacks, each with its `save_top_k`
 
+    def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        """Go before the other callbacks. The checkpoints stay last, and the current event continues with the former list."""
+        others = [each for each in trainer.callbacks if each is not self and not isinstance(each, _Twin)]
+        saving = trainer.checkpoint_callbacks
+        twin = [_Twin(self)] if stage == "fit" else []
+        trainer.callbacks = [self, *(each for each in others if each not in saving), *twin, *saving]
+        self._best, self._validated = BestCheckpoints(), set[str]()
+
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if trainer.min_steps or trainer.min_epochs:  # Lightning would train on after the end of the run
             raise refusal("all sites stop together, so the Trainer can't have min_steps or min_epochs; remove them")
@@ -34,11 +44,20 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             if (each.interval, each.frequency, each.reduce_on_plateau) == ("step", 1, False)
         ]
         # Lightning counts the step of each optimizer, and estimates only the batches.
-        num_optimizers, total = len(trainer.optimizers), trainer.estimated_stepping_batches
+        self._averages = LightningAverages(trainer)
+        with self._averages.without_extra_epoch():
+            num_optimizers, total = len(trainer.optimizers), trainer.estimated_stepping_batches
         total = min(
             total if total > 0 else math.inf, trainer.max_steps / num_optimizers if trainer.max_steps > 0 else math.inf
         )
-        self._begin(module, trainer.optimizers, schedulers, trainer.global_step // num_optimizers, total)
+        self._begin(
+            module,
+            trainer.optimizers,
+            schedulers,
+            trainer.global_step // num_optimizers,
+            total,
+            is_estimate=total * num_optimizers != trainer.max_steps,
+        )
         trainer.should_stop |= self._is_finished
         self._loaders: list[Any] = []
         self._ahead = self._steps_ahead(trainer.global_step) * trainer.accumulate_grad_batches
@@ -61,19 +80,30 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
         return self._data.rotated_stream(loader)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        self._show_replica()
+        if self.gossip is not None and self._is_open:
+            self._averages.follow_epochs(self.gossip.step)
 
     def on_before_backward(self, trainer: Any, module: Any, loss: Tensor) -> None:
         if module.automatic_optimization:
             scaler = getattr(trainer.precision_plugin, "scaler", None)
             self._log_loss(loss.detach() * trainer.accumulate_grad_batches / (scaler.get_scale() if scaler else 1))
 
-    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
-        trainer.should_stop |= self._is_finished
-        if self._is_finished:  # `on_train_end` would follow the last validation and checkpoint
-            self._end_training()
+    def on_train_batch_end(self, trainer: Any, module: Any, *arguments: Any) -> None:
+        if self.gossip is not None and self._is_open:
+            trainer.should_stop |= self._is_finished
+            self._averages.follow_steps(self.gossip.step, *arguments)
+
+    def _end_fit(self, trainer: Any) -> None:
+        """End the training, before the last validation and checkpoint if possible."""
+        if self.gossip is not None and self._is_open:
+            self._end_training(is_stopped=trainer.should_stop)
+            self._averages.follow_epochs(self.gossip.step - 1)
+            if self._agreement is not None:
+                self._averages.agree(self._agreement, Stage.AVERAGES)
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
+        if trainer.should_stop:
+            self._end_fit(trainer)
         self._show_for_ranking(trainer)
         self._earlier = dict(trainer.callback_metrics)
 
@@ -81,7 +111,9 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
         # `callback_metrics` also has those of the training. Reading either may reduce them over the ranks, so all ranks do.
         if not trainer.sanity_checking:
             metrics = trainer.callback_metrics
-            self._log_metrics({name: value for name, value in metrics.items() if value is not self._earlier.get(name)})
+            results = {name: value for name, value in metrics.items() if value is not self._earlier.get(name)}
+            self._validated.update(results)
+            self._log_metrics(results)
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         if _monitoring(trainer.checkpoint_callbacks):
@@ -105,10 +137,61 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
         super()._show_replica()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
-        self._end()
+        last = trainer.current_epoch - 1
+        stoppers = [each for each in trainer.early_stopping_callbacks if _has_stopped(each, last)]
+        if stoppers:  # one that monitors the training has judged only this site
+            self._stops_early = any(each.monitor in self._validated for each in stoppers)
+        self._end_fit(trainer)
+        if self._agreement is not None:
+            self._averages.agree(self._agreement, Stage.LAST_AVERAGES)
+            self._best.agree(trainer, self._agreement, Stage.BEST)
 
-    def on_exception(self, trainer: Any, *_: Any) -> None:
-        self._end(is_complete=False)
+    def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        self._fail(exception)
+
+
+class _Twin(*_BASES):  # type: ignore[misc]
+    """Acts for the site after the other callbacks, and before the checkpoints."""
+
+    def __init__(self, site: LightningSite) -> None:
+        self._site, self._may_stop_early = site, False
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        self._site._show_replica()
+
+    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
+        if trainer.should_stop:
+            self._site._end_fit(trainer)
+        if self._site._averages.is_updating_batch_norm and trainer.is_last_batch:
+            self._site._average(Stage.BATCH_NORM, trainer.global_step)
+
+    def on_validation_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
+        self._may_stop_early = self._site._holds_mean and not trainer.should_stop  # a signal can come at any time
+
+    def on_validation_end(self, trainer: Any, module: Any) -> None:
+        self._site._stops_early |= self._may_stop_early and trainer.should_stop
+
+    def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
+        if self._site._is_finished and not self._site._is_open:
+            self._site._averages.end_last_epoch()
+
+    def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        if self._site._best.is_saving:  # `WeightAveraging` has put its average there
+            checkpoint["state_dict"] = checkpoint.get("current_model_state", checkpoint["state_dict"])
+
+    def on_train_end(self, trainer: Any, module: Any) -> None:
+        self._site._average(Stage.END, trainer.global_step)
+
+    def teardown(self, trainer: Any, module: Any, stage: str) -> None:
+        """The module's own `on_train_end` and `on_fit_end` follow those of the callbacks."""
+        trainer.callbacks = [each for each in trainer.callbacks if each is not self]
+        self._site._average(Stage.TEARDOWN, trainer.global_step)
+        self._site._leave()
+
+
+def _has_stopped(callback: Any, epoch: int) -> bool:
+    """Return whether an `EarlyStopping` has ended the training in this epoch."""
+    return callback.stopped_epoch == epoch and bool(epoch or getattr(callback, "stopping_reason_message", None))
 
 
 def _monitoring(checkpoints: Sequence[Any]) -> list[Any]:

@@ -54,7 +54,7 @@ class _Gossip:
     def __enter__(self) -> _Gossip:
         return self
 
-    def set_total(self, total: float) -> None:
+    def set_total(self, total: float, *, is_estimate: bool) -> None:
         self.total = total
 
     def log_loss(self, loss: object) -> None:
@@ -76,11 +76,14 @@ class _Gossip:
         yield has_mean
         self.weight.fill_(self.step)
 
-    def end_training(self) -> None:
+    def end_training(self, reason: str) -> None:
         self.weight.fill_(-self.step)
 
-    def close(self, *, is_complete: bool) -> None:
-        self.end_training()
+    def agreement(self) -> None:
+        return None
+
+    def close(self) -> None:
+        assert self.weight == -self.step
 
 
 def _loss(model: Any, site: Any) -> Tensor:

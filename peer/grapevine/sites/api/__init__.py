@@ -11,7 +11,7 @@ ranks then get its result, and decide only by that, or by a sum over the ranks. 
     the ring     ring.py, ring_leader.py, ring_ranks.py and loss_scales.py
     data         site_data.py, batches.py, shares.py and loaders.py
     state        optimizer_states.py, and site_state.py for registered objects
-    evaluation   mean_pace.py and results.py
+    evaluation   mean_pace.py and results.py. agreement.py is for the weights that a framework loads after the final mean
     ranks        ranks.py, rank_group.py, group_transfers.py and shards.py
 
 **Design decisions.**

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from grapevine.sites.api.agreement import Agreement
 from grapevine.sites.api.chunks import sizes_of
 from grapevine.sites.api.loop_steps import LoopSteps
 from grapevine.sites.api.options import as_list, check_numbers, checked_optimizers
@@ -391,3 +392,8 @@ class FrameworkGossip(Gossip):
             reason: Whether the loop has run to its end, a validation of the mean stops it at all sites, or it leaves the run alone.
         """
         self._end_training()
+        self._loop.hooks.close()  # Lightning's SWA calls the optimizer in its epoch for BatchNorm
+
+    def agreement(self) -> Agreement | None:
+        """Call this right after `end_training`. Return None if the other sites train on."""
+        return Agreement(self._own) if self.has_final_model else None

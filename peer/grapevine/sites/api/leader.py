@@ -40,6 +40,7 @@ from grapevine.sites.core.device_copies import Pair
 from grapevine.sites.core.device_names import devices_text
 from grapevine.sites.core.ending import Completeness, leave, warn_about_missing
 from grapevine.sites.core.frozen_weights import OWN_BUFFERS, FrozenWeights, Untrained, checksum_of
+from grapevine.sites.core.model_vector import ModelVector
 from grapevine.sites.core.optimizers import KNOWN_MODULES, parameters_of
 from grapevine.sites.core.shared_model import shared_model
 from grapevine.sites.core.step_times import StepTimes
@@ -159,6 +160,10 @@ class Leader:
             print_notice(f"the run is at step {self.steps}; this site continues from there, with the run's weights")
         return joined, self._site.reply, self._gradients is not None
 
+    @property
+    def model(self) -> ModelVector:
+        return self._model
+
     def _normalizes(self) -> bool:
         return all(map(normalizes_steps, self._replica.optimizers))
 
@@ -263,22 +268,19 @@ class Leader:
     @restarting
     def end(self, steps: int) -> None:
         """Wait for the other sites, and load the final mean."""
-        self.steps, site, model = steps, self._site, self._model
+        self.steps, site = steps, self._site
         if not self._times.pace.num_steps and not self.skips and self._has_changed():
             raise refusal(NO_STEP)
         site.report(leaves=True)
         if not site.reply.has_model:
             raise ClusterError("this site did not get the final model of the run", ExitCode.LOST)
         warn_about_missing(site.reply.averaged, names_sites=True)
-        trained, untrained = (
-            checksum_of(map(self._transfers.whole, model.tensors())),
-            self._frozen.checksum(self._untrained()),
-        )
-        self._ended = LoopEnded(False, trained, untrained)
 
     def leave(self) -> None:
         """Leave the run, after `end`."""
-        _, difference = leave(self._daemon, self._ended, self.save)
+        trained = checksum_of(map(self._transfers.whole, self._model.tensors()))
+        ended = LoopEnded(False, trained, self._frozen.checksum(self._untrained()))
+        _, difference = leave(self._daemon, ended, self.save)
         if difference:
             print_warning(difference)
         Completeness(self._request).end_block(self._site.reply.averaged)
