@@ -28,6 +28,29 @@ def test_functions_have_at_most_80_lines() -> None:
                 assert (node.end_lineno or node.lineno) - node.lineno <= 80, f"{path}: {node.name}"
 
 
+def without_device(source: str) -> list[int]:
+    """Return the lines that use a function of torch which follows `torch.set_default_device`, without the argument `device`."""
+    from torch.utils._device import _device_constructors
+
+    names = {each.__name__ for each in _device_constructors()}
+    nodes = [*ast.walk(ast.parse(source))] if re.search(r"torch(\.| import)", source) else []
+    calls = [node for node in nodes if isinstance(node, ast.Call) and "device" in (each.arg for each in node.keywords)]
+    placed = {each.args[0] if ast.unparse(each.func) == "partial" else each.func for each in calls}
+    used = [node for node in nodes if isinstance(node, ast.Attribute) and node.attr in names and node not in placed]
+    imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and node.module == "torch"]
+    lines = [node.lineno for node in used if ast.unparse(node.value) == "torch"]
+    return lines + [node.lineno for node in imports if any(each.name in names for each in node.names)]
+
+
+@pytest.mark.slow
+def test_each_new_tensor_names_its_device() -> None:
+    """Grapevine runs in the user's process, where the default device can be a GPU."""
+    wrong = ["torch.zeros(3)", "map(torch.empty, sizes)", "from torch import arange"]
+    right = ["torch.ones(3, device=CPU)", "partial(torch.tensor, 1, device=CPU)", "part.tensor", "torch.ones_like(x)"]
+    assert without_device("\n".join(wrong + right)) == [1, 2, 3]
+    assert [f"{path}:{line}" for path in SOURCES for line in without_device(path.read_text())] == []
+
+
 def test_the_daemon_never_asks_whether_it_trains_a_script() -> None:
     """The import contracts keep the classes of tasks and scripts out, but the options could tell it too."""
     paths = [*(ROOT / "peer/grapevine/daemon").rglob("*.py")]

@@ -95,7 +95,7 @@ class LowRankAllReduce:
             else:
                 function(*vectors)
 
-        first, second = map(torch.empty, codec.sizes)
+        first, second = (torch.empty(size, device="cpu") for size in codec.sizes)
         await work(begin, first)
         total, lost = await self._all_reduce(close, 0, first, len(first))
         if total is not None:
@@ -103,7 +103,7 @@ class LowRankAllReduce:
             total, lost = await self._all_reduce(close, 1, second, codec.sizes[1] - codec.num_exact)
         if total is None:
             return None, lost
-        mean = torch.empty(size)
+        mean = torch.empty(size, device="cpu")
         await work(expand, total, mean)
         self._codecs = dict([*self._codecs.items(), (key, (close.step, codec))][-MAX_KINDS:])
         return mean, None
@@ -118,7 +118,7 @@ class LowRankAllReduce:
         """
         if sum(codec.sizes) + 1 != close.size[0]:
             return None, self._slot
-        result = torch.zeros(close.size[0])
+        result = torch.zeros(close.size[0], device="cpu")
         first, second, _ = result.split_with_sizes([*codec.sizes, 1])
         mean, lost = await self._all_reduce(close, 0, first if vector is None else vector[: len(first)], len(first))
         if mean is None:
@@ -140,7 +140,7 @@ class LowRankAllReduce:
         if not len(factors):
             return factors, None
         # Pad the vector so that each peer gets at least one quantization block to reduce.
-        padded = torch.cat([factors, torch.zeros(max(FINE_BLOCK * len(close.owners) - len(factors), 0))])
+        padded = torch.cat([factors, torch.zeros(max(FINE_BLOCK * len(close.owners) - len(factors), 0), device="cpu")])
         size = len(padded), len(padded) - num_rounded
         part = close._replace(attempt=2 * close.attempt + number, size=size, wire="factors")
         mean, lost = await self._sums[number].all_reduce(part, padded)

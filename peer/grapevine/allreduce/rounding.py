@@ -53,8 +53,8 @@ class Int8Codec:
     def encode(self, part: Tensor, *, decodes_in_place: bool = False) -> Tensor:
         """Quantize `part`, and return the payload. With `decodes_in_place`, also overwrite `part` with what the receivers will decode."""
         if self._error is None:
-            self._error = torch.zeros(self._num_blocks, BLOCK)
-        payload = torch.empty(self.num_bytes, dtype=torch.uint8)
+            self._error = torch.zeros(self._num_blocks, BLOCK, device="cpu")
+        payload = torch.empty(self.num_bytes, dtype=torch.uint8, device="cpu")
         all_scales, exact, all_numbers = self._fields(payload)
         scratch = torch.empty_like(self._error[:NUM_BLOCKS])
         for values, wanted, scales, numbers in self._pieces(part, self._error, all_scales, all_numbers):
@@ -105,7 +105,7 @@ class FactorInt8Codec:
 
     def encode(self, part: Tensor, *, decodes_in_place: bool = False) -> Tensor:
         """Quantize `part`, and return the payload. With `decodes_in_place`, also overwrite `part` with what the receivers will decode."""
-        payload = torch.empty(self.num_bytes, dtype=torch.uint8)
+        payload = torch.empty(self.num_bytes, dtype=torch.uint8, device="cpu")
         blocks = part[: self._num_rounded].view(-1, FINE_BLOCK)
         exact, scales, numbers = self._fields(payload)
         exact.copy_(part[self._num_rounded :])

@@ -76,7 +76,9 @@ class _Segment:
 
     def payload_for(self, owner: int, part: Tensor) -> Tensor:
         """Return a receive buffer for an owner's chunk. With float32, this is the destination `part` itself."""
-        return torch.empty(self.quantizers[owner].num_bytes, dtype=torch.uint8) if self.quantizers else part
+        return (
+            torch.empty(self.quantizers[owner].num_bytes, dtype=torch.uint8, device="cpu") if self.quantizers else part
+        )
 
     def decode(self, owner: int, payload: Tensor, part: Tensor) -> Tensor:
         return self.quantizers[owner].decode(payload, part) if self.quantizers else payload
@@ -140,7 +142,7 @@ class VectorAllReduce:
     def __init__(self, slot: int, transport: Transport) -> None:
         self._slot = slot
         self._transport = transport
-        self._total = torch.zeros(0)
+        self._total = torch.zeros(0, device="cpu")
         self._opened: list[tuple[ExchangeHandle, bool]] = []  # (exchange, whether it receives) of the last all-reduce
         self._working: asyncio.Future[Tensor] | None = None  # in a thread
         self._ended_at = 0.0  # when the last all-reduce ended
@@ -167,7 +169,7 @@ class VectorAllReduce:
 
     def release(self) -> None:
         """Hand the result buffer over to the caller, so that the next all-reduce does not overwrite it."""
-        self._total = torch.zeros(0)
+        self._total = torch.zeros(0, device="cpu")
 
     async def stream(self, close: AllReducePlan, own: AwaitInput, on_mean: OnMean) -> tuple[Tensor | None, int | None]:
         """All-reduce a vector that is still being written.
@@ -185,7 +187,7 @@ class VectorAllReduce:
         await self._finish_previous(close.grace)
         # A straggler's training loop may still be copying the previous result.
         if self._total.numel() < close.size[0] or self._slot not in close.weights:
-            self._total = torch.empty(close.size[0])
+            self._total = torch.empty(close.size[0], device="cpu")
         total = self._total[: close.size[0]]
         kind = self._history_of(close)
         waits = [0.0]

@@ -141,7 +141,7 @@ class LinkCarrier:
             outcome = future.result()
             exchange.ended_at = opened_at + outcome.seconds
             if outcome.lost is None:
-                exchange.vector = torch.empty(0) if handle.is_discarded else inbox
+                exchange.vector = torch.empty(0, device="cpu") if handle.is_discarded else inbox
                 self.totals.add(peer, outcome.seconds)
             else:
                 exchange.lost = str(outcome.lost)
@@ -159,5 +159,5 @@ def _buffer(buffers: dict[int, Tensor], slot: int, num_elements: int, dtype: tor
     """Return memory [num_elements] from one of the buffers. Replace the buffer if it is too small or has another type."""
     buffer = buffers.get(slot)
     if buffer is None or buffer.numel() < num_elements or buffer.dtype != dtype:
-        buffer = buffers[slot] = torch.empty(num_elements, dtype=dtype)
+        buffer = buffers[slot] = torch.empty(num_elements, dtype=dtype, device="cpu")
     return buffer[:num_elements]

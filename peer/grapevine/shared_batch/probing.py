@@ -44,7 +44,7 @@ class Bursts:
         """Return the probes to send before this message."""
         if not self._is_due or join.num_elements * join.shrinkage < MIN_PROBED:
             return []
-        self._is_due, useless = False, torch.zeros(self._num_elements)
+        self._is_due, useless = False, torch.zeros(self._num_elements, device="cpu")
         return [Probe(num_left, useless) for num_left in reversed(range(NUM_PROBES))]
 
 

@@ -75,7 +75,7 @@ class NoGradients:
 
     def __init__(self, chunk_samples: int, planner: PassPlanner) -> None:
         self._chunk_samples, self._planner, self._position = chunk_samples, planner, 0
-        self._empty = torch.zeros(0)
+        self._empty = torch.zeros(0, device="cpu")
 
     def chunks(self, params: Tensor, num_chunks: int, pass_chunks: int) -> Iterable[tuple[int, Chunk]]:
         return [(num_chunks, self.next_pass(params, num_chunks))]

@@ -57,7 +57,7 @@ class FaultyGradientWorker(LocalGradientWorker):
 
     def _count_classes(self, batch: Batch) -> int:
         with self._model.trial(self._task), torch.no_grad():
-            self._model.show(self._model.read_vector(torch.empty(self.dim, dtype=torch.float32)))
+            self._model.show(self._model.read_vector(torch.empty(self.dim, dtype=torch.float32, device="cpu")))
             _, outputs = self._loss_and_outputs(self._module.eval(), batch)
         if Task.accuracy(self._task, outputs, batch.targets) is None:
             raise ConfigError("--scenario: wrong_labels needs a task with one class per sample; use gradient_scale")

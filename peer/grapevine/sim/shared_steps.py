@@ -154,7 +154,7 @@ class SharedSteps:
         part = self.steps.part(effect.num_samples)
         self._computed, self._seconds = part.stop - part.start, 0.0
         if not self._computed:
-            sim_peer.resume_round(Accumulated(torch.zeros(0), 0, 0, 0.0, (), str(CloseReason.QUOTA)))
+            sim_peer.resume_round(Accumulated(torch.zeros(0, device="cpu"), 0, 0, 0.0, (), str(CloseReason.QUOTA)))
             return
         device = cast(PartDevice, sim_peer.device)
         ends_at = device.time_of(now, sim_peer.round, self._computed, self._chunk_samples)

@@ -151,7 +151,7 @@ class Simulation:
         self._redraws_graph = config.method.redraws_graph
         self._linked: list[set[int]] = [set() for _ in range(config.peers)]
         self._num_running = config.peers
-        self._params = torch.zeros(config.peers, 0)
+        self._params = torch.zeros(config.peers, 0, device="cpu")
         self._num_parameters = num_parameters
         kind, wire = algorithm_class(config.algorithm), make_wire(config)
         self._full_bytes = kind.vectors_in_payload * payload_bytes(wire, num_parameters)
@@ -230,7 +230,7 @@ class Simulation:
         self._planner.is_equal = True
         for _ in range(self.config.peers):
             yield (
-                torch.zeros(0),
+                torch.zeros(0, device="cpu"),
                 lambda params, clock: _NoOptimizer(),
                 NoGradients(self.config.chunk_samples, self._planner),
             )

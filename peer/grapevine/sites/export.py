@@ -34,7 +34,7 @@ def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -
         for name in places.keys() - weights.keys():
             # Each site counts its own batches, so the vector lacks this buffer of BatchNorm.
             if name.endswith(COUNTER) and name.removesuffix(COUNTER) + "running_mean" in weights:
-                weights[name] = torch.tensor(mean.position)
+                weights[name] = torch.tensor(mean.position, device="cpu")
     except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
         raise ConfigError("export: the state of the script is damaged") from None
     remark = f". They are the mean of {num_peers} peers" if num_peers > 1 and "sums" not in mean.optimizer else ""

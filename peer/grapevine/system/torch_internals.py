@@ -77,6 +77,16 @@ is_traceable_wrapper_subclass: Final[Callable[[object], bool]] = find(
 #: Inside this context, torch does not call the `__torch_function__` of subclasses.
 as_plain_tensors: Final[Callable[[], AbstractContextManager[Any]]] = find("torch:_C.DisableTorchFunctionSubclass")
 
+_function_modes: Final[Callable[[], list[Any]]] = find("torch.overrides:_get_current_function_mode_stack")
+_DeviceContext: Final[Any] = find("torch.utils._device:DeviceContext")
+
+
+def default_device() -> torch.device:
+    """Return the device of this thread's new tensors. Unlike `torch.get_default_device`, this initializes no GPU."""
+    devices = [each.device for each in _function_modes() if isinstance(each, _DeviceContext)]
+    return torch.device(devices[-1] if devices else "cpu")
+
+
 # random numbers
 
 #: Inside this context, new tensors are ordinary ones, also inside `torch.func.grad` and `vmap`.

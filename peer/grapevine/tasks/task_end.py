@@ -58,7 +58,11 @@ def pack_integers(integers: Mapping[str, Tensor]) -> Tensor:
     data = [each.cpu().contiguous().view(-1).view(torch.uint8) for each in integers.values() if each.numel()]
     if not data:
         return zeros(0)
-    return torch.cat([*data, torch.zeros(sum(map(len, data)) % 2, dtype=torch.uint8)]).view(torch.int16).float()
+    return (
+        torch.cat([*data, torch.zeros(sum(map(len, data)) % 2, dtype=torch.uint8, device="cpu")])
+        .view(torch.int16)
+        .float()
+    )
 
 
 def unpack_integers(packed: Tensor, like: Mapping[str, Tensor]) -> dict[str, Tensor]:

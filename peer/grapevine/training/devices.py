@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import cache
 from typing import Any, Final
 
@@ -12,11 +12,12 @@ import torch
 from torch import Tensor
 
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.torch_internals import custom_backend_name
+from grapevine.system.torch_internals import custom_backend_name, default_device
 
 CPU: Final = torch.device("cpu")
 #: Larger vectors are not pinned, because torch rounds a pinned allocation up to a power of two.
 MAX_PINNED_BYTES: Final = 1 << 27
+_task_default: torch.device | None = None
 
 
 def num_devices(kind: str) -> int:
@@ -73,10 +74,34 @@ def accelerators_of(tensors: Iterable[Tensor]) -> list[torch.device]:
     return [*filter(is_accelerator, dict.fromkeys(each.device for each in tensors))]
 
 
+def share_default_device() -> None:
+    """Remember an accelerator that a task has made the default device. torch applies that to one thread, but a peer has several."""
+    global _task_default
+    if is_accelerator(device := default_device()):
+        _task_default = device
+
+
+def as_task_default(device: torch.device) -> AbstractContextManager[object]:
+    """Return a context in which this is the default device. It has no effect unless the task has set one."""
+    is_needless = _task_default is None or default_device() == device
+    return nullcontext() if is_needless else device
+
+
 def selected(device: torch.device) -> AbstractContextManager[object]:
-    """Return a context in which a type of device without an index, such as "cuda", means this device."""
+    """Return a context in which a type of device without an index, such as "cuda", means this device.
+
+    It also has the default device of the task, with the index of this device if their types are equal.
+    """
     select = getattr(torch.get_device_module(device.type), "device", None) if is_accelerator(device) else None
-    return nullcontext() if select is None or device.index is None else select(device)  # mps has only one device
+    index = nullcontext() if select is None or device.index is None else select(device)  # mps has only one device
+    return index if _task_default is None else _with_default(index, device, _task_default)
+
+
+@contextmanager
+def _with_default(index: AbstractContextManager[object], device: torch.device, default: torch.device) -> Iterator[None]:
+    wanted = device if device.type == default.type and default.index is not None else default
+    with index, as_task_default(wanted):
+        yield
 
 
 def seed_accelerator(device: torch.device, seed: int) -> None:

@@ -154,7 +154,7 @@ class Evaluator:
             if error.__cause__ is None or not is_out_of_memory(error.__cause__):
                 raise
             return math.nan
-        vector = other.model.read_vector(torch.empty(other.model.layout.dim, dtype=torch.float32))
+        vector = other.model.read_vector(torch.empty(other.model.layout.dim, dtype=torch.float32, device="cpu"))
         if not (is_accelerator(self._device) or uses_own_task):
             return Evaluator(other, self._max_samples, self._batch_size).loss(vector, cancelled)
 

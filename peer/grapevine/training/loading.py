@@ -25,7 +25,7 @@ from grapevine.system.caller_code import has_stored_class, load_stored_class
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.user_errors import note_user_module
 from grapevine.system.user_modules import searched_first
-from grapevine.training.devices import device_of_peer
+from grapevine.training.devices import device_of_peer, share_default_device
 from grapevine.training.seeding import SetupRandomness
 from grapevine.training.task import BUILT_IN, Task, TaskError, explained, mentions, suggest
 from grapevine_topology.declared_option import DeclaredOption
@@ -83,6 +83,7 @@ def instantiate(
         task = task_class.__new__(task_class)
         vars(task).update(values)
         task_class.__init__(task)
+        share_default_device()
     task.name = task.name or split_task(BUILT_IN.get(spec, spec))[1] or task_class.__name__
     return task, Setup(randomness, registry)
 
@@ -206,6 +207,7 @@ def _load_class(spec: str, *, imports_again: bool) -> tuple[type[Task], Setup]:
             module = _import_file(source, again=imports_again)
         else:
             module = _import(source, os.getcwd(), again=imports_again)
+    share_default_device()
     note_user_module(module.__name__, getattr(module, "__file__", None))
     found = _find_class(module, class_name) if class_name else _only_class(module, source)
     return found, _IMPORTED.setdefault(module, setup)

@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.system.user_errors import describe_error
-from grapevine.training.devices import CPU
+from grapevine.training.devices import CPU, share_default_device
 from grapevine.training.fake_quantizers import observe_weights
 from grapevine.training.moving import moved
 from grapevine.training.seeding import preserved_generators, seed_accelerators, seeded
@@ -395,6 +395,7 @@ def build_model(task: Task, seed: int) -> nn.Module:
         seed_accelerators(seed)
         with explained(f"model() of task {task.name!r} failed"):
             module = task.model()
+        share_default_device()
     if not isinstance(module, nn.Module):
         raise TaskError(f"model() of task {task.name!r} returns {type(module).__name__}, not a torch.nn.Module.")
     observe_weights(module)

@@ -86,7 +86,7 @@ class WireFormat(ABC):
         return self
 
     def new_payload(self, d: int) -> Tensor:
-        return torch.empty(self.num_bytes(d), dtype=torch.uint8)
+        return torch.empty(self.num_bytes(d), dtype=torch.uint8, device="cpu")
 
     def encode(self, vector: Tensor, payload: Tensor, minus: Tensor | None = None) -> Tensor:
         """Encode a vector [d], or its difference to `minus`, into `payload` [num_bytes(d)]. Return the payload."""

@@ -63,7 +63,7 @@ class NoLoCo(Algorithm):
     def __init__(self, state: PeerState) -> None:
         super().__init__(state)
         self._delta = zeros(state.num_parameters)
-        self._scratch = torch.empty(min(PIECE, state.params.numel()))
+        self._scratch = torch.empty(min(PIECE, state.params.numel()), device="cpu")
 
     @classmethod
     def make_schedule(cls, options: ScheduleOptions) -> Schedule:

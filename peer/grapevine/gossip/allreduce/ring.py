@@ -120,9 +120,9 @@ class EncodedShards:
         self._shards, self._last = _split(total, num_peers, len(counts))
         self._shards[self._last] = self._shards[self._last][: -len(counts)]
         largest = max(shard.numel() for shard in self._shards)
-        self._sent = torch.empty(counts.nbytes + wire.num_bytes(largest), dtype=torch.uint8)
+        self._sent = torch.empty(counts.nbytes + wire.num_bytes(largest), dtype=torch.uint8, device="cpu")
         self._received = torch.empty_like(self._sent)
-        self._scratch = torch.empty(min(PIECE, largest))
+        self._scratch = torch.empty(min(PIECE, largest), device="cpu")
 
     def load(self, vector: Tensor) -> None:
         torch.cat((vector, self._counts), out=self._total)

@@ -269,7 +269,7 @@ class CarriedExchanges:
 
 def _new_buffer(num_bytes: int) -> Tensor:
     if num_bytes < MAPPED_BYTES:
-        return torch.empty(num_bytes, dtype=torch.uint8)
+        return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
     return torch.frombuffer(mmap.mmap(-1, num_bytes, access=mmap.ACCESS_COPY), dtype=torch.uint8)
 
 

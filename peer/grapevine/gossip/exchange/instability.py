@@ -60,6 +60,9 @@ class Instability:
     def _sample(self) -> Tensor:
         if self._indices is None:
             # An odd stride does not stay in one column of a matrix.
-            parts = (torch.arange(start, stop, (stop - start) // SAMPLES | 1) for start, stop in pairwise(self._bounds))
+            parts = (
+                torch.arange(start, stop, (stop - start) // SAMPLES | 1, device="cpu")
+                for start, stop in pairwise(self._bounds)
+            )
             self._indices = beside(torch.cat([*parts]), self._x)
         return self._x.index_select(0, self._indices).cpu()

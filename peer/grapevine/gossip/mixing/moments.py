@@ -107,11 +107,11 @@ class MomentMixing(Mixing):
 
     def _buffer(self, index: int, num_bytes: int) -> Tensor:
         if not num_bytes <= len(self._buffers.get(index, ())) <= 2 * num_bytes:
-            self._buffers[index] = torch.empty(num_bytes, dtype=torch.uint8)
+            self._buffers[index] = torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
         return self._buffers[index][:num_bytes]
 
     def _encode(self, span: Span, moments: list[SecondMoment]) -> Tensor:
-        code, at = torch.zeros(self._head_bytes(span), dtype=torch.uint8), 0
+        code, at = torch.zeros(self._head_bytes(span), dtype=torch.uint8, device="cpu"), 0
         index, count = self._state.moment_part()
         if count > 1:
             code[-1], span = index, span.part(index, count)
@@ -122,7 +122,7 @@ class MomentMixing(Mixing):
         return code
 
     def _encode_groups(self, span: Span, moments: list[SecondMoment]) -> Tensor:
-        code = torch.zeros(self._head_bytes(span) // 2, dtype=torch.bfloat16)
+        code = torch.zeros(self._head_bytes(span) // 2, dtype=torch.bfloat16, device="cpu")
         for groups, _, means, _ in self._gathered_groups(span, moments):
             code[groups] = means.bfloat16()
         return code.view(torch.uint8)

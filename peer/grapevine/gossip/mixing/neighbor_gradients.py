@@ -95,7 +95,7 @@ class NeighborGradients:
         self, slots: Sequence[Tensor], flags: Sequence[float], weight: float, losses: Sequence[float], descent: Descent
     ) -> None:
         """Shorten a script's large gradient to what its loss justifies, before `add`. Only the sender knows that loss."""
-        if not losses or (screen := self.screens.get(_key(torch.tensor(flags)))) is None:
+        if not losses or (screen := self.screens.get(_key(torch.tensor(flags, device="cpu")))) is None:
             return
         screen.shortening.add(losses)
         parts = [slots[slot] for slot, flag in enumerate(flags) if flag]
@@ -201,7 +201,7 @@ class NeighborGradients:
         """Limit the script's gradient. It is measured here, because a straggler uses it before it is in a payload."""
         if self._own_screen is None:
             return
-        screen = self.screens.get(_key(torch.tensor(flags)), self._own_screen)
+        screen = self.screens.get(_key(torch.tensor(flags, device="cpu")), self._own_screen)
         parts = {slot: slots[slot] for slot, flag in enumerate(flags) if flag}
         sizes = Sizes(norm(parts.values()), weight)
         if screen.excess(sizes):  # noise may explain it

@@ -103,7 +103,7 @@ class ReferenceMixing(Mixing):
         self._quantized, self._exact = packings(self._bounds, state.num_parameters or state.size_on_wire)
         self._edges: dict[int, _Edge] = {}  # the least recently used one comes first
         self._sent: dict[int, Tensor] = {}
-        self._origin = torch.zeros(self._quantized.size if self._x.numel() else 0, dtype=torch.float16)
+        self._origin = torch.zeros(self._quantized.size if self._x.numel() else 0, dtype=torch.float16, device="cpu")
         self._parameter_places = self._quantized.places(Span(0, self._num_params, len(self._x))).stop
         self.set_origin()
 
@@ -159,7 +159,11 @@ class ReferenceMixing(Mixing):
         return edge
 
     def _encode(self, edge: _Edge, span: Span) -> Tensor:
-        x, scratch, payload = self._x, self.scratch(), torch.empty(self.num_bytes(span), dtype=torch.uint8)
+        x, scratch, payload = (
+            self._x,
+            self.scratch(),
+            torch.empty(self.num_bytes(span), dtype=torch.uint8, device="cpu"),
+        )
         (buffers, code), checksum, squares = self._parts(payload, span), 0, x.new_zeros(())
         if len(buffers):
             exact = torch.cat([x[elements] for elements, _ in self._exact.runs(self._exact.places(span))])

@@ -161,10 +161,10 @@ class ReplicaMixing(Mixing):
 
     def _new_edge(self) -> _Edge:
         # A slice can need a scale for each bound that the blocks of the whole model happen to share.
-        payload = torch.empty(self.num_bytes(self._whole) + 4 * len(self._bounds), dtype=torch.uint8)
+        payload = torch.empty(self.num_bytes(self._whole) + 4 * len(self._bounds), dtype=torch.uint8, device="cpu")
         own, remote = (self._spare.zeros(len(self._x), self._x).copy_(self._start) for _ in range(2))
         return _Edge(own, remote, payload, self._first_stamp)
 
 
 def _bytes(stamp: int) -> Tensor:
-    return torch.tensor(list(stamp.to_bytes(STAMP_BYTES, "little")), dtype=torch.uint8)
+    return torch.tensor(list(stamp.to_bytes(STAMP_BYTES, "little")), dtype=torch.uint8, device="cpu")

@@ -151,7 +151,7 @@ class SliceMixing:
         edges = {j: self._edge(j) for j in sorted(peers - self._last.busy)}
         step = median_high(self._steps or [0.0])
         headers = {j: self._header(plan, j, step) for j in edges}
-        send = {j: torch.empty(0) for j in edges}
+        send = {j: torch.empty(0, device="cpu") for j in edges}
         for is_quantized, mixing in self._formats.items():
             spans = {j: edge.span for j, edge in edges.items() if edge.is_quantized == is_quantized}
             spans = {j: span for j, span in spans.items() if headers[j].stop > span.start}

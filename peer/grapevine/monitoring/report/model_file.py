@@ -165,7 +165,7 @@ def _file_of(state: Mapping[str, Tensor], metadata: Mapping[str, str]) -> Iterat
     layout = FileLayout(with_own_names(state), metadata)
     yield memoryview(layout.header)
     for piece in itertools.chain.from_iterable(map(pieces_of, layout.tensors.values())):
-        copy_bytes(data := torch.empty(piece.nbytes, dtype=torch.uint8), piece)
+        copy_bytes(data := torch.empty(piece.nbytes, dtype=torch.uint8, device="cpu"), piece)
         yield data.numpy().data
 
 

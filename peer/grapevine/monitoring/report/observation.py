@@ -34,8 +34,8 @@ class Observation:
 
 def mean_model(models: Tensor, weights: Sequence[float] = ()) -> Tensor:
     """Return the mean [d] of n models [n, d]. It is computed in float64, so that the mean of equal models is exactly equal to them."""
-    mean = torch.empty(models.shape[1])
-    shares = torch.tensor(weights or [1.0] * len(models), dtype=torch.float64).unsqueeze(1)
+    mean = torch.empty(models.shape[1], device="cpu")
+    shares = torch.tensor(weights or [1.0] * len(models), dtype=torch.float64, device="cpu").unsqueeze(1)
     width = max(ELEMENTS // len(models), 512)
     for start in range(0, models.shape[1], width):
         columns = slice(start, start + width)

@@ -14,6 +14,7 @@ from grapevine.sites.api.loaders import Selected, base_of, copy_with, is_plain, 
 from grapevine.sites.api.replica import refusal
 from grapevine.sites.api.shares import Share, length_of, num_pieces, one_turn, piece_of, whole_epoch
 from grapevine.sites.torch_internals import KEPT_ITERATOR
+from grapevine.system.torch_internals import default_device
 from grapevine.training.data.map_epochs import with_epochs
 from grapevine.training.data.samplers import OF_TORCH, every_nth, start_epoch
 from grapevine.training.devices import CPU
@@ -70,11 +71,13 @@ class Batches(Iterator[Any]):
             raise refusal(f"gossip.batches() needs a DataLoader or a stream, not {type(data).__name__}")
         base = base_of(data)
         generator = _generator_like(base, stable_seed(reader.own_seed, "workers", reader.rank))
+        # A DataLoader draws on the default device. Without a generator, it takes that device's global one, which is seeded for this site.
+        is_usable = generator.device.type == default_device().type
         self._width = reader.num_ranks * (getattr(base, "batch_size", None) or 1)
         if _is_divided(data):
             reader = reader._replace(rank=0, num_ranks=1)
         is_map = is_plain(base) and not isinstance(base.dataset, IterableDataset)
-        self._passes: _Passes = (_Epochs if is_map else _Turns)(data, reader, generator)
+        self._passes: _Passes = (_Epochs if is_map else _Turns)(data, reader, generator if is_usable else None)
         self._site, self._seed, self._first_step, self._step = reader.share.site, reader.order_seed, step, step
         self._pass = self._offset = self._num_drawn = 0
         self._ahead, self._rate = step, 0.0  # the batches to skip, and those of a step if they are known
@@ -165,7 +168,7 @@ class _Rows:
 class _Epochs:
     """The passes of a map-style dataset."""
 
-    def __init__(self, loader: Any, reader: Reader, generator: torch.Generator) -> None:
+    def __init__(self, loader: Any, reader: Reader, generator: torch.Generator | None) -> None:
         self._outer, self._reader, self._rows = loader, reader, _Rows()
         base = base_of(loader)
         self._sampler, self._notified = getattr(base, sampler_name(base)), with_epochs(base.dataset)
@@ -204,7 +207,7 @@ class _Turns:
 
     length = None
 
-    def __init__(self, data: Any, reader: Reader, generator: torch.Generator) -> None:
+    def __init__(self, data: Any, reader: Reader, generator: torch.Generator | None) -> None:
         self._outer, self._reader, self._generator = data, reader, generator
         self._loader = base_of(data) if is_plain(base_of(data)) else None
         self._stream = data if self._loader is None else self._loader.dataset

@@ -117,7 +117,7 @@ class _Header(NamedTuple):
     marks: Sequence[float] = (0.0,) * NUM_MARKS
 
     def row(self) -> Tensor:
-        values = torch.tensor([*self[:-3], *self.base, *self.sizes, *self.marks])
+        values = torch.tensor([*self[:-3], *self.base, *self.sizes, *self.marks], device="cpu")
         return values.nan_to_num_().clamp_(-NOT_FINITE, NOT_FINITE)
 
     @classmethod
@@ -278,7 +278,7 @@ class GradientRing(RingAllReduce):
         """All-gather the headers. Return them by peer, with the slots that any script requested and the total number of samples."""
         rows, wanted = self._rows(header.row()), zeros(len(self._shapes))
         wanted[slots] = 1.0
-        yield from self._sum([rows, wanted, count := torch.tensor([float(num_samples)])])
+        yield from self._sum([rows, wanted, count := torch.tensor([float(num_samples)], device="cpu")])
         headers = dict(zip(self._view.members, map(_Header.from_row, rows.tolist()), strict=True))
         return headers, wanted.nonzero()[:, 0].tolist(), int(count)
 
@@ -313,7 +313,7 @@ class GradientRing(RingAllReduce):
             The limited members, and the `_rows` with which a straggler reports the sizes that its header could not have.
         """
         if not self.state.quarantines:
-            return set(), self._rows(torch.tensor(Sizes()))
+            return set(), self._rows(torch.tensor(Sizes(), device="cpu"))
         peer, screens = self.state.peer, self._log.screens
         screen = screens[own.slots[0]]
         limited = screen.observe(round, {j: waiting[j].sizes if j in waiting else Sizes() for j in self._view.members})
@@ -348,7 +348,7 @@ class GradientRing(RingAllReduce):
             else:
                 own.present[[*map(own.slots.index, self._deferral.release_(parts, judge.warning_level, weight))]] = 1.0
         self.screened = self._deferral.screened
-        return limited, self._rows(torch.tensor(late))
+        return limited, self._rows(torch.tensor(late, device="cpu"))
 
     def _compare(self, headers: dict[int, _Header], waiting: dict[int, _Header], suspects: Collection[int]) -> None:
         """Choose a peer to copy from (`source`) if the script missed reduced gradients, or diverged from the largest healthy sites."""
@@ -379,14 +379,14 @@ class GradientRing(RingAllReduce):
         parts = self._pending.parts(own.slots, own.values)
         sizes, buffers = [*map(len, parts[:-1])], parts[-1] * weights[-1]
         stride = self._stride if self.state.weighting == "samples" else 1.0
-        strides = self._rows(torch.tensor([stride * bool(weights.any())])).view(-1)
+        strides = self._rows(torch.tensor([stride * bool(weights.any())], device="cpu")).view(-1)
         samples = (weights * own.present)[:-1].max()[None]  # 0 in a round without a batch
         exact = [
             weights / stride,
             strides,
             samples,
             own.present.clone(),
-            torch.tensor([*text], dtype=torch.float32),
+            torch.tensor([*text], dtype=torch.float32, device="cpu"),
             buffers,
             late.view(-1),
         ]

@@ -89,7 +89,11 @@ class LocalPeer:
         self._is_orphan = False
         size, generator = peer.replica.model.layout.dim, torch.Generator().manual_seed(0)
         is_small = size <= SAMPLED_ELEMENTS
-        self._sampled = torch.arange(size) if is_small else torch.randint(size, [SAMPLED_ELEMENTS], generator=generator)
+        self._sampled = (
+            torch.arange(size, device="cpu")
+            if is_small
+            else torch.randint(size, [SAMPLED_ELEMENTS], generator=generator, device="cpu")
+        )
 
     async def run(self) -> ExitCode:
         """Train, send the summary, and answer requests until the launcher releases this process."""

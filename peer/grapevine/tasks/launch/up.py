@@ -346,7 +346,7 @@ class LocalRun:
         found = {each.peer: reply for each, reply in zip(awake, replies, strict=True) if reply is not None}
         if not found:
             return {}
-        samples = torch.tensor([values for _, values in found.values()])
+        samples = torch.tensor([values for _, values in found.values()], device="cpu")
         mean = model_of(
             samples, {peer: weight for peer, (weight, _) in found.items()}, parameter_server_of(self.config)
         )

@@ -223,7 +223,7 @@ class Accumulator:
         self._dim = dim
         self._local = local
         self._spreader = spreader
-        self._nothing = torch.zeros(0)
+        self._nothing = torch.zeros(0, device="cpu")
         self._pool = pool = pool or VectorPool(dim, CPU)
         self._stream = SideStream(pool.device)
         self._sum: Tensor | None = None

@@ -33,6 +33,7 @@ from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.samplers import SELECTING
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.data.streams import Epochs
+from grapevine.training.devices import CPU, as_task_default
 
 #: The workers of a stream take turns after this many samples. Positions in checkpoints refer to the resulting order.
 BLOCK: Final = 8
@@ -201,6 +202,14 @@ class _Probe:
         return hashlib.sha256(ForkingPickler.dumps(samples)).hexdigest() if self._has_id else ""
 
 
+class _HostLoader(DataLoader[Any]):
+    """Its generator and its forked workers can't use an accelerator that the task has made the default device."""
+
+    def __iter__(self) -> Any:
+        with as_task_default(CPU):
+            return super().__iter__()
+
+
 def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixed: Any) -> DataLoader[Any]:
     """Return a DataLoader that yields lists of samples. `fixed` overrides the task's options."""
     # With other threads in this process, a fork may hang. Those of another DataLoader lock only its own queues.
@@ -220,7 +229,7 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
         "pin_memory": False,  # collating copies the samples
         **fixed,
     }
-    return DataLoader(dataset, **arguments)
+    return _HostLoader(dataset, **arguments)
 
 
 def _start_worker(seed: int, initialize: Callable[[int], None] | None, worker: int) -> None:

@@ -27,7 +27,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from grapevine.training.devices import CPU
+from grapevine.training.devices import CPU, as_task_default
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import AS_SCRIPT, Task, TaskError, explained, num_samples, suggest
 from grapevine_topology.randomness import stable_seed
@@ -149,9 +149,12 @@ class SamplerOrder:
 
     def _draw(self, number: int) -> list[Any]:
         seed, parts = stable_seed(self._seed, "sampler", number), _parts(self._current)
-        if self._is_stateless and hasattr(parts[-1], "generator"):
-            parts[-1].generator = torch.Generator().manual_seed(seed)
         with ExitStack() as stack:
+            if self._is_stateless and hasattr(parts[-1], "generator"):
+                parts[-1].generator = torch.Generator().manual_seed(seed)
+                stack.enter_context(as_task_default(CPU))  # that of the generator
+                if isinstance(weights := getattr(parts[-1], "weights", None), Tensor):
+                    parts[-1].weights = weights.cpu()
             if not self._is_of_torch:
                 stack.enter_context(seeded(seed, CPU))
             start_epoch(self._current, number)

@@ -373,7 +373,7 @@ class FlatModel:
     def keeping_vector(self, shown: Tensor | None = None) -> Iterator[None]:
         """Discard what a `with` block writes to the entries of the vector. It sees `shown` [d], if given. The caller holds `lock`."""
         if self.device.type == "cpu":  # a gradient process may use the working vector
-            vector = torch.empty(self.layout.dim, dtype=torch.float32)
+            vector = torch.empty(self.layout.dim, dtype=torch.float32, device="cpu")
             with self.bound(self.bind(self.read_vector(vector) if shown is None else vector.copy_(shown))):
                 yield
             return

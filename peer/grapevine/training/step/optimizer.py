@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from grapevine.training.devices import as_task_default
 from grapevine.training.model.flat import FlatModel, Layout
 from grapevine.training.step.learning_rates import RateSchedule, ScheduleClock
 from grapevine.training.step.step_view import StepView
@@ -110,7 +111,8 @@ class MasterOptimizer:
             with view.entered() if view.is_copy else nullcontext():
                 self.rule.step(gradient.to(view.vector.device), unused, factor, scale)
         else:
-            with view.entered(), explained(f"the optimizer step of task {self._task.name!r} failed"):
+            failure = f"the optimizer step of task {self._task.name!r} failed"
+            with view.entered(), explained(failure), as_task_default(view.vector.device):
                 gradient = gradient.to(view.vector.device)
                 self.rule.begin_step()
                 self.rule.step(
@@ -126,7 +128,7 @@ class MasterOptimizer:
         """Apply the task's `before_optimizer_step` to a mean gradient [d], in place."""
         unused = self._marks.remove(gradient)
         if self.has_hook:
-            with self._view.entered():
+            with self._view.entered(), as_task_default(self._view.vector.device):
                 self._run_hook(on_device := gradient.to(self._view.vector.device), unused)
                 gradient.copy_(on_device)
 

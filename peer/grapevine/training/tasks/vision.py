@@ -39,7 +39,10 @@ class CropAndFlip(nn.Module):
         if not self.training:
             return images
         count, _, height, width = images.shape
-        corners, flips = torch.randint(9, (count, 2)).tolist(), torch.randint(2, (count,)).tolist()
+        corners, flips = (
+            torch.randint(9, (count, 2), device="cpu").tolist(),
+            torch.randint(2, (count,), device="cpu").tolist(),
+        )
         padded = F.pad(images, (4, 4, 4, 4))
         crops = (padded[i, :, top : top + height, left : left + width] for i, (top, left) in enumerate(corners))
         return torch.stack([crop.flip(-1) if flip else crop for crop, flip in zip(crops, flips, strict=True)])

@@ -69,7 +69,7 @@ def read_cifar(classes: int, *, train: bool) -> tuple[Tensor, Tensor]:
         dataset = kind(folder.parent, train=train)
     except RuntimeError:
         raise TaskError(f"{folder} has missing or damaged files; delete it to download it again.") from None
-    return torch.from_numpy(dataset.data).permute(0, 3, 1, 2), torch.tensor(dataset.targets)
+    return torch.from_numpy(dataset.data).permute(0, 3, 1, 2), torch.tensor(dataset.targets, device="cpu")
 
 
 def _read_idx(path: Path, shape: tuple[int, ...]) -> Tensor:
@@ -77,7 +77,7 @@ def _read_idx(path: Path, shape: tuple[int, ...]) -> Tensor:
     path = path if path.exists() else path.with_suffix(".gz")
     try:
         content = gzip.decompress(path.read_bytes()) if path.suffix else path.read_bytes()
-        return torch.tensor(np.frombuffer(content, np.uint8, offset=4 + 4 * len(shape)).reshape(shape))
+        return torch.tensor(np.frombuffer(content, np.uint8, offset=4 + 4 * len(shape)).reshape(shape), device="cpu")
     except (OSError, EOFError, ValueError, zlib.error) as error:
         raise TaskError(f"can't read {path} ({error}); replace it, or set {DATA_VARIABLE} to another folder.") from None
 

@@ -57,7 +57,7 @@ class SparseChange(NamedTuple):
             vector.index_add_(0, self.positions.to(vector.device), self.values.to(vector.device), alpha=scale)
 
 
-_EMPTY: Final = SparseChange(torch.zeros(0, dtype=torch.int64), torch.zeros(0))
+_EMPTY: Final = SparseChange(torch.zeros(0, dtype=torch.int64, device="cpu"), torch.zeros(0, device="cpu"))
 
 
 class ModelChange(NamedTuple):

@@ -127,7 +127,8 @@ class Relay:
         self._stepped_at: float | None = None
         generator = torch.Generator().manual_seed(0)
         self._sampled = [
-            torch.randint(max(n, 1), (SAMPLED if n else 0,), generator=generator).to(device) for n in layout
+            torch.randint(max(n, 1), (SAMPLED if n else 0,), generator=generator, device="cpu").to(device)
+            for n in layout
         ]
 
     def step(self, model: Tensor, before: Tensor, samples: int, arrived: Arrived, now: float) -> bytes:

@@ -59,7 +59,7 @@ class CallReducer:
         writer: Executor,
         report: Callable[[StreamProgress], object],
     ) -> None:
-        self.memory = torch.zeros(0, dtype=torch.uint8)
+        self.memory = torch.zeros(0, dtype=torch.uint8, device="cpu")
         self.dtype = torch.float32
         self._slot = slot
         self._transport = transport
@@ -73,7 +73,7 @@ class CallReducer:
         self._stream: HostReduce | None = None  # the all-reduce to which the script is streaming
         self._delivery: Future[object] | None = None  # the last write that was submitted to the thread
         self._buffered: dict[Position, tuple[Tensor, int]] = {}  # buffered results; the sum is tensor * factor
-        self._total = torch.zeros(0)
+        self._total = torch.zeros(0, device="cpu")
 
     @property
     def _vector(self) -> Tensor:
@@ -243,12 +243,12 @@ class CallReducer:
                 await asyncio.wait([asyncio.wrap_future(delivery)])
         self._sums = {number: each for number, each in self._sums.items() if not each.result.done()}
         if any(each._buffered for each in neighbors):
-            self._total = torch.zeros(0)
+            self._total = torch.zeros(0, device="cpu")
             self._remote.release()
 
     def _memory_for(self, size: int) -> Tensor:
         if len(self._total) < size:
-            self._total = torch.empty(size)
+            self._total = torch.empty(size, device="cpu")
         return self._total[:size]
 
     # buffered results

@@ -81,7 +81,10 @@ def array_entry(value: Any, table: TensorTable, max_bytes: float) -> list[Any]:
         if value.dtype.kind in "biufcSU" and value.itemsize and value.nbytes <= max_bytes:
             return ["array", encode(value, table.add)]
     elif ranges := tensor_ranges(data := _content(value)):
-        return ["tensors", [table.add(torch.tensor(numpy.frombuffer(data, numpy.uint8)[each])) for each in ranges]]
+        return [
+            "tensors",
+            [table.add(torch.tensor(numpy.frombuffer(data, numpy.uint8)[each], device="cpu")) for each in ranges],
+        ]
     return ["digest", zlib.crc32(_content(value))]
 
 

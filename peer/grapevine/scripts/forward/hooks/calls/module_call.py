@@ -130,7 +130,7 @@ class ModuleCall(ShardableCall):
         self._device = device
         self._is_checked = self.is_far_behind = False
         self._shards: ShardRunner | None = None
-        self._sample_weights = torch.zeros(0)  # the weight of each sample in outputs that are means
+        self._sample_weights = torch.zeros(0, device="cpu")  # the weight of each sample in outputs that are means
         self._find_batch_size()
 
     def _find_batch_size(self) -> None:

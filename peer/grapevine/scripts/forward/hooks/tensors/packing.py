@@ -137,7 +137,7 @@ def unpack(data: bytes) -> tuple[list[PackedResult], Any]:
                 start = starts[section]
                 starts[section] += count * dtype.itemsize
                 content = bytearray(values[section][start : starts[section]])
-                flat = torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype)
+                flat = torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype, device="cpu")
                 value = flat.view(each.shape)
             results.append(PackedResult(*each[:-1], value))
     except (TypeError, AttributeError, RuntimeError, RecursionError):
