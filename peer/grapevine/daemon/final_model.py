@@ -96,11 +96,19 @@ class FinalModel(ABC):
         """Return the peers whose models must not count, even if all others are behind."""
         return {slot for slot, held in self._members.held.items() if held.member.is_quarantined}
 
+    def _trusted(self, peer: int, loop: LoopProgress) -> LoopProgress:
+        """Return the progress by which a peer counts for the end."""
+        return loop
+
+    def _mixing_seconds(self) -> float:
+        """Return how long a step needs to reach the neighbours."""
+        return self._runner.totals.typical_round_seconds
+
     async def _advance(self, number: int, others: Mapping[int, LoopProgress]) -> None:
         """Compute or fetch the final model of training loop `number`, if that is due."""
-        loops = [self._own, *others.values()]
+        loops = [self._trusted(j, each) for j, each in {self._control.peer: self._own, **others}.items()]
         self._ending.num_evicted = len(self._control.evictions.orders)
-        is_due = self._ending.is_due(number, loops, self._runner.totals.typical_round_seconds, self._events.time())
+        is_due = self._ending.is_due(number, loops, self._mixing_seconds(), self._events.time())
         round = max((each.round for each in loops if each.num_ended >= number), default=0)
         if max(each.mean for each in loops) >= number:
             source = self._ending.source(self._holders(number, others), self._control.transport.linked())

@@ -1,4 +1,9 @@
-"""Decides when a training has ended, and which peer supplies the final model. daemon/final_model.py is the driver."""
+"""Decides when a training has ended, and which peer supplies the final model. daemon/final_model.py is the driver.
+
+A loop that has ended gets a mean of all models. That mean is *final* if no other loop has steps left, or if early stopping has ended the
+loop. Otherwise it is *open*: a loop that goes beyond the ended ones trains on, and gets the next mean. An unchanged script does not know
+its length, so a straggler first skips the steps up to there.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +12,13 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import ENDLESS, Claim, LoopProgress, Reason
 from grapevine.members.records import Member, State
 
-#: With identical data: once half of the peers have finished, the rest get at least this many seconds for their last steps.
+#: Before a mean, the other loops get at least this many seconds for their last steps, and to mix those of the ended ones.
 GRACE_SECONDS: Final = 3.0
+#: A loop that has ended waits this many seconds for the final model, while longer ones train on. After that, it leaves the run.
+PATIENCE_SECONDS: Final = 60.0
 #: If a peer with its own data is lost, the others wait this many seconds for its return before they end without it.
 RETURN_SECONDS: Final = 60.0
 #: The peer of a task ignores a neighbour that has failed this often to send the final model over a working link.
@@ -20,48 +27,110 @@ MAX_FETCHES: Final = 3
 MAX_LEADERS: Final = 4
 
 
+def ends(ended: LoopProgress, other: LoopProgress, *, waits_for_all: bool = False) -> bool:
+    """Return whether the end of one loop is also that of another one, which is still training."""
+    if ended.reason == Reason.FOR_ALL:
+        return True
+    if ended.reason != Reason.OWN or not 0 < ended.total <= ended.steps:
+        return False
+    follows = other.total == ENDLESS and other.claim != Claim.SETTLED
+    return follows or (0 < other.total <= ended.steps and not waits_for_all)
+
+
+def trains_on(other: LoopProgress, own: LoopProgress) -> bool:
+    """Return whether another loop is known to continue after the mean with which this one has ended."""
+    if not own.is_open or other.has_left_before(own.mean):
+        return False
+    if other.num_left < own.mean:
+        return bool(other.ranks) or other.steps > own.began
+    return other.reason == Reason.PASSED or other.num_left > own.mean
+
+
+def _is_cut_short(loop: LoopProgress) -> bool:
+    return loop.reason == Reason.ALONE or (loop.reason == Reason.OWN and loop.steps < loop.total)
+
+
 class Ending:
-    """Decides for one peer when the training loop has ended.
+    """Decides for one peer when the loops that have ended get their mean, and whether that ends the others.
 
     Args:
         waits_for_all: Whether each script must make all its steps, for instance because it has its own data.
         timeout: Even then, the training ends if no script has made a step for this many seconds.
         return_seconds: How long to wait for a lost peer that has its own data.
+        stops_in_step: Whether a loop that another one ends stops by itself, at the same step (sites/protocol/lockstep.py).
 
     Attributes:
+        is_open: Whether the mean that is due leaves longer loops to train on.
+        last_step: The highest step of the loops that it is for.
         num_lost: How many peers have participated in the current training loop, and are missing now.
         num_evicted: How many peers the operator has removed. They are not missing.
         failed_fetches: How often each neighbour has failed to send the final model.
     """
 
-    def __init__(self, timeout: float, *, waits_for_all: bool, return_seconds: float = 0.0) -> None:
-        self.num_lost = self.num_evicted = 0
+    def __init__(
+        self, timeout: float, *, waits_for_all: bool, return_seconds: float = 0.0, stops_in_step: bool = False
+    ) -> None:
+        self.num_lost = self.num_evicted = self.last_step = 0
+        self.is_open = False
         self.failed_fetches = Counter[int]()
         self._timeout, self._waits_for_all, self._return_seconds = timeout, waits_for_all, return_seconds
+        self._stops_in_step = stops_in_step
         self._number, self._most, self._lost_at = 0, 0, -math.inf
-        self._half_at = math.inf
+        self._since: dict[tuple[int, str], float] = {}  # of each wait, with the number of its loop
         self._steps, self._steps_at = -1, math.inf
 
     def is_due(self, number: int, loops: Collection[LoopProgress], round_seconds: float, now: float) -> bool:
-        """Return whether to average the peers' models now.
+        """Return whether to average the peers' models now, and set `is_open` and `last_step`.
 
         Args:
             number: The number of the training loop that this average concludes.
             loops: The progress of all training peers, including this one.
             round_seconds: The duration of a round. The grace period lasts at least two rounds.
         """
-        num_ended = sum(each.num_ended >= number for each in loops)
-        if (steps := sum(each.steps for each in loops)) != self._steps or not num_ended:
+        loops = [each for each in loops if not each.has_left_before(number)]
+        ended = [each for each in loops if each.num_ended >= number]
+        running = [each for each in loops if each.num_ended < number]
+        if (steps := sum(each.steps for each in loops)) != self._steps or not ended:
             self._steps, self._steps_at = steps, now
-        # The model of a loop that skips steps does not improve, so early stopping can end it. That must not end the others.
-        num_complete = sum(each.num_ended >= number and not each.is_skipping for each in loops)
-        self._half_at = min(self._half_at, now) if 2 * num_complete >= len(loops) else math.inf
+        self.last_step = max((each.steps for each in ended), default=0)
+        waits = self._waits(ended, running)
+        self._since = {(number, name): self._since.get((number, name), now) for name in waits}
         self._count(number, len(loops) + self.num_evicted, now)
-        if self.num_lost and now < self._lost_at + self._return_seconds:
+        if not ended or (self.num_lost and now < self._lost_at + self._return_seconds):
             return False
-        if num_ended == len(loops) or now >= self._steps_at + self._timeout:
-            return num_ended > 0
-        return not self._waits_for_all and now >= self._half_at + max(GRACE_SECONDS, 2 * round_seconds)
+        if not running or now >= self._steps_at + self._timeout:
+            # A peer that is joining or cut off may have steps left.
+            self.is_open = all(_is_cut_short(each) and not each.stall for each in ended)
+            return True
+        grace = max(GRACE_SECONDS, 2 * round_seconds)
+        seconds = {"grace": grace, "patience": max(PATIENCE_SECONDS, grace)}
+        return any(
+            self._steps_at >= since + grace if name == "step" else now >= since + seconds[name]
+            for (_, name), since in self._since.items()
+        )
+
+    def _waits(self, ended: Collection[LoopProgress], running: Collection[LoopProgress]) -> set[str]:
+        """Set `is_open`, and return the waits after any of which the mean is due.
+
+        These are the "grace", the "patience", and a "step" of another loop after the grace. Until such a step, the others may be in a
+        validation that ends their loops too.
+        """
+        # The model of a loop that skips steps does not improve, so early stopping can end it. That must not end the others.
+        ended = [each for each in ended if not each.is_skipping or each.reason == Reason.ALONE]
+        is_ended = any(all(ends(each, other, waits_for_all=self._waits_for_all) for other in running) for each in ended)
+        is_stalled = any(all(each.stall > other.stall for other in running) for each in ended)
+        self.is_open = self._stops_in_step or not (is_ended or is_stalled)
+        leaving = [each for each in ended if each.reason in (Reason.OWN, Reason.ALONE)]
+        if (is_ended and not self.is_open) or any(each.reason == Reason.ALONE for each in leaving):
+            return {"grace"}
+        if is_ended or not leaving:
+            return set()
+        if is_stalled or any(map(_is_cut_short, leaving)):
+            return {"step", "patience"}
+        if any(each.steps > self.last_step or (each.ranks and not self._waits_for_all) for each in running):
+            return {"patience"}
+        # All others are stragglers so far. Only a minority skips its steps.
+        return {"grace"} if len(leaving) >= len(running) and not self._waits_for_all else set()
 
     def _count(self, number: int, num_present: int, now: float) -> None:
         self._number, self._most = number, max(self._most if number == self._number else 0, num_present)

@@ -3,12 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from enum import IntEnum
 from typing import Final, NamedTuple
 
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.site_lengths import Lengths
 
 MAX_RATES: Final = 4
+#: The `total` of a loop that has no end of its own.
+ENDLESS: Final = MAX_COUNT
+
+
+class Reason(IntEnum):
+    """Why a script has left its training loop.
+
+    Attributes:
+        NONE: It has not, or it has begun another loop.
+        OWN: The loop has ended by itself, and its steps, total and stall tell what that means for the others.
+        ALONE: It leaves the run, for instance after a signal.
+        FOR_ALL: It ends the run.
+        PASSED: The loop trains on after the mean of others that have left theirs. It counts as the next loop from then on.
+    """
+
+    NONE = 0
+    OWN = 1
+    ALONE = 2
+    FOR_ALL = 3
+    PASSED = 4
+
+
+class Claim(IntEnum):
+    """What the `total` of a site means for the others (sites/protocol/totals.py)."""
+
+    NONE = 0
+    PROPOSED = 1
+    SETTLED = 2
 
 
 class LoopProgress(NamedTuple):
@@ -50,10 +79,20 @@ class LoopProgress(NamedTuple):
     first_sample: int = 0
     resumed_at: int = 0
     step_seconds: float = 0.0
+    total: int = 0
+    claim: int = 0
+    reason: int = 0
+    is_open: bool = False
+    stall: int = 0
 
     @property
     def lengths(self) -> Lengths:
         return Lengths(self.planned, self.epoch, self.counts_epochs)
+
+    def has_left_before(self, number: int) -> bool:
+        """Return whether the script has left the run before this training loop, which the others continue without it."""
+        is_leaving = self.reason in (Reason.OWN, Reason.ALONE) and (self.is_open or self.mean < self.num_left)
+        return is_leaving and self.num_left < number
 
     @property
     def is_valid(self) -> bool:

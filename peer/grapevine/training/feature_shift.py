@@ -207,6 +207,10 @@ class LayerCheck:
         self._counts: list[int] = []
         self._own_counts: list[int] = []
 
+    def confirm(self) -> str:
+        """See `ShiftCheck.confirm`."""
+        return self._check.confirm()
+
     def before_average(self) -> None:
         is_needed = self._check.is_open and any(each.training for each in self._layers)
         self._own = [_read(each, "running_mean") for each in self._layers] if is_needed else []

@@ -1895,6 +1895,11 @@ class LoopProgress(_message.Message):
     FIRST_SAMPLE_FIELD_NUMBER: _builtins.int
     RESUMED_AT_FIELD_NUMBER: _builtins.int
     STEP_SECONDS_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IS_OPEN_FIELD_NUMBER: _builtins.int
+    STALL_FIELD_NUMBER: _builtins.int
     round: _builtins.int
     """The round of the member at this time; 0 without common rounds."""
     steps: _builtins.int
@@ -1956,6 +1961,16 @@ class LoopProgress(_message.Message):
     """The step of the script's own checkpoint. The site with the highest one supplies the first model of a run."""
     step_seconds: _builtins.float
     """For `grapevine.Gossip`: the usual seconds of a step with all chunks, which set the pace of slower sites; 0: unknown."""
+    total: _builtins.int
+    """The step at which its loop ends; 0: unknown. 2^53: it has no end of its own."""
+    claim: _builtins.int
+    """1: the site proposes `total` for the run. 2: that is the total of the run. 0: it holds only for this site."""
+    reason: _builtins.int
+    """Why it has left its last training loop, until it begins another one: see `Reason` in members/loop_progress.py."""
+    is_open: _builtins.bool
+    """Whether `mean` ends only the loops that do not go beyond the step `began`."""
+    stall: _builtins.int
+    """A number of validations of the mean without progress: the most after which it has trained on, or those that have ended its loop."""
     @_builtins.property
     def rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The learning rate that the script has set, for the first optimizers of a step."""
@@ -2000,10 +2015,15 @@ class LoopProgress(_message.Message):
         first_sample: _builtins.int = ...,
         resumed_at: _builtins.int = ...,
         step_seconds: _builtins.float = ...,
+        total: _builtins.int = ...,
+        claim: _builtins.int = ...,
+        reason: _builtins.int = ...,
+        is_open: _builtins.bool = ...,
+        stall: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "batch_size", b"batch_size", "began", b"began", "checksum", b"checksum", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "first_sample", b"first_sample", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "ranks", b"ranks", "rates", b"rates", "resumed_at", b"resumed_at", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "step_seconds", b"step_seconds", "steps", b"steps", "stride", b"stride", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_rates", b"base_rates", "batch_size", b"batch_size", "began", b"began", "checksum", b"checksum", "claim", b"claim", "counts_epochs", b"counts_epochs", "epoch", b"epoch", "first_sample", b"first_sample", "frozen", b"frozen", "goes_on", b"goes_on", "has_finished", b"has_finished", "is_open", b"is_open", "is_skipping", b"is_skipping", "keeps_training", b"keeps_training", "learning_rate", b"learning_rate", "max_stride", b"max_stride", "mean", b"mean", "measured", b"measured", "num_ended", b"num_ended", "num_left", b"num_left", "planned", b"planned", "private", b"private", "ranks", b"ranks", "rates", b"rates", "reason", b"reason", "resumed_at", b"resumed_at", "round", b"round", "rounds", b"rounds", "size", b"size", "speed", b"speed", "stall", b"stall", "step_seconds", b"step_seconds", "steps", b"steps", "stride", b"stride", "total", b"total", "trained", b"trained", "untrained", b"untrained", "wants_mean", b"wants_mean"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

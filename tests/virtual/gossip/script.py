@@ -115,6 +115,11 @@ class Script(ABC):
         return self.reply.is_over or self.steps < self.reply.position
 
     @property
+    def _is_longer(self) -> bool:
+        """Whether it skips steps beyond those of the loops that have ended."""
+        return self.reply.is_over and self.reply.averaged.is_open and self.steps > self.reply.averaged.began
+
+    @property
     def error(self) -> str:
         """Why the command would fail, or an empty string."""
         if self.left is None:
@@ -251,7 +256,7 @@ class LocalScript(Script):
         self._count(samples)
         self._restore()
         self._poll()
-        if not self.skips:  # the steps are so long that the script can afford a report after each one
+        if not self.skips or self._is_longer:  # the steps are so long that the script can afford a report after each one
             is_full = was_skipped or self._in_round >= self._request.local_steps
             start, stop, _ = Span.whole(len(self.second)).part(self.steps, MOMENT_PARTS)
             norm = 0.0
@@ -297,6 +302,8 @@ class RingScript(Script):
         self._count(samples)
         if self.skips:
             self._poll()
+        if self._is_longer:
+            await self._report()
 
     async def _end_loop(self) -> None:
         if not self.skips:

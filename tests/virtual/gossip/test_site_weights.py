@@ -50,7 +50,7 @@ class SiteScript(LocalScript):
 
     def __init__(self, peer: int, request: ClusterRequest, site: Site, *, normalizes_steps: bool) -> None:
         super().__init__(peer, request, PROBLEM, site.slowness)
-        facts = SiteFacts(site.ranks, site.batch_size, weight=site.weight) if site.ranks else SiteFacts()
+        facts = SiteFacts(site.ranks, site.batch_size, weight=site.weight, total=STEPS) if site.ranks else SiteFacts()
         self.model = self.model._replace(site=facts, normalizes_steps=normalizes_steps)
         self.scales: list[float] = []
         self._site, self._scales = site, RateScales()

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from grapevine.launch.addresses import (
     address_here,
@@ -341,6 +341,7 @@ class SlotSearch:
                 time.monotonic() - began,
                 _what_to_check(self.addresses[0], "the script of the host" if self.is_site else "`grapevine peer`"),
             )
+            advice = "the run may have ended; otherwise " * self.is_site + advice
             if seconds > limit:
                 raise PeerUnreachable(f"{reason}, also after {limit:g} s; {advice}")
             if seconds >= notice_at:
@@ -621,9 +622,8 @@ def take_slot(
                 port = wanted.port
         listen = addresses[number] = str(Address(host, port))
     # Take only the options of the run from the other peer, and not those of its host. It must not decide which files this process writes.
-    of_run = options_of_run(given := json.loads(answer.invitation.options))
-    of_sites = of_run.pop(OF_SITES, None)
-    problem = str(of_sites.get("problem", "")) if isinstance(of_sites, dict) else ""
+    of_run = options_of_run(given := options_sent(address, answer.invitation))
+    problem = str(cast(dict[str, object], of_run.pop(OF_SITES, {})).get("problem", ""))
     if not is_script and given.get("resume") == "never":
         of_run["resume"] = "never"
     check_named_locally(of_run, own)
@@ -637,9 +637,20 @@ def take_slot(
     )
 
 
+def options_sent(address: str, invitation: Invitation) -> dict[str, Any]:
+    """Return the options in the invitation of the peer at this address. Raise Fatal if they are malformed."""
+    with suppress(ValueError, RecursionError):
+        sent = json.loads(invitation.options)
+        if isinstance(sent, dict) and isinstance(sent.get(OF_SITES, {}), dict):
+            return sent
+    raise Fatal(ExitCode.REFUSED, f"the peer at {address} sent malformed options; check that it runs this release")
+
+
 def has_sites(invitation: Invitation) -> bool:
     """Return whether a site of `grapevine.Gossip` has sent this invitation."""
-    return OF_SITES in json.loads(invitation.options or "{}")
+    with suppress(Fatal):
+        return OF_SITES in options_sent("", invitation)
+    return False
 
 
 def check_kind(address: str, answer: InvitationAnswer, *, is_script: bool) -> None:

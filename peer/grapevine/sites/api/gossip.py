@@ -9,16 +9,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from grapevine.members.loop_progress import Reason
 from grapevine.sites.api.agreement import Agreement
 from grapevine.sites.api.chunks import sizes_of
 from grapevine.sites.api.loop_steps import LoopSteps
 from grapevine.sites.api.options import as_list, check_numbers, checked_optimizers
+from grapevine.sites.api.own_end import OwnEnd
 from grapevine.sites.api.position import Position
 from grapevine.sites.api.replica import refusal
 from grapevine.sites.api.results import TOO_LATE, checked_metrics
@@ -37,6 +39,7 @@ NOT_ALL_RANKS: Final = (
 )
 #: Numbers the `with` blocks of this process, so that a later one gets another seed.
 _BLOCKS: Final = count()
+_REASONS: Final = {"total": Reason.OWN, "early_stop": Reason.FOR_ALL, "leave": Reason.ALONE}
 
 
 class Gossip:
@@ -45,7 +48,7 @@ class Gossip:
     Use it in a `with` statement around the training loop, on all ranks. After `optimizer.step()`, it mixes the model with those of the
     neighbouring sites. The loop trains on while a large model is mixed. At the end of the block, all ranks of all sites hold the same
     mean. The sites may differ in their number of ranks, and in whether they use a plain module, DDP or FSDP2. Nothing is patched.
-    See docs/scripts/sites.md.
+    A loop that ends earlier than the others leaves the run, and they train on; see `has_final_model` and `end_run`. See docs/scripts/sites.md.
 
     Keep the learning rate of one machine. During each step, it is multiplied by the weight of the site's samples, and for Adam, AdamW and
     Muon by a measured factor of the run, which `scale_lr=False` turns off.
@@ -90,6 +93,7 @@ class Gossip:
     _own: SiteRank
     _data: SiteData
     _loop: LoopSteps
+    _end: OwnEnd
 
     def __init__(
         self,
@@ -117,6 +121,8 @@ class Gossip:
         self._site = self._seed = 0
         self._state: Literal["new", "training", "showing the mean", "ended", "closed"] = "new"
         self._has_mean, self._is_same = False, same_batches
+        self._is_final, self._has_scheduler = False, bool(as_list(scheduler))
+        self._early_total: float | None = None  # from before the block
         self._cleanup, self._pid = ExitStack(), os.getpid()
         self._daemon: daemon_connection.DaemonConnection | None = None  # only on rank 0
 
@@ -145,8 +151,13 @@ class Gossip:
             print_warning(f"the scheduler is {lead} steps ahead of the run, and can't go back; create a new one")
         self._data = SiteData(model, own.ranks, request, joined, step, self._seed, is_same=self._is_same)
         cleanup.callback(self._data.close)
-        self._loop = LoopSteps(model, own, position, self._data, self._require_training)
+        self._loop = LoopSteps(model, own, position, self._data, self._require_training, self._leave)
         cleanup.callback(self._loop.close)
+        self._end = OwnEnd(own, position)
+        if self._early_total is not None:
+            self._end.set_total(self._early_total)
+        if request.checkpoint is not None or request.has_own_data:  # otherwise a sudden exit loses nothing
+            own.signals.activate()
 
     @property
     def step(self) -> int:
@@ -168,25 +179,33 @@ class Gossip:
 
     @property
     def is_over(self) -> bool:
-        """Whether the other sites or `grapevine evict --all` have ended the run. Further steps of this site are discarded."""
+        """Whether the other sites or `grapevine evict --all` have ended the run. Further steps of this site are discarded.
+
+        A loop without a total that reads this follows the run, so it is also True when another site has reached its total.
+        """
+        if self._state == "training":
+            self._end.follow_run()
         return self._position.is_over
 
     @property
     def has_final_model(self) -> bool:
         """Whether the training has ended with the final model of the run. It is False if this site has left while others train on."""
-        return self._state in ("ended", "closed") and self._has_mean
+        return self._is_final
 
     def steps(self, total: int) -> Iterator[int]:
         """Iterate over the steps of the run. Each iteration should make one optimizer step.
 
         Args:
-            total: The length of the run, which must be the same at all sites.
+            total: The length of the run. If the run has a higher one, a site without a `scheduler` adopts that.
 
         Yields:
             `step`, until it reaches `total` or the other sites have ended the run.
+
+        Raises:
+            ClusterError: Before the first step, if the run has another total that this site can't adopt.
         """
         self._require_training("steps()")
-        self.set_total(total)
+        total = cast(int, self._end.set_total(total, can_grow=not self._has_scheduler))
         self._data.begin_training()
         yield from self._loop.iterate(total)
 
@@ -232,9 +251,23 @@ class Gossip:
         A loop with a `scheduler` needs one of the two methods. Continue it while `step < total and not is_over`.
 
         Args:
-            total: The number of steps, or `math.inf`.
+            total: The number of steps, or `math.inf`. All ranks must pass it.
+
+        Raises:
+            ClusterError: If the run has another total.
         """
-        self._position.set_total(total)
+        if self._state == "new":
+            self._early_total = total
+        elif self._state in ("training", "showing the mean"):
+            self._end.set_total(total)
+
+    def end_run(self) -> None:
+        """End the run for all sites when this loop ends, for instance at a target accuracy. All ranks must call this.
+
+        `is_over` is then True, and `steps` ends. Without this call, a `break` ends the run only if it is early stopping: it follows a
+        `mean` whose loss in `log_metrics` has not improved for more validations than any site has tolerated so far.
+        """
+        self._position.ends_run = True
 
     def log_loss(self, loss: Tensor | float) -> None:
         """Report the training loss, for the web page and the metrics. Calling this method is optional, and does not wait for the device.
@@ -290,6 +323,7 @@ class Gossip:
             print_warning(TOO_LATE)
         elif values and self._daemon is not None:
             self._daemon.send(MetricsReport(self.step, self._has_mean, (*values.items(),)))
+            self._end.see_metrics(values)
 
     @contextmanager
     def mean(self, timeout: float = 600.0, *, budgeted: bool = False) -> Iterator[bool]:
@@ -316,6 +350,8 @@ class Gossip:
             lambda: own.leader.show_mean(self.step, timeout, is_budgeted=budgeted)
         )
         self._state, self._has_mean = "showing the mean", is_shown or not self.step
+        if self._has_mean:
+            self._end.see_mean()
         try:
             yield self._has_mean
         except BaseException:
@@ -332,8 +368,8 @@ class Gossip:
         """Leave the run, and remove the hooks. The end of the `with` block calls this. A second call has no effect.
 
         Args:
-            is_complete: Whether the loop finished normally. If so, all ranks must call this; it waits for the other sites, and loads the
-                final mean. Otherwise the other sites continue without this one.
+            is_complete: Whether the loop finished normally. If so, all ranks must call this; it waits for the other sites, and loads
+                their mean. Otherwise the other sites continue without this one.
         """
         if self._state in ("new", "closed") or os.getpid() != self._pid:
             return
@@ -345,7 +381,16 @@ class Gossip:
             finally:
                 self._state = "closed"
 
-    def _end_training(self) -> None:
+    def _leave(self, sign: int) -> None:
+        """Leave the run after a signal, with a checkpoint. `close` then delivers the signal."""
+        self._own.signals.begin_leaving(sign)
+        try:
+            self._end_training(Reason.ALONE)
+            self.close()
+        finally:
+            self.close(is_complete=False)
+
+    def _end_training(self, reason: Reason | None = None) -> None:
         """Load the final mean. The site stays in the run until `close`, so that it can report the metrics of that mean."""
         if self._state != "ended":
             own = self._own
@@ -353,7 +398,9 @@ class Gossip:
             self._loop.catch_up()
             self._state, self._has_mean = "ended", True
             own.replica.before_write()
-            own.ranks.lead(lambda: own.leader.end(self.step))
+            own.signals.stop_holding()
+            known = self._end.end(Reason.FOR_ALL if self._position.ends_run else reason)
+            self._is_final = own.ranks.lead(lambda: own.leader.end(self.step, known))
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         if isinstance(error, KeyboardInterrupt | SystemExit) and self._daemon is not None:
@@ -383,7 +430,7 @@ class FrameworkGossip(Gossip):
 
     def set_total(self, total: float, *, is_estimate: bool = False) -> None:
         """`is_estimate` is whether the total comes from a number of epochs, so that it may differ between the sites."""
-        super().set_total(total)
+        self._end.set_total(total, is_estimate=is_estimate)
 
     def end_training(self, reason: Literal["total", "early_stop", "leave"] = "total") -> None:
         """Load the mean, but stay in the run until `close`.
@@ -391,7 +438,7 @@ class FrameworkGossip(Gossip):
         Args:
             reason: Whether the loop has run to its end, a validation of the mean stops it at all sites, or it leaves the run alone.
         """
-        self._end_training()
+        self._end_training(_REASONS[reason])
         self._loop.hooks.close()  # Lightning's SWA calls the optimizer in its epoch for BatchNorm
 
     def agreement(self) -> Agreement | None:

@@ -6,12 +6,13 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial, wraps
-from typing import Concatenate, Final, NamedTuple, NoReturn, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, NamedTuple, NoReturn, ParamSpec, TypeVar
 
 from torch.optim import LBFGS, Optimizer
 
 from grapevine.allreduce.pending import ABSENT, PRESENT
 from grapevine.gossip.core.descent import descent_of, normalizes_steps
+from grapevine.members.loop_progress import Reason
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.problem import Problem
 from grapevine.options.request import ClusterRequest
@@ -32,6 +33,7 @@ from grapevine.sites.channel.gossip import (
     PhaseModel,
     SiteFacts,
     StepsReport,
+    Total,
 )
 from grapevine.sites.channel.messages import Joined, ProgressReport
 from grapevine.sites.core.background import BackgroundSite, make_site
@@ -186,6 +188,16 @@ class Leader:
     def _untrained(self) -> Untrained:
         return self._replica.untrained(self._model.tensors(), has_own_data=self._request.has_own_data)
 
+    def update_facts(self, **changes: Any) -> None:
+        """The next report carries them. This needs no other rank."""
+        self._site.facts = self.facts = self.facts._replace(**changes)
+
+    @restarting
+    def settle(self, proposal: Total) -> int:
+        """Return the total of the run."""
+        reply = self._site.ask(proposal)
+        return reply.steps if isinstance(reply, Total) else proposal.steps
+
     # steps
 
     def before_step(self, optimizer: Optimizer, number: int) -> None:
@@ -218,7 +230,7 @@ class Leader:
         """Record the work of the step that `after_step` is about to count. This needs no other rank."""
         self._work = work._replace(num_chunks=self._work.num_chunks + work.num_chunks)
         finished = pace.usual_share if work.num_chunks else None
-        self._site.facts = self.facts = self.facts._replace(step_seconds=pace.step_seconds, finished=finished)
+        self.update_facts(step_seconds=pace.step_seconds, finished=finished)
 
     @restarting
     def after_step(self, steps: int, total: float) -> MixedModel:
@@ -266,15 +278,16 @@ class Leader:
         self._model.write()
 
     @restarting
-    def end(self, steps: int) -> None:
-        """Wait for the other sites, and load the final mean."""
+    def end(self, steps: int, reason: Reason = Reason.OWN) -> bool:
+        """Wait for the other sites, and load the mean. Return whether that is the final model."""
         self.steps, site = steps, self._site
         if not self._times.pace.num_steps and not self.skips and self._has_changed():
             raise refusal(NO_STEP)
-        site.report(leaves=True)
+        site.report(leaves=True, reason=int(reason))
         if not site.reply.has_model:
             raise ClusterError("this site did not get the final model of the run", ExitCode.LOST)
         warn_about_missing(site.reply.averaged, names_sites=True)
+        return not site.reply.averaged.has_longer
 
     def leave(self) -> None:
         """Leave the run, after `end`."""

@@ -22,6 +22,7 @@ from grapevine.sites.api.ring_ranks import fused_scale
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_rank import SiteRank
 from grapevine.sites.api.step_hooks import StepHooks
+from grapevine.sites.channel.gossip import MixedModel
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.site import common_rate
 from grapevine.sites.core.step_settings import StepSettings, rate_of, with_rate
@@ -37,6 +38,7 @@ class LoopSteps:
 
     Args:
         require_training: Raises ClusterError if the named call is not allowed now.
+        leave: Leaves the run after a signal, and delivers that.
     """
 
     def __init__(
@@ -46,7 +48,9 @@ class LoopSteps:
         position: Position,
         data: SiteData,
         require_training: Callable[[str], object],
+        leave: Callable[[int], object],
     ) -> None:
+        self._leave = leave
         self._own, self._position, self._data, self._require_training = own, position, data, require_training
         self._settings, self._num_resets = StepSettings(), position.reply.num_resets
         self._has_stepped = self._is_iterating = self._is_exchange_due = False
@@ -148,7 +152,7 @@ class LoopSteps:
         """Report the last step, and follow the run. `may_wait` of rank 0 postpones that until `catch_up`."""
         own, position = self._own, self._position
         is_late, self._is_exchange_due = self._is_exchange_due, False
-        reply = own.ranks.lead(lambda: None if may_wait else own.leader.after_step(position.step, position.total))
+        reply = own.ranks.lead(lambda: None if may_wait else self._report_step())
         if reply is None:
             self._is_exchange_due = True
             return
@@ -166,3 +170,9 @@ class LoopSteps:
         if position.is_over and not was_over and position.step < position.total - is_late and not own.ranks.rank:
             who = "the operator has" if reply.must_end else "the other sites have"
             print_notice(f"{who} ended the run, so the steps after step {position.step} do not count")
+        if reply.signal:
+            self._leave(reply.signal)
+
+    def _report_step(self) -> MixedModel:
+        own, position = self._own, self._position
+        return own.leader.after_step(position.step, position.total)._replace(signal=own.signals.held)

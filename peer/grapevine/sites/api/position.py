@@ -23,12 +23,13 @@ class Position:
         step: The number of steps that the run has completed.
         total: The length of the loop.
         reply: The last one of the daemon.
+        ends_run: Whether the loop has called `Gossip.end_run`.
     """
 
     def __init__(self, step: int, schedule: Schedule) -> None:
         self.step, self.total, self.reply = step, math.inf, MixedModel()
         self.intervals, self._schedule = Intervals(step), schedule
-        self._has_total = self._keeps_training = False
+        self._has_total = self._keeps_training = self.ends_run = False
 
     def begin(self, step: int, reply: MixedModel, *, keeps_training: bool) -> int:
         """Enter the run at this step. Return by how many steps the schedulers are beyond it."""
@@ -43,7 +44,7 @@ class Position:
     def is_over(self) -> bool:
         last = self.reply.last
         is_last = last is not None and self.step >= last and not self._keeps_training
-        return self.reply.is_over or self.reply.must_end or is_last
+        return self.reply.is_over or self.reply.must_end or is_last or self.ends_run
 
     def check_schedule(self) -> None:
         """Raise ClusterError if another step could pass the end of the schedule."""

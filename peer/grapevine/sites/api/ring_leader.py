@@ -27,6 +27,7 @@ from grapevine.channel.shared_memory import map_vector
 from grapevine.checkpoints.snapshot import BadSnapshot, Tree, unpack_tree
 from grapevine.checkpoints.state_files import StateWriter, take_state
 from grapevine.gossip.core.descent import descent_of
+from grapevine.members.loop_progress import Reason
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.leader import NO_STEP, Leader, SiteParts
 from grapevine.sites.api.optimizer_states import OptimizerStates
@@ -303,11 +304,11 @@ class RingLeader(Leader):
 
     # the mean and the end
 
-    def end(self, steps: int) -> None:
+    def end(self, steps: int, reason: Reason = Reason.OWN) -> bool:
         if not (self._has_agreed or self.skips) and super()._has_changed():
             raise refusal(NO_STEP)
         self._model.read()  # the daemon has no current weights
-        super().end(steps)
+        return super().end(steps, reason)
 
     def show_mean(self, steps: int, seconds: float, *, is_budgeted: bool = False) -> bool:
         """The model is that of all sites already."""

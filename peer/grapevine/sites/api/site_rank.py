@@ -18,6 +18,7 @@ from grapevine.sites.api.replica import Replica
 from grapevine.sites.api.ring import Ring, sums_gradients
 from grapevine.sites.api.site_data import data_rank
 from grapevine.sites.api.site_state import SiteState
+from grapevine.sites.api.stop_signals import StopSignals
 from grapevine.sites.channel.gossip import MixedModel, SiteFacts
 from grapevine.sites.channel.messages import Joined
 from grapevine.sites.core.background import MAX_LOSSES
@@ -61,6 +62,8 @@ class SiteRank:
         self.daemon: DaemonConnection | None = None
         self.ring: Ring | None = None
         self._facts, self.mixes_gradients = facts, False
+        self.signals = StopSignals()
+        cleanup.callback(self.signals.close)  # the last one to run, because it may end the process
         ranks = self.ranks = Ranks()
         cleanup.callback(ranks.close)
         replica = self.replica = Replica(model, optimizers)

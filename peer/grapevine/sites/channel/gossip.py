@@ -74,6 +74,7 @@ class SiteFacts(NamedTuple):
         weight: The factor for its updates, if the user has set it; otherwise 0.
         step_seconds: The usual duration of a step with all chunks; 0 if unknown.
         finished: The fraction of its recent batches that it has finished; None if it has no chunks.
+        total, claim, stall: See `LoopProgress`.
     """
 
     ranks: int = 0
@@ -82,6 +83,20 @@ class SiteFacts(NamedTuple):
     weight: float = 0.0
     step_seconds: float = 0.0
     finished: float | None = None
+    total: int = 0
+    claim: int = 0
+    stall: int = 0
+
+
+class Total(NamedTuple):
+    """From the loop: its number of steps, and whether it can make more. The daemon replies with the total of the run."""
+
+    steps: int
+    can_grow: bool = False
+
+
+class ShiftFound(NamedTuple):
+    """From the loop: it stops, because its data are too different for BatchNorm."""
 
 
 class Pacemaker(NamedTuple):
@@ -313,6 +328,7 @@ class StepsReport(NamedTuple):
         share: The mean fraction of their batches that they have finished. Unlike `samples`, it needs no batch size.
         num_chunks: The finished chunks of these steps; 0 without `Gossip.chunks`.
         trains_on: Whether it does not wait for the reply, and will add its next steps to the reply's model.
+        reason: With `leaves`: a `Reason`, if the loop knows one.
     """
 
     steps: int = 0
@@ -342,6 +358,7 @@ class StepsReport(NamedTuple):
     site: SiteFacts = SiteFacts()
     num_chunks: int = 0
     trains_on: bool = False
+    reason: int = 0
 
 
 class StepReached(NamedTuple):
@@ -369,6 +386,8 @@ class MeanReport(NamedTuple):
         began: The step count from which all scripts continue after this average.
         missing: The sites whose data are missing from some steps.
         split: The error message if the peers were partitioned or could not mix.
+        is_open: Whether loops that go beyond the step `began` train on.
+        has_longer: Whether such a loop is known, so that this is not the final model.
     """
 
     num_lost: int = 0
@@ -377,6 +396,8 @@ class MeanReport(NamedTuple):
     began: int = 0
     missing: tuple[Absence, ...] = ()
     split: str = ""
+    is_open: bool = False
+    has_longer: bool = False
 
 
 class MixedModel(NamedTuple):
@@ -411,6 +432,8 @@ class MixedModel(NamedTuple):
         has_second_moments: Whether the daemon has replaced the reported part of the second moments by their mixed values.
         is_rejected: After `trains_on`: whether the daemon has withheld an update, so that the steps which build on it are invalid.
         seconds_per_model: How long this peer's fastest edge needs for a model; 0 if it is fast, or not measured yet.
+        has_shift: Whether another site has sent `ShiftFound`.
+        signal: Between the ranks of a site: the signal after which they leave the run, or 0.
     """
 
     round_id: int = 0
@@ -441,6 +464,8 @@ class MixedModel(NamedTuple):
     is_rejected: bool = False
     seconds_per_model: float = 0.0
     standing: SiteStanding = SiteStanding()
+    has_shift: bool = False
+    signal: int = 0
 
 
 class MeanRequest(NamedTuple):
@@ -504,4 +529,6 @@ GossipMessage: TypeAlias = (
     | WritingState
     | Offer
     | Agreed
+    | Total
+    | ShiftFound
 )

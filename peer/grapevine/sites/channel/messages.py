@@ -109,7 +109,7 @@ class LeftCluster(NamedTuple):
     """The reply to `Finish`: the loop may exit.
 
     Attributes:
-        difference: With gossip, why the final models differ, or "".
+        difference: With gossip, why the final models differ, or "". "left" means that others train on.
         goes_on: With gossip, whether the daemon waits for the `PhaseModel` of the next training phase.
     """
 

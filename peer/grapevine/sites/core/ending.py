@@ -26,6 +26,10 @@ DIFFERENCES: Final = {
     ),
     "untrained": "the trained weights are equal, but each peer has its own buffers or untrained weights, such as a moving average",
 }
+LEFT: Final = (
+    "this loop ended before the others, which train on. Its steps count, but its model is not the final model of the run; take that "
+    "from a site that trains to the end"
+)
 
 
 def leave(daemon: DaemonConnection, ended: LoopEnded, save: Callable[[], object]) -> tuple[LeftCluster, str]:
@@ -36,6 +40,8 @@ def leave(daemon: DaemonConnection, ended: LoopEnded, save: Callable[[], object]
     """
     daemon.send(ended)
     left = daemon.finish(save)
+    if left.difference == "left":
+        return left, LEFT
     return left, left.difference and DIFFERENT + DIFFERENCES[left.difference]
 
 

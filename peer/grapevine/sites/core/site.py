@@ -30,8 +30,10 @@ from grapevine.sites.channel.gossip import (
     MixedModel,
     MixGradient,
     ReportRequest,
+    ShiftFound,
     SiteFacts,
     StepsReport,
+    Total,
     WritingState,
 )
 from grapevine.sites.channel.messages import SaveState, StateWritten
@@ -149,7 +151,9 @@ class Site:
 
     @property
     def is_report_due(self) -> bool:
-        return time.monotonic() >= self._report_at
+        averaged = self.reply.averaged
+        is_longer = self.reply.is_over and averaged.is_open and self._loop.steps > averaged.began  # so it trains again
+        return is_longer or time.monotonic() >= self._report_at
 
     def discard_steps(self) -> None:
         """Continue with the daemon's model, without the steps since the last report."""
@@ -172,7 +176,12 @@ class Site:
             self._report_seconds = min(self._report_seconds or math.inf, now - since)
         self._report_at = now + (REPORT_SECONDS if self._loop.skips else self._report_seconds / REPORTING)
         self._times.print_news(self.reply, self._loop.plan)
-        if problem := self._norms.after_average():
+        self.check_norms(self._norms)
+
+    def check_norms(self, norms: LayerCheck) -> None:
+        """Raise ClusterError if this site's data are too different for BatchNorm. A site with a smaller shift then stops too."""
+        if problem := norms.after_average() or (norms.confirm() if self.reply.has_shift else ""):
+            self._daemon.send(ShiftFound())
             raise ClusterError(problem, ExitCode.CONFIG)
 
     def get_mean(self, seconds: float) -> Tensor | None:
@@ -205,7 +214,7 @@ class Site:
     # requests
 
     def ask(
-        self, request: StepsReport | Lengths | MixGradient | MeanRequest, since: float | None = None
+        self, request: StepsReport | Lengths | MixGradient | MeanRequest | Total, since: float | None = None
     ) -> Message | None:
         """Send a request, and return the reply, or None if the daemon exited. `since` is when the loop began to prepare the request."""
         self.finish_request()
@@ -225,7 +234,7 @@ class Site:
             if self._is_silent(SLOW_SECONDS):
                 self.say_once(SLOW_SITE)
             message = self._daemon.receive()
-            self.awaits_reply = not isinstance(message, MixedModel | SitePlan | MixGradient | MeanReply | None)
+            self.awaits_reply = not isinstance(message, MixedModel | SitePlan | MixGradient | MeanReply | Total | None)
             if isinstance(message, SaveState) and not self._is_pausing:
                 self._loop.save()
             elif isinstance(message, MixedModel):

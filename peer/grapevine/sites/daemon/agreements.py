@@ -21,7 +21,7 @@ from torch import Tensor
 from grapevine.daemon.control_links import ControlLinks, Handlers
 from grapevine.daemon.mean_model import MeanModel, checksum
 from grapevine.gossip.core.algorithm import is_finite
-from grapevine.gossip.ending import MAX_FETCHES
+from grapevine.gossip.ending import MAX_FETCHES, trains_on
 from grapevine.members.offer import Offer, chosen
 from grapevine.members.records import Member
 from grapevine.sites.channel.gossip import Agreed
@@ -163,6 +163,8 @@ class Agreements:
         return {self._own.slot, *self._others()}.difference(chosen(self._offers()))
 
     def _have_all_arrived(self) -> bool:
-        """A site of `grapevine.Gossip` does not wait for an unchanged script, which lacks its stages."""
-        awaited = (each for each in self._others().values() if each.loop.ranks or not self._own.loop.ranks)
+        """A site of `grapevine.Gossip` does not wait for an unchanged script, which lacks its stages, or for a loop with another end."""
+        own = self._own.loop
+        awaited = (each for each in self._others().values() if each.loop.ranks or not own.ranks)
+        awaited = (each for each in awaited if not (trains_on(each.loop, own) or each.loop.has_left_before(own.mean)))
         return all(each.offer.key >= self._offer.key or each.loop.has_finished for each in awaited)

@@ -5,16 +5,16 @@ A guest takes the options of the run. Its loop needs them to build its shared me
 
 from __future__ import annotations
 
-import json
+import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from grapevine.launch.addresses import is_here
 from grapevine.launch.invitations import read_invitation
 from grapevine.launch.slots.open_run import claim_address
-from grapevine.launch.slots.start import OF_SITES, InvitationAnswer, SlotSearch, check_kind
-from grapevine.launch.slots.tickets import TicketFile
+from grapevine.launch.slots.start import OF_SITES, InvitationAnswer, SlotSearch, check_kind, options_sent
+from grapevine.launch.slots.tickets import Ticket, TicketFile
 from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.options.config import DECLARED, check_option, options_in, options_of_run, parsed
 from grapevine.options.interfaces import GOSSIP
@@ -23,6 +23,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.options.scripts import OPEN_SIZE, SHARED_BY_SITES
 from grapevine.options.sources import from_file
 from grapevine.security.keyring import Keyring, is_local
+from grapevine.sites.channel.messages import PROGRAM
 from grapevine.system.address import host_of
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.invitation import reveal
@@ -31,6 +32,10 @@ from grapevine.transport.client import NotAdmitted
 
 #: Returns the request for some addresses and options, given whether the run is open.
 MakeRequest = Callable[[list[str], Mapping[str, Any], bool], ClusterRequest]
+#: A host prints its invitation when its run has begun. So a guest that gets no answer for this many seconds has missed the run.
+INVITED_SECONDS: Final = 300.0
+#: In the limits of a ticket, the key of the program that has trained to the end of the run.
+FINISHED_BY: Final = "finished by"
 
 
 class Arrival(NamedTuple):
@@ -40,12 +45,14 @@ class Arrival(NamedTuple):
         role: The host or a guest of an open run, or a member of a cluster with a fixed size.
         keyring: The keys with which the run has admitted this site, if it has asked.
         tickets: The file with the slot of a guest.
+        wait_seconds: How long a guest waits for the run.
     """
 
     request: ClusterRequest
     role: Literal["host", "guest", "member"] = "member"
     keyring: Keyring | None = None
     tickets: TicketFile | None = None
+    wait_seconds: float = LONGEST_WAIT_SECONDS
 
 
 async def arrive(addresses: list[str], file: str | None, typed: Mapping[str, Any], make: MakeRequest) -> Arrival:
@@ -71,7 +78,8 @@ async def arrive(addresses: list[str], file: str | None, typed: Mapping[str, Any
     folder = parsed("checkpoint", given["checkpoint"]) if "checkpoint" in given else None
     command = {"address": address, "folder": Path.cwd(), **{name: given.get(name) for name in ("announce", "listen")}}
     tickets = TicketFile(command, folder)
-    seconds = parsed("start_timeout", given["start_timeout"]) if "start_timeout" in given else LONGEST_WAIT_SECONDS
+    usual = INVITED_SECONDS if is_invited and not _expects_host(tickets.ticket) else LONGEST_WAIT_SECONDS
+    seconds = parsed("start_timeout", given["start_timeout"]) if "start_timeout" in given else usual
     search = guest_search(address, chosen, tickets, seconds)
     try:
         answer = await search.wait_for_run()
@@ -81,8 +89,13 @@ async def arrive(addresses: list[str], file: str | None, typed: Mapping[str, Any
         ) from None
     check_kind(address, answer, is_script=True)
     is_open = answer.status.num_peers == 1
-    request = make([address], _options_of(answer, given) | typed, is_open)
-    return Arrival(request, "guest" if is_open else "member", answer.keyring, tickets)
+    request = make([address], _options_of(address, answer, given) | typed, is_open)
+    return Arrival(request, "guest" if is_open else "member", answer.keyring, tickets, seconds)
+
+
+def _expects_host(ticket: Ticket | None) -> bool:
+    """Return whether this command has been in a run that is unfinished, or that an earlier `with` block of this program has finished."""
+    return ticket is not None and ticket.limits.get(FINISHED_BY) in (None, os.environ.get(PROGRAM))
 
 
 def guest_search(address: str, chosen: Keyring | None, tickets: TicketFile, seconds: float) -> SlotSearch:
@@ -106,9 +119,9 @@ def _starts_by_itself(request: ClusterRequest) -> bool:
     return request.options["algorithm"] in OPEN_SIZE and not request.sums_gradients
 
 
-def _options_of(answer: InvitationAnswer, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of the run that this site has not set. Raises ConfigError if the user has not named its plug-ins."""
-    sent = json.loads(answer.invitation.options)
+def _options_of(address: str, answer: InvitationAnswer, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of the run that this site has not set. Raises Fatal, or ConfigError for a plug-in that the user has not named."""
+    sent = options_sent(address, answer.invitation)
     of_sites = sent.pop(OF_SITES, {})
     of_run = options_of_run(sent) | {name: of_sites[name] for name in SHARED_BY_SITES if name in of_sites}
     check_named_locally(of_run, given)

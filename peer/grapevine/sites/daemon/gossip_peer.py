@@ -27,6 +27,7 @@ from grapevine.gossip.mixing.gossip_round import connect_gradients
 from grapevine.gossip.round_closing.policies import Patient, PatientNeighbor
 from grapevine.launch.slots.start import OF_SITES
 from grapevine.members.digest import Digest
+from grapevine.members.loop_progress import Reason
 from grapevine.members.script_status import MAX_TEXT, ScriptStatus
 from grapevine.members.validation import Validation
 from grapevine.monitoring.report.figures import Measured, PeerSummary
@@ -163,6 +164,7 @@ class GossipPeer(ScriptPeer, Peer):
         self.phase_end = PhaseEnd(self.control)
         self._agreements = Agreements(self.control, self._vector, self.config.round_timeout)
         script.on_offer = self._agreements.add
+        script.on_shift = lambda: self.control.announce(self.control.coordination.members.own.state, has_shift=True)
         script.on_advanced, script.on_ended = self._advance, self._see_end
         self._validations = LoopValidations(self.control, self.monitor, is_private=self.config.partition == "own")
         script.on_metrics = lambda report: self._validations.add(report, self.seconds())
@@ -177,6 +179,15 @@ class GossipPeer(ScriptPeer, Peer):
         """The cluster's step count at the end of the last training loop."""
         return self._link_to_script.end.averaged.began
 
+    @property
+    def has_finished_run(self) -> bool:
+        """Whether the script has ended normally, and the run with it. A site that has only left can return."""
+        return self.is_complete and self.left.difference != "left" and not self._leaves_alone
+
+    @property
+    def _leaves_alone(self) -> bool:
+        return self._link_to_script.progress.reason == Reason.ALONE
+
     async def answer(self, question: bytes) -> Tensor | None:
         return await self._session.answer(self, question)
 
@@ -190,7 +201,8 @@ class GossipPeer(ScriptPeer, Peer):
     def _give_way(self) -> None:
         """Leave the run if a late site has a newer state. Unchanged scripts and loops that all-reduce gradients can't skip to it."""
         link = self._link_to_script
-        if self.joining.rules.can_restart and self.state == "training" and not (self.stop_reason or link.progress.mean):
+        has_result = link.progress.mean and link.progress.reason != Reason.PASSED
+        if self.joining.rules.can_restart and self.state == "training" and not (self.stop_reason or has_result):
             self.newer_state = self._find_newer_state(has_one_model=link.end.has_one_model)
             if self.newer_state is not None:
                 self.request_stop(f"peer {self.newer_state.holder} has a newer state")
@@ -295,6 +307,8 @@ class GossipPeer(ScriptPeer, Peer):
 
     async def _between_rounds(self, *, is_last: bool) -> None:
         # After a stop, a later checkpoint would lack the state of the script, which has ended.
+        if self._leaves_alone and self._num_to_save is None:  # it may be killed before the mean arrives
+            self._num_to_save = 1
         is_forced = is_last if self._num_to_save is None else self._num_to_save > 0
         self._link_to_script.is_state_needed = is_requested = bool(self._num_to_save)
         if self._num_to_save is None or not self._script.is_closed:
@@ -317,7 +331,7 @@ class GossipPeer(ScriptPeer, Peer):
             for task in tasks:
                 task.cancel()
             if self.is_complete:
-                self.request_stop("the training loop has ended", is_complete=True)
+                self.request_stop("the training loop has ended", is_complete=self.has_finished_run)
             elif script.was_interrupted or self._is_stopped():
                 self.request_stop("the training loop was interrupted")
             else:
@@ -335,7 +349,7 @@ class GossipPeer(ScriptPeer, Peer):
             if self._trainer.is_open:  # no update is half applied then
                 await self.snapshots.between_rounds(is_last=True)
             await link.end.wait_until_needless()
-            self.left = await self.phase_end.finish()
+            self.left = await self.phase_end.finish(has_longer=link.end.averaged.has_longer)
             await self._checkpoints.finish()  # after its reply, `grapevine.join` gives the daemon only seconds
         self.is_complete = not self._is_stopped()
         if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages

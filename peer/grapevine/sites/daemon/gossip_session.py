@@ -279,7 +279,7 @@ class GossipSession(Session):
             finally:
                 explaining.cancel()
                 self._stops.savers.pop(number, None)
-                self._is_complete |= peer.is_complete and not (number or peer.left.goes_on)
+                self._is_complete |= peer.has_finished_run and not (number or peer.left.goes_on)
         loop.steps, loop.evictions = peer.final_steps, (*peer.control.evictions.orders.values(),)
         if (newer := peer.newer_state) is not None:
             loop.slot, loop.restart = _next_slot(slot, peer, slot.config.run), newer.restart

@@ -107,17 +107,23 @@ class GradientLink(ScriptLink):
     async def _end_loop(self) -> MixedModel:
         self._has_ended_skipping = self.is_skipping
         reply, trainer = await super()._end_loop(), self._trainer
-
-        def forget() -> None:
-            trainer.pending.clear()
-            if (key := (reply.averaged.began, AFTER)) > trainer.log.applied:
-                trainer.log.skip_to(key, lacks_moments=trainer.had_other_model)
-                trainer.local_optimizer.is_new = False
-
         if reply.has_model and not reply.averaged.is_premature:
-            await self._peer.runner.off_loop(forget)
+            await self._peer.runner.off_loop(partial(self._continue_from_mean, lacks_moments=trainer.had_other_model))
         trainer.had_other_model = False
         return reply
+
+    async def _stop_skipping(self) -> None:
+        # The scripts whose optimizers have made the skipped steps are leaving.
+        await self._peer.runner.off_loop(partial(self._continue_from_mean, lacks_moments=False))
+        self._trainer.had_other_model = False
+        await super()._stop_skipping()
+
+    def _continue_from_mean(self, *, lacks_moments: bool) -> None:
+        trainer = self._trainer
+        trainer.pending.clear()
+        if (key := (self.end.averaged.began, AFTER)) > trainer.log.applied:
+            trainer.log.skip_to(key, lacks_moments=lacks_moments)
+            trainer.local_optimizer.is_new = False
 
     def _divide(self, others: Mapping[int, LoopProgress]) -> float:
         """With a barrier, derive the shard from the speeds that all members received with this step."""

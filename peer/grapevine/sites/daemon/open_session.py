@@ -16,12 +16,11 @@ from grapevine.launch.slots.open_run import OpenRun, check_growth
 from grapevine.launch.slots.sleepers import keep_out_sleepers, remember_sleepers
 from grapevine.launch.slots.start import Slot, SlotSearch
 from grapevine.launch.slots.tickets import Ticket
-from grapevine.members.deadlines import LONGEST_WAIT_SECONDS
 from grapevine.options.config import Config, validated
 from grapevine.options.run_names import run_id
 from grapevine.security.keyring import is_local, shared_with_user
 from grapevine.sites.channel.messages import PROGRAM, LeftCluster
-from grapevine.sites.daemon.arrival import Arrival, guest_search
+from grapevine.sites.daemon.arrival import FINISHED_BY, Arrival, guest_search
 from grapevine.sites.daemon.gossip_peer import GossipPeer
 from grapevine.sites.daemon.gossip_session import GossipSession
 from grapevine.system.event_loop import cancel_and_wait
@@ -40,7 +39,7 @@ def session_of(arrival: Arrival) -> GossipSession:
 class OpenSession(GossipSession):
     def __init__(self, arrival: Arrival) -> None:
         super().__init__(arrival.request, keyring=arrival.keyring)
-        self._tickets = arrival.tickets
+        self._tickets, self._wait_seconds = arrival.tickets, arrival.wait_seconds
 
     def _options(self, number: int) -> Mapping[str, object]:
         listen = self._request.listen
@@ -58,7 +57,7 @@ class OpenSession(GossipSession):
         keep_out_sleepers(peer.identity.run_id)
         with shared_with_user(slot.keyring):
             yield
-        if peer.is_complete:
+        if peer.has_finished_run:
             remember_sleepers(peer.sleepers_at_end)
 
 
@@ -96,7 +95,7 @@ class HostSession(OpenSession):
                 yield
             finally:
                 await cancel_and_wait([following])
-        if peer.is_complete:
+        if peer.has_finished_run:
             self._hosted.forget(goes_on=peer.control.evictions.end is None)
 
 
@@ -105,11 +104,20 @@ class GuestSession(OpenSession):
     def search(self) -> SlotSearch:
         assert self._tickets is not None
         request = self._request
-        seconds = LONGEST_WAIT_SECONDS if request.is_patient else request.options["start_timeout"]
-        search = guest_search(request.addresses[0], self._keyring, self._tickets, seconds)
+        search = guest_search(request.addresses[0], self._keyring, self._tickets, self._wait_seconds)
         search.announce = request.announce
         return search
 
     def _on_listening(self, slot: Slot, addresses: Mapping[int, str]) -> None:
         assert self._tickets is not None
-        self._tickets.store(Ticket(slot=slot.number, addresses=dict(addresses), limits=limits_of(slot.config)))
+        self._ticket = Ticket(slot=slot.number, addresses=dict(addresses), limits=limits_of(slot.config))
+        self._tickets.store(self._ticket)
+
+    @asynccontextmanager
+    async def _remembering(self, number: int, slot: Slot, peer: BasePeer) -> AsyncIterator[None]:
+        assert isinstance(peer, GossipPeer)
+        async with super()._remembering(number, slot, peer):
+            yield
+        if peer.has_finished_run and self._tickets is not None:
+            self._ticket.limits[FINISHED_BY] = os.environ.get(PROGRAM, "")
+            self._tickets.store(self._ticket)

@@ -6,6 +6,8 @@ import asyncio
 from typing import Final
 
 from grapevine.daemon.control_links import ControlLinks
+from grapevine.gossip.ending import trains_on
+from grapevine.members.loop_progress import LoopProgress
 from grapevine.sites.channel.gossip import LoopEnded
 from grapevine.sites.channel.messages import LeftCluster
 from grapevine.sites.daemon.script_end import CHECK_SECONDS, STUCK_SECONDS, other_loops
@@ -30,18 +32,27 @@ class PhaseEnd:
     def see(self, ended: LoopEnded) -> None:
         self.ended = ended
 
-    async def finish(self) -> LeftCluster:
-        """Wait until the other scripts have ended this phase too, and return the reply for this one."""
+    async def finish(self, *, has_longer: bool) -> LeftCluster:
+        """Wait until the other scripts have ended this phase too, and return the reply for this one. See `MeanReport.has_longer`."""
         if (ended := self.ended) is None:
             return LeftCluster()
         control, now = self._control, asyncio.get_running_loop().time
         control.publish_loop(has_finished=True, **ended._asdict())
         until = now() + (STUCK_SECONDS if ended.goes_on else COMPARE_SECONDS)
-        while now() < until and not all(each.has_finished for each in other_loops(control).values()):  # noqa: ASYNC110
+        members = control.coordination.members
+        own = members.own.loop
+
+        def counts(loop: LoopProgress) -> bool:
+            return loop.goes_on or not loop.has_left_before(own.num_left)
+
+        while True:
+            others = [*filter(counts, other_loops(control).values())]
+            if not ended.goes_on and (has_longer or any(trains_on(each, own) for each in others)):
+                return LeftCluster("left")
+            if now() >= until or all(each.has_finished for each in others):
+                break
             await asyncio.sleep(CHECK_SECONDS)
-        loops = [
-            each.member.loop for each in control.coordination.members.held.values() if each.member.loop.has_finished
-        ]
+        loops = [loop for each in members.held.values() if (loop := each.member.loop).has_finished and counts(loop)]
         self.num_next = sum(each.goes_on for each in loops)
         if 0 < self.num_next < len(loops):
             return LeftCluster("phase", ended.goes_on and self.num_next > 1)

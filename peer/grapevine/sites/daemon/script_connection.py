@@ -13,7 +13,7 @@ from torch import Tensor
 from grapevine.channel.shared_memory import take_bytes
 from grapevine.members.offer import Offer
 from grapevine.sites.channel.connection import ENCODING, Message
-from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, MetricsReport, StepReached, WritingState
+from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, MetricsReport, ShiftFound, StepReached, WritingState
 from grapevine.sites.channel.messages import Interrupt, ProgressReport, StateWritten
 from grapevine.sites.daemon.script_socket import ScriptSocket
 
@@ -40,6 +40,7 @@ class ScriptConnection:
         self.on_metrics: Callable[[MetricsReport], object] = lambda report: None
         self.on_offer: Callable[[Offer], object] = lambda offer: None
         self.on_step: Callable[[StepReached], object] = lambda reached: None
+        self.on_shift: Callable[[], object] = lambda: None
         self.closed = asyncio.Event()
         self._is_awaited, self._num_received = False, 0
         self._socket = ScriptSocket(connection)
@@ -93,6 +94,8 @@ class ScriptConnection:
                 self.on_metrics(message)
             case Offer():
                 self.on_offer(message)
+            case ShiftFound():
+                self.on_shift()
             case Interrupt():
                 self.was_interrupted = True
             case WritingState():

@@ -13,7 +13,7 @@ from grapevine.daemon.final_model import FinalModel
 from grapevine.daemon.mean_model import Interim
 from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.watches.partition_watch import PartitionWatch
-from grapevine.gossip.ending import RETURN_SECONDS, Ending
+from grapevine.gossip.ending import RETURN_SECONDS, Ending, trains_on
 from grapevine.members.absence import Absence
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import Member, State
@@ -71,6 +71,7 @@ class ScriptEnd(FinalModel):
             max(config.round_timeout, STUCK_SECONDS),
             waits_for_all=self._has_own_data or config.closing == "barrier",
             return_seconds=RETURN_SECONDS if self._has_own_data else 0.0,
+            stops_in_step=self._has_own_data,
         )
         self.averaged = MeanReport()
         self.of_script: Tensor | None = None
@@ -95,6 +96,14 @@ class ScriptEnd(FinalModel):
             self._most_steps = max(each.steps for each in (self._own, *others.values()))
             await self._advance(self._own.mean + 1, others)
 
+    def _trusted(self, peer: int, loop: LoopProgress) -> LoopProgress:
+        return loop._replace(is_skipping=True) if self._members.held[peer].member.is_quarantined else loop
+
+    def _mixing_seconds(self) -> float:
+        """On a slow link, the last steps of a loop that leaves need longer than a round."""
+        seconds = self._runner.interpreter.state.seconds_per_model * self._ending.is_open
+        return max(super()._mixing_seconds(), min(seconds, self._timeout))
+
     def _leader(self, number: int, others: Mapping[int, LoopProgress]) -> int:
         """Return the peer that supplies the final model of training loop `number`: by default, the one with the lowest id.
 
@@ -111,10 +120,10 @@ class ScriptEnd(FinalModel):
         return min((steps, j in suspects, loops[j].stride, j) for j, steps in ended.items() if steps >= least)[-1]
 
     def _holders(self, number: int, others: Mapping[int, LoopProgress]) -> Collection[int]:
-        if self._has_own_data and self._own.num_ended < number and not self._own.is_skipping:
-            return ()  # a site that finished while it was disconnected must not end the training of the others
+        # A site that finished while it was disconnected must not end the training of the others.
+        needs_open = self._has_own_data and self._own.num_ended < number and not self._own.is_skipping
         newest = max(each.mean for each in others.values())
-        return [j for j, each in others.items() if each.mean == newest]
+        return [j for j, each in others.items() if each.mean == newest and (each.is_open or not needs_open)]
 
     async def _average(self, others: Collection[int], round: int) -> Tensor:
         await self._reach(round)
@@ -131,19 +140,20 @@ class ScriptEnd(FinalModel):
         return (await self._runner.snapshot())[1]
 
     def _adopt(self, number: int, mean: Tensor, checksum: int, source: Member | None) -> None:
-        began = self._most_steps if source is None else source.loop.began
+        if source is not None:
+            is_open, began = source.loop.is_open, source.loop.began
+        else:
+            is_open, began = self._ending.is_open, self._ending.last_step if self._ending.is_open else self._most_steps
         loops = [self._own, *other_loops(self._control).values()]
         steps, is_premature = [each.steps for each in loops], all(each.is_skipping for each in loops)
         split = self._partitions.split()
         num_lost, self.means.num_left_out = max(self._ending.num_lost, self.means.num_left_out), 0
-        self.means.mean, self.averaged = (
-            mean,
-            MeanReport(
-                num_lost, max(steps), is_premature, began, self.final_absences(), split.message if split else ""
-            ),
-        )
+        own = self._own._replace(mean=number, began=began, is_open=is_open)
+        report = MeanReport(num_lost, max(steps), is_premature, began, self.final_absences(), split.message if split else "")
+        has_longer = any(trains_on(each, own) for each in loops[1:])
+        self.means.mean, self.averaged = mean, report._replace(is_open=is_open, has_longer=has_longer)
         self._gives_up_at.clear()
-        self._publish(mean=number, checksum=checksum, began=began)
+        self._publish(mean=number, checksum=checksum, began=began, is_open=is_open)
 
     async def _reach(self, round: int) -> None:
         """Wait until this peer has finished this many rounds. All calls for the same round have one deadline.

@@ -24,7 +24,7 @@ from grapevine.daemon.peer import Peer
 from grapevine.daemon.watches.link_watch import longest_round_trip
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.members.digest import publish_every
-from grapevine.members.loop_progress import LoopProgress, batch_sizes
+from grapevine.members.loop_progress import ENDLESS, LoopProgress, Reason, batch_sizes
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.sites.channel.connection import Message
 from grapevine.sites.channel.gossip import (
@@ -37,10 +37,12 @@ from grapevine.sites.channel.gossip import (
     SiteStanding,
     StepReached,
     StepsReport,
+    Total,
 )
 from grapevine.sites.channel.messages import Finish, SaveState
 from grapevine.sites.daemon.background_loop import BackgroundLoop
 from grapevine.sites.daemon.interim_means import InterimMeans, Replica
+from grapevine.sites.daemon.run_total import settle
 from grapevine.sites.daemon.script_connection import ScriptConnection
 from grapevine.sites.daemon.script_end import STUCK_SECONDS, ScriptEnd, all_loops, other_loops
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
@@ -93,7 +95,8 @@ class ScriptLink:
         self._changed, self._saved = Change(), asyncio.Event()
         self._saved.set()  # no request is open
         self.is_state_needed = False
-        self._num_left = 0  # how many training loops the script has left
+        self._num_left = 0  # how many training loops the script has left, or has passed
+        self._reason, self._taken = Reason.NONE, 0  # why it has left the last one, and the number of the mean that it got
         self.has_ended = self._is_notified = self._is_waiting = self._is_held = False
         has_one_model = isinstance(algorithm, RingAlgorithm)
         self.end = ScriptEnd(
@@ -138,13 +141,17 @@ class ScriptLink:
 
     async def serve(self) -> bool:
         """Reply to the script until it ends. Return whether it has ended normally."""
-        while isinstance(report := await self._request(), StepsReport | Lengths | MeanRequest):
+        while isinstance(report := await self._request(), StepsReport | Lengths | MeanRequest | Total):
+            if isinstance(report, Total):
+                self._script.send(await settle(self._peer.control, report))
+                self._repeat_requests()
+                continue
             if isinstance(report, MeanRequest):
                 await self._show_mean(*report)
                 continue
             self._trainer.is_computing = self._is_notified = False
             self._is_waiting = not (isinstance(report, StepsReport) and report.trains_on)
-            self.has_ended = False
+            self.has_ended, self._reason = False, self._reason if self._reason is Reason.PASSED else Reason.NONE
             self._script.send(await (self._reply(report) if isinstance(report, StepsReport) else self._plan(report)))
             self._trainer.is_computing, self._is_waiting = not self.has_ended, False
         self._is_waiting = True
@@ -165,7 +172,10 @@ class ScriptLink:
         if (mean := self.end.means.mean if self._is_over else mean) is not None:
             await self._peer.runner.off_loop(partial(self._trainer.show, mean))
         self._script.send(MeanReply(mean is not None))
-        # The script has dropped these requests, because it can serve them only at a step.
+        self._repeat_requests()
+
+    def _repeat_requests(self) -> None:
+        """The script has dropped these requests, because it can serve them only at a step."""
         if self._is_notified:
             self._script.send(ReportRequest())
         if not self._saved.is_set():
@@ -226,15 +236,19 @@ class ScriptLink:
 
     async def _reply(self, report: StepsReport) -> MixedModel:
         self.last = report
+        if self._is_over and self._goes_beyond_mean():
+            await self._stop_skipping()
         reply, others = await self._answer(report), other_loops(self._peer.control)
         if (moments := self._trainer.moments) is not None:
             reply = reply._replace(has_second_moments=moments.end_request())
         if report.leaves:
             return reply
+        records = self._peer.control.coordination.members.held.values()
+        reply = reply._replace(has_shift=self._is_site and any(each.member.has_shift for each in records))
         quarantined = others.keys() - self._trusted(others).keys()
         if self._is_site:
             rates = self._common_rates = self._rates.highest(self.progress, others, quarantined)
-            last = last_step(self._num_left + 1, others)
+            last = last_step(self._num_left + 1, others, self.progress)
             reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
             self._publish_dissent()
         if report.site.ranks:
@@ -355,13 +369,37 @@ class ScriptLink:
         """Wait for the mean model, and give it to the script."""
         if self._is_stopped():
             return MixedModel()
-        self._num_left, self.has_ended = self._num_left + 1, True
-        self._publish()
-        while self.progress.mean < self._num_left:
-            await self._changed.next()
+        # Unchanged scripts with private data make their steps at the same fractions of their loops, so they also end together.
+        is_in_step = self._is_site and not self.progress.ranks
+        self._reason = Reason(self.last.reason) or (Reason.FOR_ALL if is_in_step else Reason.OWN)
+        self.has_ended, is_late = True, True
+        while is_late:  # the loop can end just after the others have decided on a mean without it
+            self._num_left += 1
+            self._publish()
+            while self.progress.mean < self._num_left:
+                await self._changed.next()
+            is_late = self._goes_beyond_mean() or (self.progress.is_open and self._reason is Reason.FOR_ALL)
+        self._taken = self.progress.mean
         await self._peer.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
         self._trainer.steps = max(self._trainer.steps, self.progress.began)
         return MixedModel(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
+
+    def _goes_beyond_mean(self) -> bool:
+        """Return whether the last mean was for shorter loops. A script that has taken it counts its steps from there."""
+        own = self.progress
+        return own.is_open and own.mean > self._taken and self.last.steps > own.began
+
+    def _pass_mean(self) -> None:
+        """Let the script train on as the next loop, which the next mean concludes."""
+        own = self.progress
+        self._num_left, self._reason = own.mean, Reason.PASSED
+        self._peer.control.publish_loop(
+            num_left=own.mean, num_ended=own.mean, reason=Reason.PASSED, measured=own.measured and own.mean + 1
+        )
+
+    async def _stop_skipping(self) -> None:
+        """Let a straggler train again, because its loop is longer than those whose steps it has skipped."""
+        self._pass_mean()
 
     async def _with_state(self, reply: MixedModel) -> MixedModel:
         """Attach the optimizer state from a snapshot to a reply.
@@ -402,7 +440,7 @@ class ScriptLink:
     def see_records(self) -> None:
         """Update the step at which this site must stop. Call this when another peer's membership record changes."""
         if self._is_site and not self.last.keeps_training:
-            self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._peer.control))
+            self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._peer.control), self.progress)
         if self._background.reached.steps and not self.has_ended:
             others = self._trusted(other_loops(self._peer.control))
             self._background.tell(highest_step(self.progress, others.values()), self._pacemaker(others))
@@ -461,11 +499,15 @@ class ScriptLink:
         self._pacing.update_speed(self._steps, other_loops(control))
         if (site := self.last.site).ranks:
             changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample}
+            changes |= {"stall": site.stall, **({"total": site.total, "claim": site.claim} if site.total else {})}
             changes["step_seconds"] = 0.0 if self._is_site else site.step_seconds
             newest = self._background.reached if self._background.reached.steps > self.last.steps else self.last
             is_current = self._is_site or newest.steps == self._steps  # the others compare rates by their step
             changes |= {"rates": newest.rates if is_current else (), "base_rates": self.last.base_rates}
+        elif self._is_site and not before.ranks:
+            changes["total"] = ENDLESS
         now = before._replace(
+            reason=self._reason,
             round=control.round if self._peer.parts.algorithm.has_rounds else 0,
             steps=self._steps,
             num_left=self._num_left,
@@ -478,6 +520,9 @@ class ScriptLink:
         )
         if now != before:
             control.coordination.publish_loop(now, asyncio.get_running_loop().time())
+        may_skip = not (now.ranks or self._is_site or self._peer.config.closing == "barrier")
+        if "mean" in changes and now.is_open and not self.has_ended and (self._goes_beyond_mean() or not may_skip):
+            self._pass_mean()
         self.see_records()
         self._changed.set()
 

@@ -1,6 +1,6 @@
 """Keeps the sites of a federated run, which are peers with their own data, at the same fraction of their training.
 
-Progress is counted in steps of the largest site. No site runs far ahead of another live site, or continues after that site has finished.
+Progress is counted in steps of the largest site. No site runs far ahead of another live site, or continues after that site has ended the run.
 Each site decides locally, from the progress that the others publish.
 """
 
@@ -10,8 +10,8 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from grapevine.gossip.ending import RETURN_SECONDS
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.gossip.ending import RETURN_SECONDS, ends
+from grapevine.members.loop_progress import NO_LOOP, LoopProgress
 from grapevine.members.site_lengths import SitePlan, longest_of
 
 #: The maximum number of rounds by which a site may be ahead of another live site.
@@ -38,7 +38,8 @@ class Lockstep:
 
     def may_go_on(self, loop: int, rounds: int, others: Loops, now: float, num_evicted: int = 0) -> bool:
         """Return whether a site that has made this many rounds may begin the next one."""
-        behind = {j: each for j, each in others.items() if each.num_ended < loop and each.rounds + LEAD <= rounds}
+        training = {j: each for j, each in others.items() if each.num_ended < loop and not each.has_left_before(loop)}
+        behind = {j: each for j, each in training.items() if each.rounds + LEAD <= rounds}
         return not (self._is_cut_off(1 + len(others) + num_evicted, now) or self._awaits(behind, now))
 
     def plan(self, own: LoopProgress, others: Loops, now: float) -> SitePlan | None:
@@ -93,6 +94,7 @@ def displacement_weight(own: LoopProgress, others: Loops, limit: float, local_st
     return weights[0] * min(limit / max(weights), 1.0)
 
 
-def last_step(loop: int, others: Loops) -> int | None:
-    """Return the earliest step at which another site left this loop, or None. Sites that are skipping steps are ignored."""
-    return min((each.steps for each in others.values() if each.num_left >= loop and not each.is_skipping), default=None)
+def last_step(loop: int, others: Loops, own: LoopProgress = NO_LOOP) -> int | None:
+    """Return the earliest step at which another site has ended this loop for all, or None. Sites that are skipping steps are ignored."""
+    left = (each for each in others.values() if each.num_left >= loop and not each.is_skipping)
+    return min((each.steps for each in left if not each.reason or ends(each, own)), default=None)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from grapevine.members.absence import Absence
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import LoopProgress, Reason
 from grapevine.sites.protocol.lockstep import LEAD
 
 #: A site that can be reached is missing only when the others have made more than this many rounds without it.
@@ -149,7 +149,7 @@ def _cause(last: LoopProgress | None, mean: int, *, is_reached: bool) -> str:
     """
     if last is None:
         return "absent"
-    if max(last.num_ended, last.mean) > mean:
+    if (max(last.num_ended, last.mean) > mean and last.reason != Reason.PASSED) or last.has_left_before(mean + 1):
         return "ended"
     if not is_reached:
         return "lost"

@@ -15,10 +15,8 @@ from grapevine.scripts.gossip.hooks.participant import Participant
 from grapevine.scripts.gossip.hooks.saved_state import state_apart
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.sites.channel.gossip import GradientReady, MixedModel
-from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.sites.core.ring_slots import DRIFTED, OVERRIDDEN, marks_of, values_of
 from grapevine.sites.core.step_settings import rate_of
-from grapevine.system.exit_codes import ExitCode
 from grapevine.training.feature_shift import FeatureShift, LayerCheck, is_safe_to_freeze
 
 SMALL_SITE_DRIFTED: Final = (
@@ -88,8 +86,7 @@ class CommonSteps(Participant):
                 if total.weight:
                     total = total._replace(present=slots.read(gradient))
                     self._shift.after_average()
-                    if problem := self._norms.after_average():
-                        raise ClusterError(problem, ExitCode.CONFIG)
+                    self.site.check_norms(self._norms)
                 for name in history.overridden(settings, total.settings, count.plan.stride):
                     self.site.say_once(OVERRIDDEN.format(name))
                 return total
