@@ -61,9 +61,7 @@ def site(steps: int, total: int = 0, reason: Reason = Reason.NONE, stall: int = 
     return script(steps, reason)._replace(ranks=1, total=total, stall=stall)
 
 
-def outcome(
-    loops: Sequence[LoopProgress], *, waits_for_all: bool = False, pause: float = 0
-) -> tuple[int, str] | None:
+def outcome(loops: Sequence[LoopProgress], *, waits_for_all: bool = False, pause: float = 0) -> tuple[int, str] | None:
     """Return when the mean is due, and its kind. After `pause` seconds, each loop that trains makes a step per second."""
     ending = Ending(10 * TIMEOUT, waits_for_all=waits_for_all)
     for now in range(TIMEOUT):

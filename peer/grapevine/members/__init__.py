@@ -35,7 +35,7 @@ bound or a quorum. A new field needs a row here, which tests/members/test_audit.
 | `log_head` | the validations that hooks and schedulers get | only those that count; the log of more peers wins (validation_log.py) |
 | `is_validating` | they do not validate | until its evaluation counts as hung |
 | `loop`, `outcome` | a task's final model | from the run's limit or a validation that counts. The next leader follows after 30 s or more |
-| `loop` | the end of a script | only its own loop, and stragglers' steps up to its last one. Early stopping outside the quarantine ends all |
+| `loop` | the end of a script | stragglers skip up to its last step. Only early stopping outside the quarantine ends all |
 | `loop` | the total of `grapevine.Gossip` | a newcomer's only rises, or it is refused. The sites that train keep theirs |
 | `loop` | the shards and the rates of scripts | a speed sizes its own shard; outvoted and quarantined sites set no rate |
 | `loop` | the step of `grapevine.Gossip` | the highest step outside the quarantine. Its own `step` counts only before the run starts |

@@ -256,7 +256,9 @@ class LocalScript(Script):
         self._count(samples)
         self._restore()
         self._poll()
-        if not self.skips or self._is_longer:  # the steps are so long that the script can afford a report after each one
+        if (
+            not self.skips or self._is_longer
+        ):  # the steps are so long that the script can afford a report after each one
             is_full = was_skipped or self._in_round >= self._request.local_steps
             start, stop, _ = Span.whole(len(self.second)).part(self.steps, MOMENT_PARTS)
             norm = 0.0

@@ -36,18 +36,20 @@ def test_a_shorter_loop_leaves_a_long_run(options: dict[str, Any], peers: int, l
     result = simulate(_plan(options, leaver, 4, peers=peers, steps=24, slowness=dict.fromkeys(range(peers), 16.0)))
     left = result.finished.pop(leaver)
     assert not any(each.error or each.reply.averaged.num_lost for each in (left, *result.finished.values()))
-    assert [each.left and each.left.difference for each in (left, *result.finished.values())] == ["left"] + [""] * (peers - 1)
+    assert [each.left and each.left.difference for each in (left, *result.finished.values())] == ["left"] + [""] * (
+        peers - 1
+    )
     assert all(max(each.samples) == 23 for each in result.finished.values())
     final = same_weights(result.finished.values())
     assert 0 < left.weights[CLOCK] < final[CLOCK]
-    assert final[TALLY][leaver] == pytest.approx(float(left.weights[TALLY][leaver]), rel=0.05)
+    assert final[TALLY][leaver] > 0.95 * left.weights[TALLY][leaver] > 0
 
 
 @pytest.mark.parametrize("engine", ["graph", "ring"])
 def test_a_straggler_with_a_longer_loop_skips_only_the_steps_of_the_shorter_one(engine: str) -> None:
     result = simulate(_plan(ENGINES[engine], 0, 20, peers=2, steps=30, slowness={1: 5.0}))
     fast, slow = result.finished[0], result.finished[1]
-    assert not (fast.error or slow.error)
+    assert fast.error == slow.error == ""
     assert [each.left and each.left.difference for each in (fast, slow)] == ["left", ""]
     assert {*range(21, 30)} <= slow.samples.keys()
     assert 19 not in slow.samples

@@ -48,7 +48,8 @@ class Gossip:
     Use it in a `with` statement around the training loop, on all ranks. After `optimizer.step()`, it mixes the model with those of the
     neighbouring sites. The loop trains on while a large model is mixed. At the end of the block, all ranks of all sites hold the same
     mean. The sites may differ in their number of ranks, and in whether they use a plain module, DDP or FSDP2. Nothing is patched.
-    A loop that ends earlier than the others leaves the run, and they train on; see `has_final_model` and `end_run`. See docs/scripts/sites.md.
+    A loop that ends earlier than the others leaves the run, and they train on; see `has_final_model` and `end_run`.
+    See docs/scripts/sites.md.
 
     Keep the learning rate of one machine. During each step, it is multiplied by the weight of the site's samples, and for Adam, AdamW and
     Muon by a measured factor of the run, which `scale_lr=False` turns off.

@@ -13,7 +13,14 @@ from torch import Tensor
 from grapevine.channel.shared_memory import take_bytes
 from grapevine.members.offer import Offer
 from grapevine.sites.channel.connection import ENCODING, Message
-from grapevine.sites.channel.gossip import FrozenWeightsFile, LoopEnded, MetricsReport, ShiftFound, StepReached, WritingState
+from grapevine.sites.channel.gossip import (
+    FrozenWeightsFile,
+    LoopEnded,
+    MetricsReport,
+    ShiftFound,
+    StepReached,
+    WritingState,
+)
 from grapevine.sites.channel.messages import Interrupt, ProgressReport, StateWritten
 from grapevine.sites.daemon.script_socket import ScriptSocket
 

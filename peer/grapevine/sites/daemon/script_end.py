@@ -149,7 +149,9 @@ class ScriptEnd(FinalModel):
         split = self._partitions.split()
         num_lost, self.means.num_left_out = max(self._ending.num_lost, self.means.num_left_out), 0
         own = self._own._replace(mean=number, began=began, is_open=is_open)
-        report = MeanReport(num_lost, max(steps), is_premature, began, self.final_absences(), split.message if split else "")
+        report = MeanReport(
+            num_lost, max(steps), is_premature, began, self.final_absences(), split.message if split else ""
+        )
         has_longer = any(trains_on(each, own) for each in loops[1:])
         self.means.mean, self.averaged = mean, report._replace(is_open=is_open, has_longer=has_longer)
         self._gives_up_at.clear()

@@ -1,6 +1,6 @@
 """Keeps the sites of a federated run, which are peers with their own data, at the same fraction of their training.
 
-Progress is counted in steps of the largest site. No site runs far ahead of another live site, or continues after that site has ended the run.
+Progress is counted in steps of the largest site. No site runs far ahead of another live site, or continues after the end of the run.
 Each site decides locally, from the progress that the others publish.
 """
 
