@@ -315,7 +315,7 @@ def _site(layout: str, seconds: float, address: str) -> tuple[Tensor, list[int]]
                 each.zero_grad()
             counts.append(len(batches))
             if sum(count <= 4 for count in counts) >= 30 and layout == "ddp":
-                break
+                gossip.end_run()
     return flat(model), counts
 
 

@@ -42,7 +42,7 @@ def _site(layout: str, address: str, options: dict[str, Any], blocks: int = 1) -
                 print(f"block {block}, own step {count}, step {gossip.step}.")  # noqa: T201
                 time.sleep(pause)
                 if count >= 3 and Path(f"stop-{block}").exists():
-                    break
+                    gossip.end_run()
         results.append({"site": gossip.site, "first": first, "step": gossip.step, "weights": flat(model)})
         results[-1] |= {"trained by": {*trained_by}, "updates": int(next(iter(optimizer.state.values()))["step"])}
     return results

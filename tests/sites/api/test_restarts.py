@@ -31,6 +31,7 @@ def _site(layout: str, address: str, num_own: int | None, options: dict[str, Any
             began["loss"] = float(loss_of(model, torch.arange(len(X))))
         for count, step in enumerate(gossip.steps(10**6)):
             if count == num_own:
+                gossip.end_run()
                 break
             if count == 5:  # the mean of the next iteration then follows a jump
                 time.sleep(1)

@@ -100,7 +100,7 @@ def _careless_site(number: int, address: str, page: str, stop: Path) -> None:
             scheduler.step()
             time.sleep(0.02)
             if not number and stop.exists():
-                break
+                gossip.end_run()
 
 
 def test_a_site_shows_its_ranks_and_loss_and_warns_about_its_setup(group: StartGroup, tmp_path: Path) -> None:
