@@ -78,12 +78,14 @@ def optimizer_of(
     why = f"with {config.algorithm}, the parameter server and its workers do not share that change; register it as a buffer"
     guard = UnchangedEntries(replica.local_state, why, allowed=replica.moving_frozen)
     epoch = epoch_samples(config, replica.epoch_data)
+    has_one_model = has_server or configured_class(config).sums_gradients
     with replica.setting_up():
         optimizer = make_optimizer(
             *(config, replica.task, replica.model, params, epoch),
             clock=clock,
             calls_hook=clock is None or not configured_class(config).prepares_gradients,
             after_step=guard.check if has_server else lambda: None,
+            is_mixed=config.peers > 1 and (steps_locally(config) or not has_one_model),
         )
     replica.lr = optimizer.rule.lr
     if has_server:

@@ -91,7 +91,9 @@ def register_state(name: str, obj: Any) -> None:
     checkpoint. Without a cluster, neither method is called.
 
     `grapevine.Gossip` finds only its model and optimizers. Register an EMA, a `GradScaler` or the best score, before or inside its block.
-    It saves the values of rank 0, and gathers DTensors, so all ranks must register an object that has any.
+    It saves the values of rank 0, and gathers DTensors, so all ranks must register an object that has any. At the end
+    of the block, all sites get the mean of an EMA, also with private data. That is any `AveragedModel` that the loop has updated, and any
+    copy of the model with "ema", "swa" or "average" in its name or its class.
 
     A `Task` registers state that is outside its model, such as an EMA, in its constructor, `model()` or `optimizer()`. The state then also
     reaches `grapevine export` and the final model, so `saved_state` can return it.

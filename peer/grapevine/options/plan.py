@@ -48,6 +48,7 @@ class Workload(NamedTuple):
         fits_device: Whether an accelerator can hold the peer's model.
         normalizes_steps: Whether all optimizers are Adam, AdamW or Muon, whose steps do not grow with the gradient.
         is_site: Whether the script uses `grapevine.Gossip`.
+        is_schedule_free: Whether an adaptive optimizer returns the mean of its steps in `eval()`.
     """
 
     is_script: bool = False
@@ -58,6 +59,7 @@ class Workload(NamedTuple):
     fits_device: bool = False
     normalizes_steps: bool = False
     is_site: bool = False
+    is_schedule_free: bool = False
 
 
 class Traits(NamedTuple):
@@ -214,11 +216,12 @@ _GRADIENTS: tuple[Requirement, ...] = (
         Requirement("neither Adam nor AdamW", "", lambda run: not run.workload.is_adam, "Adam has IID data")
     ),
     # Like a task, it would have to wait for them in each step, and their agreement would hide how far its rate can be raised.
+    # A schedule-free optimizer returns the mean of its steps, and loses most if a site's own gradients normalize these.
     _script_default_with_iid_data(
         Requirement(
-            "for `Gossip`, `--closing barrier`",
+            "for `Gossip`, `--closing barrier` or a schedule-free optimizer",
             "",
-            lambda run: not run.workload.is_site or run.closing == "barrier",
+            lambda run: not run.workload.is_site or run.closing == "barrier" or run.workload.is_schedule_free,
             "the sites have IID data",
         )
     ),

@@ -10,7 +10,8 @@ ranks then get its result, and decide only by that, or by a sum over the ranks. 
     chunks       chunks.py and chunk_gradients.py. protocol/chunk_pace.py decides how many run
     the ring     ring.py, ring_leader.py, ring_ranks.py and loss_scales.py
     data         site_data.py, batches.py, shares.py and loaders.py
-    state        optimizer_states.py, and site_state.py for registered objects
+    state        optimizer_states.py, and site_state.py for registered objects. weight_averages.py averages EMAs at the end,
+                 and training/step/weight_copies.py lets an optimizer's copies of the weights follow the run
     evaluation   mean_pace.py and results.py. agreement.py is for the weights that a framework loads after the final mean
     ranks        ranks.py, rank_group.py, group_transfers.py and shards.py
 

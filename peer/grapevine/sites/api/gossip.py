@@ -56,7 +56,8 @@ class Gossip:
 
     Args:
         model: The module, after `fully_shard` or DDP. All sites start with the weights of one of them.
-        optimizer: The optimizer, or a list of them. A step ends when each has run.
+        optimizer: The optimizer, or a list of them. A step ends when each has run. Master weights and the second
+            sequence of a schedule-free optimizer follow the run. It may also train float32 copies of the model's parameters.
         address: `HOST:PORT` opens a run, and prints the invitation. That is `HOST:PORT/SECRET`, and joins the run with its options. With
             `peers`, this is the address of one or several sites, and the site that owns the first one starts the run.
         scheduler: The learning-rate scheduler, or a list of them. Step it after each optimizer step, as usual. It follows if `step` jumps.
@@ -378,6 +379,10 @@ class Gossip:
             try:
                 if is_complete:
                     self._end_training()
+                    if self.has_final_model:
+                        self._own.averages.agree(
+                            lambda *values, **options: self._own.leader.average(*values, **options)
+                        )
                     self._own.ranks.lead(lambda: self._own.leader.leave())
             finally:
                 self._state = "closed"

@@ -43,13 +43,15 @@ from grapevine.sites.core.device_names import devices_text
 from grapevine.sites.core.ending import Completeness, leave, warn_about_missing
 from grapevine.sites.core.frozen_weights import OWN_BUFFERS, FrozenWeights, Untrained, checksum_of
 from grapevine.sites.core.model_vector import ModelVector
-from grapevine.sites.core.optimizers import KNOWN_MODULES, parameters_of
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.shared_model import shared_model
 from grapevine.sites.core.step_times import StepTimes
 from grapevine.sites.core.transfers import Transfers
 from grapevine.sites.protocol.chunk_pace import ChunkPace
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
+from grapevine.training.step.copy_search import Copy
+from grapevine.training.step.weight_copies import KNOWN_MODULES
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -265,7 +267,7 @@ class Leader:
 
         def show(limit: float) -> bool:
             if (mean := self._site.get_mean(limit)) is not None:
-                self._model.show(mean)
+                self._model.borrow(mean)
             elif limit == seconds:
                 print_warning(
                     f"the mean of all sites did not arrive within {seconds:g} s, so the model keeps this site's weights"
@@ -275,7 +277,7 @@ class Leader:
         return self._means.show(show, seconds, self._site.reply) if is_budgeted else show(seconds)
 
     def show_replica(self) -> None:
-        self._model.write()
+        self._model.give_back()
 
     @restarting
     def end(self, steps: int, reason: Reason = Reason.OWN) -> bool:
@@ -283,11 +285,16 @@ class Leader:
         self.steps, site = steps, self._site
         if not self._times.pace.num_steps and not self.skips and self._has_changed():
             raise refusal(NO_STEP)
-        site.report(leaves=True, reason=int(reason))
+        site.end(reason=int(reason))
         if not site.reply.has_model:
             raise ClusterError("this site did not get the final model of the run", ExitCode.LOST)
+        self._replica.copies.release()
         warn_about_missing(site.reply.averaged, names_sites=True)
         return not site.reply.averaged.has_longer
+
+    def average(self, stage: int, copies: Sequence[Copy], num_updates: int | None, *, is_local: bool) -> None:
+        """See `Site.average`. By default, the copies have had one update in each own step."""
+        self._site.average(stage, copies, self._num_own if num_updates is None else num_updates, is_local=is_local)
 
     def leave(self) -> None:
         """Leave the run, after `end`."""
@@ -340,9 +347,10 @@ class Leader:
         return Evidence(tuple(losses), descent_of(optimizer)) if is_usable else Evidence()
 
     def load(self, reply: MixedModel, load_model: Callable[[], object]) -> None:
+        load_model()  # first, because the copies of the weights in a state must not follow it
         if reply.state:
             self._states.load(reply.state)
-        load_model()
+            self._replica.copies.adopt(reply.state_steps, reply.position)
 
     def save(self) -> None:
         self._site.save(self._states.read)

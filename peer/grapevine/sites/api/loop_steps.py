@@ -55,7 +55,7 @@ class LoopSteps:
         self._settings, self._num_resets = StepSettings(), position.reply.num_resets
         self._has_stepped = self._is_iterating = self._is_exchange_due = False
         self.chunks = Chunks(model, own.ranks, lambda: 0.0 if own.daemon is None else own.daemon.waited, own.ring)
-        restore, is_ignored = (own.ring or self._settings).restore, partial(own.replica.is_initializing, own.ranks)
+        restore, is_ignored = self._after_update, partial(own.replica.is_initializing, own.ranks)
         self.hooks = StepHooks(own.replica.optimizers, self._before_update, restore, self._after_step, is_ignored)
 
     def close(self) -> None:
@@ -113,6 +113,13 @@ class LoopSteps:
             self._before_own_update(optimizer, number)
         else:
             own.ring.before_update(number)
+        if problem := own.replica.copies.before_step(optimizer, is_mixed=own.ring is None):
+            raise refusal(problem)
+
+    def _after_update(self) -> None:
+        (self._own.ring or self._settings).restore()
+        if problem := self._own.replica.copies.after_step():
+            raise refusal(problem)
 
     def _before_own_update(self, optimizer: Optimizer, number: int) -> None:
         """Without a ring, set the learning rate of this update, and mix its gradients if the plan says so."""

@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from grapevine.sites.api.replica import refusal, refuse_known_classes
 from grapevine.sites.core.optimizers import without_wrapper
+from grapevine.training.step.weight_copies import SWAPS
 
 
 def as_list(value: Any) -> list[Any]:
@@ -22,6 +23,8 @@ def checked_optimizers(model: object, optimizer: object) -> list[Optimizer]:
     refuse_known_classes(model, *optimizers)
     if not isinstance(model, nn.Module):
         raise refusal(f"model must be an nn.Module, not {type(model).__name__}; put several into an nn.ModuleList")
+    if wrapper := next((each for each in optimizers if type(each).__name__.startswith("ScheduleFreeWrapper")), None):
+        raise refusal(SWAPS.format(type(getattr(wrapper, "base", wrapper)).__name__))
     if not optimizers or not all(isinstance(each, Optimizer) for each in optimizers):
         raise refusal(f"optimizer must be a torch.optim.Optimizer or a list of them, not {type(optimizer).__name__}")
     for each in optimizers:

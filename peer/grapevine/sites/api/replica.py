@@ -26,6 +26,8 @@ from grapevine.sites.core.transfers import Transfers, as_real
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.torch_internals import ORIGINAL_MODULE, non_persistent_buffers, own_buffers, own_parameters
 from grapevine.training.devices import is_supported
+from grapevine.training.step.copy_search import stand_ins
+from grapevine.training.step.weight_copies import WeightCopies
 
 #: The classes that split a model or an optimizer among the ranks without DTensors, by their names for the user.
 REFUSED: Final = {
@@ -68,11 +70,17 @@ def _norm_and_sum(gradient: Tensor) -> tuple[float, float]:
     return float(values.norm()), float(values.sum())
 
 
+def _are_equal(one: Tensor, other: Tensor) -> bool:
+    return not local_of(other).is_meta and torch.equal(local_of(one).to(local_of(other).device), local_of(other))
+
+
 class Replica:
     """The tensors of one rank. The constructor raises ClusterError.
 
     Attributes:
         parameters: Those in the model vector. They have the order of the model, because sites may group them differently.
+        copies: The other copies of these. If the optimizers train float32 copies of the model, those are the `parameters`.
+        further: Other tensors that the ranks are about to transfer.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
@@ -80,7 +88,10 @@ class Replica:
         reshard(model)
         self.model, self.optimizers = unwrapped(model), optimizers
         self._outer = model  # the root of FSDP2 can be the wrapper of `torch.compile`
-        self._named = dict(self.model.named_parameters())
+        self.copies = WeightCopies(optimizers, stand_ins(optimizers, self.model.parameters(), _are_equal), local_of)
+        self._stand_ins = {id(each): tensor for each, tensor in self.copies.stand_ins}
+        self._named = {name: self._stand_ins.get(id(each), each) for name, each in self.model.named_parameters()}
+        self.further: dict[Hashable, Tensor] = {}
         self._buffers = [each for module in self.model.modules() for each in saved_buffers(module)]
         mixed = {id(each) for optimizer in optimizers for each in mixed_parameters(optimizer)}
         self.parameters: list[Tensor] = [each for each in self._named.values() if id(each) in mixed]
@@ -89,7 +100,7 @@ class Replica:
                 "the optimizer has parameters that the model lacks; create it after fully_shard, and put all trained "
                 "modules into the model, for instance with nn.ModuleList"
             )
-        if not any(each.requires_grad for each in self.parameters):
+        if not (self._stand_ins or any(each.requires_grad for each in self.parameters)):
             raise refusal("the optimizer has no parameter that requires a gradient, so there is nothing to train")
 
     def tensors(self) -> dict[Hashable, Tensor]:
@@ -99,7 +110,9 @@ class Replica:
             found[name], found[name, "grad"] = parameter, parameter.grad
             for number, optimizer in enumerate(self.optimizers):
                 found |= {(name, number, key): value for key, value in optimizer.state.get(parameter, {}).items()}
-        return {key: value for key, value in found.items() if isinstance(value, Tensor)}
+        for role, copies in self.copies.results().items():
+            found |= {(role, "copy", number): each.tensor for number, each in enumerate(copies)}
+        return {key: value for key, value in found.items() if isinstance(value, Tensor)} | self.further
 
     def before_write(self) -> None:
         reshard(self._outer)
@@ -115,9 +128,10 @@ class Replica:
             for name, tensor in (*own_parameters(module).items(), *own_buffers(module).items())
             if tensor is not None and name not in non_persistent_buffers(module)
         }
-        return ModelVector(self.parameters, buffers, weights, transfers)
+        return ModelVector(self.parameters, buffers, weights, transfers, self.copies)
 
     def untrained(self, mixed: Sequence[Tensor], *, has_own_data: bool) -> Untrained:
+        mixed = [*mixed, *(each.parameter for each in self.copies.stand_ins)]
         return untrained_in(
             self._modules(), mixed, lambda each: has_checksum(local_of(each)), has_own_data=has_own_data
         )
@@ -187,6 +201,14 @@ class Replica:
         are_alike = len({tuple(number for number, _ in each) for each in found}) == 1
         if is_finite and not (are_alike and distance <= TOLERANCE * math.hypot(*chain(*first.values()))):
             raise refusal(f"the ranks of this site have different gradients, so they do not train one model; {FIX}")
+
+    def check_stand_ins(self, optimizer: Optimizer) -> None:
+        """Raise ClusterError if the ring would miss the gradients, because the optimizer's copies of the parameters get them later."""
+        if self._stand_ins and all(each.grad is None for each in parameters_of(optimizer)):
+            raise refusal(
+                "the optimizer trains copies of the parameters, which have no gradients yet when ring-all-reduce averages them; copy "
+                "the gradients before optimizer.step() and do not use gossip.chunks, or leave out `algorithm`"
+            )
 
     def is_initializing(self, ranks: Ranks, optimizer: Optimizer) -> bool:
         """Return whether this is the step with zeros by which `torch.distributed.checkpoint` creates an optimizer's state."""

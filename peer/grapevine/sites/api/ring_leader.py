@@ -329,12 +329,14 @@ class RingLeader(Leader):
             self._applied, self._stepped = reply.applied, set()
             if reply.applied[1] != AFTER and (path := reply.moments or reply.state):
                 self._stepped = _stepped_in(Path(path), len(self._optimizers))
+        load_model()  # first, because the copies of the weights in a state must not follow it
         if reply.state:
             self._states.load(reply.state)
         if moments := take_state(reply.moments):  # they never have registered objects
             with suppress(BadSnapshot):  # the ring then notices that the weights differ
                 OptimizerStates.restore(self._states, unpack_tree(moments, copy=False))
-        load_model()
+        if reply.state or reply.moments:
+            self._replica.copies.adopt(is_mixed=False)
 
     def save(self) -> None:
         self._site.save(self._state_to_save)

@@ -19,6 +19,7 @@ from grapevine.sites.api.ring import Ring, sums_gradients
 from grapevine.sites.api.site_data import data_rank
 from grapevine.sites.api.site_state import SiteState
 from grapevine.sites.api.stop_signals import StopSignals
+from grapevine.sites.api.weight_averages import WeightAverages
 from grapevine.sites.channel.gossip import MixedModel, SiteFacts
 from grapevine.sites.channel.messages import Joined
 from grapevine.sites.core.background import MAX_LOSSES
@@ -68,8 +69,10 @@ class SiteRank:
         cleanup.callback(ranks.close)
         replica = self.replica = Replica(model, optimizers)
         replica.check_layout(ranks)
+        replica.copies.connect(ranks)
         states = self.states = SiteState(replica, ranks)
         cleanup.callback(states.close)
+        self.averages = WeightAverages(replica, ranks)
         request = self.request = ranks.lead(partial(self._start_daemon, arguments, cleanup))
         self.losses, self.first_batches = Losses(ranks, request.local_steps + MAX_LOSSES), FirstBatches(model)
         cleanup.callback(self.first_batches.close)
@@ -97,6 +100,7 @@ class SiteRank:
         (joined, reply, self.mixes_gradients), step = self.ranks.lead(
             lambda: (self.leader.begin(step), self.leader.steps)
         )
+        self.averages.follow_join()
         return joined, reply, step
 
     def describe_batches(self, started: float, *, is_compared: bool) -> None:

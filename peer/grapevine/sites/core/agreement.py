@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 from typing import Final
 
@@ -14,6 +15,13 @@ from grapevine.system.own_process import print_notice
 #: Grapevine prints a message if the other sites need longer than this, in seconds.
 PATIENT_SECONDS: Final = 10.0
 WAITING: Final = "waiting for the other sites to finish, so that all end with the same weights"
+#: The stages of the optimizers' copies of the weights, which come first, and of the moving averages, which come last.
+COPIES, AVERAGES = range(1, 1000), range(1 << 24, 1 << 30)
+
+
+def stage_of(stages: range, name: str) -> int:
+    """Return the stage in which the sites agree on the weights with this name."""
+    return stages[zlib.crc32(name.encode()) % len(stages)]
 
 
 def agree(daemon: DaemonConnection, offer: Offer, save: Callable[[], object]) -> Agreed:

@@ -138,6 +138,8 @@ class BackgroundSite(Site):
             self._times.take()
             self.has_update, self._in_round = False, 0
             self._loop.load(reply, self._model.write)
+            if reply.is_rejected:
+                self._model.copies.reset()
         elif reply.has_model:
             self._in_round -= self._in_report
             self._loop.load(reply, self._model.merge)

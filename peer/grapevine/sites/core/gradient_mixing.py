@@ -14,6 +14,7 @@ from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.second_moments import has_second_moments
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
+from grapevine.training.step.copy_gains import has_modes
 
 NEEDS_LOSS: Final = "{option}: LBFGS needs the exact gradient of its own loss; remove this option"
 MAY_ADD_NOISE: Final = (
@@ -38,6 +39,7 @@ def complete_plan(
         shares_parameters=len(ids) != len({*ids}),
         is_opaque=opaque is not None,
         is_site=is_site,
+        is_schedule_free=any(has_modes(each) and "SGD" not in type(each).__name__ for each in adaptive),
     )
     return resolve_request(request, workload)
 

@@ -15,10 +15,14 @@ from torch.optim import Optimizer
 from grapevine.channel.shared_memory import make_vector_file, map_vector
 from grapevine.sites.channel.gossip import PhaseModel
 from grapevine.sites.core.buffer import Buffer
+from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.sites.core.device_copies import Pair, pairs_of
 from grapevine.sites.core.optimizers import parameters_of
-from grapevine.sites.core.transfers import Transfers
+from grapevine.sites.core.transfers import Store, Transfers
 from grapevine.sites.torch_internals import NormBase
+from grapevine.system.exit_codes import ExitCode
+from grapevine.training.step.copy_search import Copy
+from grapevine.training.step.weight_copies import WeightCopies
 from grapevine.training.torch_internals import BatchNorm
 
 #: A buffer with a value of this magnitude is not averaged.
@@ -56,6 +60,7 @@ class ModelVector:
 
     Args:
         weights: All weights of the model by name, for `grapevine export`.
+        copies: They follow each write of the parameters.
 
     Attributes:
         message: Describes the vector to the daemon.
@@ -72,7 +77,10 @@ class ModelVector:
         buffers: Sequence[Buffer],
         weights: Mapping[str, Tensor],
         transfers: Transfers,
+        copies: WeightCopies,
     ) -> None:
+        self.copies = copies
+        copies.search()
         found = {id(each): each for each in parameters}
         self._ids, self.parameters, self._buffers, self.transfers = found.keys(), [*found.values()], buffers, transfers
         self._modules = [each.module() for each in self._buffers]  # so that they exist as long as the parameters
@@ -84,6 +92,7 @@ class ModelVector:
         places = {
             id(each): [start, [*each.shape], str(each.dtype)] for each, start in zip(tensors, starts, strict=False)
         }
+        places |= {id(each): places[id(tensor)] for each, tensor in copies.stand_ins if id(tensor) in places}
         names = {name: places.get(id(each)) for name, each in weights.items()}
         fingerprint = hashlib.sha256(repr([self._shapes, len(found)]).encode()).hexdigest()
         path = make_vector_file(starts[-1])
@@ -110,10 +119,20 @@ class ModelVector:
         """The BatchNorm layers whose running statistics are in the vector."""
         return [*dict.fromkeys(each for each in self._modules if isinstance(each, BatchNorm))]
 
+    @staticmethod
+    def check(problem: str) -> None:
+        """Raise ClusterError if a method of `copies` has returned a problem."""
+        if problem:
+            raise ClusterError(problem, ExitCode.CONFIG)
+
     def read(self) -> None:
         """Copy the model into the vector."""
-        self.transfers.to_host(self._pairs(self.vector))
+        self._to_host()
         self.holds_change = self._is_rounded = False
+
+    def _to_host(self, store: Store | None = None) -> None:
+        with self.copies.in_training_mode():
+            self.transfers.to_host(self._pairs(self.vector), store)
 
     def read_change(self, *, keeps_sent: bool = False) -> None:
         """Replace the vector by the change of the model since the last `read` or `write`. The rounding of `write` is no change.
@@ -137,7 +156,7 @@ class ModelVector:
                 torch.sub(sent.copy_(own), change, out=change)
 
         self.holds_change = True
-        self.transfers.to_host(self._pairs(self.vector), store)
+        self._to_host(store)
 
     def merge(self) -> None:
         """Load the vector plus the change of the model since `read_change`. That change is then a part of the next one."""
@@ -152,7 +171,7 @@ class ModelVector:
                     torch.sub(rounded, progress, out=start)
                     sent.copy_(rounded)
 
-        self.transfers.to_host(self._pairs(self.vector), store)
+        self._to_host(store)
         self.show(self._sent)
         self.holds_change, self._is_rounded = False, True
 
@@ -172,7 +191,26 @@ class ModelVector:
 
     def show(self, vector: Tensor) -> None:
         """Copy any vector [d] into the model."""
+        with self.copies.following():
+            self._from_host(vector)
+
+    def borrow(self, vector: Tensor) -> None:
+        """Copy a vector [d] into the model for an evaluation, until `give_back`. The shared vector must hold the model."""
+        with self.copies.borrowing():
+            self._from_host(vector)
+
+    def give_back(self) -> None:
+        with self.copies.returning():
+            self._from_host(self.vector)
+
+    def _from_host(self, vector: Tensor) -> None:
         self.transfers.from_host([*self._pairs(vector)[: len(self.parameters)], *self._repaired_buffers(vector)])
+
+    def places_of(self, copies: Sequence[Copy]) -> list[Pair]:
+        """Pair the copies of the vector's tensors with the places of these."""
+        places = {id(tensor): on_host for on_host, tensor in self._pairs(self.vector)}
+        places |= {id(each): places[id(tensor)] for each, tensor in self.copies.stand_ins if id(tensor) in places}
+        return [Pair(places[id(each)], tensor) for each, tensor in copies if id(each) in places]
 
     def read_buffers(self, target: Tensor) -> Tensor:
         """Copy only the buffers into another vector, and return it."""

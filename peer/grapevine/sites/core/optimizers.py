@@ -9,8 +9,6 @@ from torch.optim import Optimizer
 
 from grapevine.sites.core.step_settings import numbers, replace
 
-#: The optimizers in these modules add no noise.
-KNOWN_MODULES: Final = ("torch.optim.", "transformers.optimization")
 #: These packages wrap the optimizers of the user.
 WRAPPING_PACKAGES: Final = {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"}
 

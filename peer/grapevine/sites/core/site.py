@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from grapevine.checkpoints.snapshot import Tree
 from grapevine.checkpoints.state_files import StateWriter
 from grapevine.members.loop_progress import MAX_RATES
+from grapevine.members.offer import Offer
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.channel.connection import Message
@@ -37,6 +38,7 @@ from grapevine.sites.channel.gossip import (
     WritingState,
 )
 from grapevine.sites.channel.messages import SaveState, StateWritten
+from grapevine.sites.core.agreement import COPIES, agree, stage_of
 from grapevine.sites.core.base_settings import SettingsHistory
 from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection
 from grapevine.sites.core.model_vector import ModelVector
@@ -44,9 +46,11 @@ from grapevine.sites.core.saved_state import write_state
 from grapevine.sites.core.shared_model import SharedModel
 from grapevine.sites.core.step_settings import rate_of
 from grapevine.sites.core.step_times import StepTimes
+from grapevine.sites.core.transfers import Transfers
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice
 from grapevine.training.feature_shift import LayerCheck
+from grapevine.training.step.copy_search import Copy
 
 #: The interval between reports while a loop skips steps, in seconds.
 REPORT_SECONDS: Final = 1.0
@@ -172,6 +176,8 @@ class Site:
             fields["gradient_norm"] = self._moments.write(self._loop.shareable_optimizers(), self._loop.steps)
         self.ask(self._take_report(has_update=has_update, **fields), since)
         now = time.monotonic()
+        if has_update and self.reply.is_rejected:
+            self._model.copies.reset()
         if has_update:
             self._report_seconds = min(self._report_seconds or math.inf, now - since)
         self._report_at = now + (REPORT_SECONDS if self._loop.skips else self._report_seconds / REPORTING)
@@ -183,6 +189,23 @@ class Site:
         if problem := norms.after_average() or (norms.confirm() if self.reply.has_shift else ""):
             self._daemon.send(ShiftFound())
             raise ClusterError(problem, ExitCode.CONFIG)
+
+    def end(self, **fields: Any) -> None:
+        """Report the end of the loop, and load the mean. If that is the final model, also load the means of the optimizers' copies."""
+        with self._model.copies.in_training_mode():
+            self.report(leaves=True, **fields)
+            if self.reply.has_model and not self.reply.averaged.has_longer:
+                stages = {stage_of(COPIES, role): each for role, each in self._model.copies.results().items()}
+                for stage in sorted(stages):
+                    self.average(stage, stages[stage])
+
+    def average(self, stage: int, copies: Sequence[Copy], num_updates: int = 0, *, is_local: bool = False) -> None:
+        """Replace copies of the final model's tensors by their mean over the sites. `is_local` is whether other ranks lack them."""
+        model, transfers = self._model, Transfers() if is_local else self._model.transfers
+        transfers.to_host(places := model.places_of(copies))
+        if agree(self._daemon, Offer(stage, has_weights=True, steps=num_updates), self._loop.save).has_model:
+            transfers.from_host(places)
+        model.read()
 
     def get_mean(self, seconds: float) -> Tensor | None:
         """Return the mean [d] of all replicas, or None if it takes longer than `seconds`. The shared vector then holds the replica."""
@@ -262,7 +285,8 @@ class Site:
 
     def _load(self, reply: MixedModel) -> None:
         self.reply = reply
-        self._loop.load(reply, self._model.write if reply.has_model else lambda: None)
+        with self._model.copies.in_training_mode():  # a loaded state belongs to that mode too
+            self._loop.load(reply, self._model.write if reply.has_model else lambda: None)
         if reply.has_model or reply.sum is not None:
             self._in_round = 0
         if reply.rates and not reply.is_outvoted:

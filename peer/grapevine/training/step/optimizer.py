@@ -32,6 +32,7 @@ class MasterOptimizer:
         model: The module that the task trains in this process.
         calls_hook: Whether `step` calls the task's `before_optimizer_step`. Otherwise the algorithm calls `prepare_gradient`.
         after_step: Called after a step that has used the module.
+        is_mixed: Whether the peers have different models, and mix them between the steps.
 
     Attributes:
         lock: The lock that a step waits for, if it involves objects of the task.
@@ -55,6 +56,7 @@ class MasterOptimizer:
         is_lr_given: bool = True,
         calls_hook: bool = True,
         after_step: Callable[[], None] = lambda: None,
+        is_mixed: bool = False,
     ) -> None:
         self.num_params, self.tensor_sizes = layout.num_params, tuple(layout.sizes)
         self.has_hook, self.is_builtin = overrides(task, "before_optimizer_step"), not overrides(task, "optimizer")
@@ -70,7 +72,9 @@ class MasterOptimizer:
         elif self.is_builtin:
             self.rule = BuiltInRule(task, self._view, model, name, lr)
         else:
-            self.rule = OwnRule(task, self._view, model, name, lr, self.schedule, is_lr_given=is_lr_given)
+            self.rule = OwnRule(
+                task, self._view, model, name, lr, self.schedule, is_lr_given=is_lr_given, is_mixed=is_mixed
+            )
         self.lock = self._view.lock
 
     def learning_rate_factor(self, samples_clock: int) -> float:

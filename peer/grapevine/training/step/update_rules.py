@@ -31,6 +31,7 @@ from grapevine.training.step.own_optimizer import (
 )
 from grapevine.training.step.schedulers import Schedulers
 from grapevine.training.step.step_view import StepView
+from grapevine.training.step.weight_copies import WeightCopies
 from grapevine.training.task import Optimizer, Task, TaskError, overrides
 from grapevine.training.torch_internals import tree_map_only
 
@@ -139,12 +140,15 @@ class _TorchRule(UpdateRule, ABC):
         def work() -> None:
             for optimizer in self.optimizers:
                 _start_momentum(optimizer)
-                scaled_step(optimizer, factor)
+                self._step_one(optimizer, factor)
 
         if self._fallback is None:
             work()
         else:
             self._fallback.step(self.optimizers, work)
+
+    def _step_one(self, optimizer: Optimizer, factor: float) -> None:
+        scaled_step(optimizer, factor)
 
     def make_room(self) -> bool:
         return self._fallback is not None and self._fallback.move_to_host(self.optimizers)
@@ -267,8 +271,10 @@ class OwnRule(_TorchRule):
         schedule: RateSchedule,
         *,
         is_lr_given: bool,
+        is_mixed: bool = False,
     ) -> None:
         self._task, self._model, self._schedule, self._is_reset = task, model, schedule, False
+        self._is_mixed, self._is_loaded = is_mixed, False
         self._build_for = partial(build_optimizers, task, view.parameters, name)
         self._keys_of_events = defaultdict[int, set[str]](set)  # by the index of the optimizer
         self._replacements: dict[Tensor, Tensor] = {}
@@ -308,6 +314,26 @@ class OwnRule(_TorchRule):
         for optimizer in optimizers if self._replacements else ():
             replace_parameters(optimizer, self._replacements)
         super()._use(optimizers)
+        self._copies = WeightCopies(optimizers if self._is_mixed else ())
+        self._copies.search()
+        self._copies.remember()
+
+    def _run(self, factor: float) -> None:
+        """Let the optimizers' copies of the weights follow the mixing since the last step."""
+        if self._is_loaded:
+            self._copies.adopt()
+        else:
+            self._copies.follow()
+        super()._run(factor)
+        self._copies.remember()
+        self._is_loaded = False
+
+    def _step_one(self, optimizer: Optimizer, factor: float) -> None:
+        if self._is_mixed:
+            self._copies.before_step(optimizer, is_mixed=True)
+        super()._step_one(optimizer, factor)
+        if problem := self._copies.after_step():
+            raise TaskError(f"{problem}.")
 
     @property
     def follows_length(self) -> bool:
@@ -398,7 +424,7 @@ class OwnRule(_TorchRule):
             for optimizer, saved in zip(self.optimizers, before, strict=True):
                 self._load_into(optimizer, saved)
             raise
-        self._is_reset = False
+        self._is_reset, self._is_loaded = False, True
 
 
 def _classes(optimizers: Sequence[Optimizer]) -> list[str]:

@@ -12,11 +12,14 @@ from torch.optim import Optimizer
 
 from grapevine.scripts.runtime.patching import unpatched
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers, models_of
+from grapevine.scripts.runtime.state.scope import select
 from grapevine.scripts.runtime.state.weights import named_weights
-from grapevine.sites.core.device_copies import Pair, copy_from_host, copy_to_host, overwrite, pairs_of
+from grapevine.sites.core.device_copies import Pair, copy_to_host, overwrite, pairs_of
 from grapevine.sites.core.model_vector import ModelVector, mixed_buffers, mixed_parameters
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.transfers import Transfers, as_real
+from grapevine.training.step.copy_search import stand_ins
+from grapevine.training.step.weight_copies import WeightCopies
 
 #: A sample of the model has about this many elements from each of this many parameters.
 NUM_SAMPLED: Final = 8
@@ -41,8 +44,11 @@ class ScriptVector(ModelVector):
             kept = {id(each) for model in models_of(found.values()) for each in model.parameters()}
             found |= {id(each): each for each in earlier if id(each) in kept}
         parameters = [*found.values()]
-        buffers = mixed_buffers(ModelBuffers().of(parameters, parameters), parameters, has_own_data=has_own_data)
-        super().__init__(parameters, buffers, named_weights(parameters), Transfers())
+        pairs = stand_ins(optimizers, (p for each in select(parameters).models for p in each.parameters()), are_equal)
+        copies = WeightCopies(optimizers, [each for each in pairs if each.parameter.itemsize < each.tensor.itemsize])
+        shown = [*parameters, *(each.parameter for each in copies.stand_ins)]
+        buffers = mixed_buffers(ModelBuffers().of(shown, shown), parameters, has_own_data=has_own_data)
+        super().__init__(parameters, buffers, named_weights(shown), Transfers(), copies)
 
     def lacks(self, optimizers: Sequence[Optimizer]) -> bool:
         """Return whether these optimizers are about to train parameters outside the vector.
@@ -81,18 +87,18 @@ class ScriptVector(ModelVector):
             else tensor.detach().to("cpu", copy=True)
             for number, (on_host, tensor) in enumerate(self._real_pairs())
         ]
-        pairs = pairs_of(other, [*map(as_real, self.tensors())])
         self.repair_variances(other[self.message.num_params :])
-        copy_from_host(pairs)
+        self.borrow(other)
         torch.clear_autocast_cache()
         return own
 
     def swap_out(self, other: Tensor, own: Sequence[Tensor]) -> None:
         """Undo `swap_in`, except for the elements that the script has changed since."""
         if self.fits:
-            for (shown, tensor), before in zip(pairs_of(other, [*map(as_real, self.tensors())]), own, strict=True):
-                now = tensor.detach().cpu()
-                overwrite(tensor, before.to(now.dtype).where(now == shown.view(now.shape).to(now.dtype), now))
+            with self.copies.returning():
+                for (shown, tensor), before in zip(pairs_of(other, [*map(as_real, self.tensors())]), own, strict=True):
+                    now = tensor.detach().cpu()
+                    overwrite(tensor, before.to(now.dtype).where(now == shown.view(now.shape).to(now.dtype), now))
             torch.clear_autocast_cache()
 
     def parts(self) -> list[Tensor]:

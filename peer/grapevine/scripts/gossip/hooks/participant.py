@@ -71,7 +71,7 @@ class Participant(ABC):
         reads: SkippedReads,
         inventory: Inventory,
     ) -> None:
-        self._reads = reads
+        self._reads, self.mixes_models = reads, shared.gradients is None or not request.sums_gradients
         self.model, self.moments, self.count = shared.model, shared.moments, StepCount()
         self.slots = None if shared.gradients is None else GradientSlots(self.model, shared.gradients)
         self.site = Site(daemon, request, times, shared, self)
@@ -132,6 +132,8 @@ class Participant(ABC):
         self.skipped.reach(Moment.BEFORE_STEP)
         self.samples = 0.0 if self.skips else samples
         self.site.before_step(optimizer, self.count.key[1], counts=self.samples > 0)
+        if not self.skips:
+            self.model.check(self.model.copies.before_step(optimizer, is_mixed=self.mixes_models))
         if self.count.is_following:
             return self.skips or (self.slots is None and not self._repeats_gradient)
         return self.samples > 0 and self._keeps_gradient
@@ -162,6 +164,7 @@ class Participant(ABC):
         return own._replace(present=present, weight=own.weight if present else 0.0)
 
     def after_step(self, optimizer: Optimizer) -> None:
+        self.model.check(self.model.copies.after_step())
         if self.life_cycle in WITH_MEAN:
             self.life_cycle = LifeCycle.TRAINING
         if self.count.add_step(trained_ids(optimizer)):
@@ -172,7 +175,7 @@ class Participant(ABC):
 
     def end_loop(self) -> None:
         """Wait until the other loops have ended too, and continue with the global model."""
-        self.site.report(leaves=True)
+        self.site.end()
         if self.reply.has_model:
             self.provenance.add_mean()
         self._leave_loop(has_mean=self.reply.has_model)
@@ -241,6 +244,7 @@ class Participant(ABC):
             return False
         self._state = None
         state.restore(self._gradients, self.model.parameters, is_in_step=is_in_step)
+        self.model.copies.adopt(state.steps, self.reply.position, is_mixed=self.mixes_models)
         return True
 
     # for the site

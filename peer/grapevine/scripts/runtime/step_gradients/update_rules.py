@@ -14,7 +14,7 @@ from typing import Any
 from torch.optim import LBFGS, Optimizer
 
 from grapevine.scripts.runtime.patching import Method, patched
-from grapevine.sites.core.optimizers import KNOWN_MODULES
+from grapevine.training.step.weight_copies import KNOWN_MODULES
 
 
 class UpdateRules:
