@@ -11,12 +11,13 @@ from typing import Any, Final
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import field, find, member
+from grapevine.system.torch_internals import COMPILER, field, find, find_or, member
 
 #: Takes the targets, and then the sources.
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = find("torch:_foreach_copy_")
 #: The base class of BatchNorm and InstanceNorm.
 NormBase: Final[type[nn.Module]] = find("torch.nn.modules.batchnorm:_NormBase")
+PRE_HOOKS: Final = field("torch.nn:Module._forward_pre_hooks")
 #: The iterator with the persistent workers.
 KEPT_ITERATOR: Final = field("torch.utils.data:DataLoader._iterator")
 INNER_SCHEDULERS: Final = field("torch.optim.lr_scheduler:SequentialLR._schedulers")
@@ -57,6 +58,25 @@ def gloo_options(address: str, timeout: timedelta) -> Any:
     options = gloo._Options()
     options._devices, options._timeout = [gloo.create_device(hostname=address)], timeout
     return options
+
+
+def around_compilations(before: Callable[[], object], after: Callable[[], object]) -> Callable[[], None]:
+    """Call two functions around each run of torch's compiler. Return a function that ends this."""
+    callbacks = {"start": lambda *_: before(), "end": lambda *_: after()}
+    for when, callback in callbacks.items():
+        find(f"{COMPILER}:callback_handler.register_{when}_callback")(callback)
+
+    def stop() -> None:
+        for when, callback in callbacks.items():
+            with suppress(ValueError):  # `torch.compiler.reset` or an earlier call has removed it
+                find(f"{COMPILER}:callback_handler.remove_{when}_callback")(callback)
+
+    return stop
+
+
+def never_compile(function: Callable[..., object]) -> None:
+    """Let a function run eagerly if eager code calls it. Unlike with `torch.compiler.disable`, compiled code can still inline it."""
+    find_or(f"{COMPILER}.eval_frame:skip_code", lambda: lambda _: None)(function.__code__)
 
 
 class FsdpGradients:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from grapevine.balancing.medians import median_low
+from grapevine.sites.api.eager_hooks import EagerHooks
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import unwrapped
 from grapevine.system.torch_internals import tree_leaves
@@ -34,10 +35,10 @@ class FirstBatches:
         self._first: nn.Module | None = None
         inner = unwrapped(model)
         modules = (each for each in {model, inner, *inner.children()} if not isinstance(each, torch.jit.ScriptModule))
-        self._hooks = [each.register_forward_pre_hook(self._see, with_kwargs=True) for each in modules]
+        self._hooks = EagerHooks(modules, self._see)
 
     def _see(self, module: nn.Module, args: Any, options: Any) -> None:
-        if torch.compiler.is_compiling() or not torch.is_grad_enabled():
+        if not torch.is_grad_enabled():
             return
         inputs = [*filter(_is_batch, tree_leaves((args, options)))]
         if not inputs or self._first not in (None, module):
@@ -47,6 +48,7 @@ class FirstBatches:
             self._inputs += [checksum] * (checksum not in self._inputs)
             self._openers |= set() if self._size else {checksum}
         self._first, self._size = module, self._size + len(inputs[0])
+        self._hooks.keep_only(module)
 
     @property
     def checksum(self) -> int:
@@ -76,8 +78,7 @@ class FirstBatches:
         return median_low(self._sizes)
 
     def close(self) -> None:
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._hooks.close()
 
 
 def _sum_of_samples(batch: Tensor) -> int:
