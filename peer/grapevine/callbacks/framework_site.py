@@ -19,7 +19,6 @@ from grapevine.sites.api.agreement import Agreement
 from grapevine.sites.api.gossip import FrameworkGossip
 from grapevine.sites.api.options import as_list
 from grapevine.sites.api.results import usable_metrics
-from grapevine.sites.api.schedule import position_of
 from grapevine.sites.api.site_data import SiteData
 from grapevine.system.invitation import hide
 
@@ -61,19 +60,18 @@ class FrameworkSite:
         model: nn.Module,
         optimizers: Any,
         schedulers: Sequence[Any],
-        steps: int,
+        step: int,
         total: float,
         *,
         is_estimate: bool,
+        unfreezes: Sequence[Tensor] = (),
     ) -> None:
-        """Join the run. `steps` counts only this site's own steps, so the position of a scheduler takes precedence."""
+        """Join the run. `step` is that of the framework's own checkpoint."""
         self._fail(RuntimeError())  # an earlier training has failed
-        step = min(map(position_of, schedulers), default=steps) if steps else 0
-        self.gossip = FrameworkGossip(
-            model, optimizers, self._address, scheduler=schedulers, step=step, **self._options
-        )
+        options = {**self._options, "unfreezes": [unfreezes, self._options.get("unfreezes", ())]}
+        self.gossip = FrameworkGossip(model, optimizers, self._address, scheduler=schedulers, step=step, **options)
         self.gossip.__enter__()
-        self._is_open, self._is_in_run, self._stops_early, self._total = True, True, False, total
+        self._is_open, self._is_in_run, self._stops_early = True, True, False
         with self._leaving_on_error():
             self.gossip.set_total(total, is_estimate=is_estimate)
 
@@ -96,7 +94,7 @@ class FrameworkSite:
 
     @property
     def _is_finished(self) -> bool:
-        return self.gossip is not None and (self.gossip.is_over or self.gossip.step >= self._total)
+        return self.gossip is not None and (self.gossip.is_over or self.gossip.step >= self.gossip.total)
 
     def _log_loss(self, loss: Tensor | float) -> None:
         if self.gossip is not None:

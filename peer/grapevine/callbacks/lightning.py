@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 from collections.abc import Sequence
 from importlib import import_module
@@ -13,6 +12,7 @@ from torch import Tensor
 from grapevine.callbacks.framework_site import FrameworkSite, Stage
 from grapevine.callbacks.lightning_averages import LightningAverages
 from grapevine.callbacks.lightning_best import BestCheckpoints
+from grapevine.callbacks.lightning_schedules import LightningSchedules
 from grapevine.sites.api.loaders import copy_with, is_plain
 from grapevine.sites.api.replica import refusal
 
@@ -37,27 +37,20 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
     def on_train_start(self, trainer: Any, module: Any) -> None:
         if trainer.min_steps or trainer.min_epochs:  # Lightning would train on after the end of the run
             raise refusal("all sites stop together, so the Trainer can't have min_steps or min_epochs; remove them")
-        configs = trainer.lr_scheduler_configs
-        schedulers = [
-            each.scheduler
-            for each in configs
-            if (each.interval, each.frequency, each.reduce_on_plateau) == ("step", 1, False)
-        ]
-        # Lightning counts the step of each optimizer, and estimates only the batches.
         self._averages = LightningAverages(trainer)
         with self._averages.without_extra_epoch():
-            num_optimizers, total = len(trainer.optimizers), trainer.estimated_stepping_batches
-        total = min(
-            total if total > 0 else math.inf, trainer.max_steps / num_optimizers if trainer.max_steps > 0 else math.inf
-        )
+            plan = self._schedules = LightningSchedules(trainer)
         self._begin(
             module,
             trainer.optimizers,
-            schedulers,
-            trainer.global_step // num_optimizers,
-            total,
-            is_estimate=total * num_optimizers != trainer.max_steps,
+            plan.schedulers,
+            plan.own_steps,
+            plan.total,
+            is_estimate=plan.is_estimate,
+            unfreezes=plan.unfreezes,
         )
+        assert self.gossip is not None
+        plan.begin(self.gossip)
         trainer.should_stop |= self._is_finished
         self._loaders: list[Any] = []
         self._ahead = self._steps_ahead(trainer.global_step) * trainer.accumulate_grad_batches
@@ -90,6 +83,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
 
     def on_train_batch_end(self, trainer: Any, module: Any, *arguments: Any) -> None:
         if self.gossip is not None and self._is_open:
+            self._schedules.end_batch(self.gossip)
             trainer.should_stop |= self._is_finished
             self._averages.follow_steps(self.gossip.step, *arguments)
 
@@ -137,6 +131,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
         super()._show_replica()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
+        self._schedules.end()
         last = trainer.current_epoch - 1
         stoppers = [each for each in trainer.early_stopping_callbacks if _has_stopped(each, last)]
         if stoppers:  # one that monitors the training has judged only this site
@@ -147,6 +142,8 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             self._best.agree(trainer, self._agreement, Stage.BEST)
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
+        if hasattr(self, "_schedules"):
+            self._schedules.end()
         self._fail(exception)
 
 
@@ -158,6 +155,8 @@ class _Twin(*_BASES):  # type: ignore[misc]
 
     def on_train_batch_start(self, *_: Any) -> None:
         self._site._show_replica()
+        if self._site.gossip is not None and self._site._is_open:
+            self._site._schedules.begin_batch(self._site.gossip)
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         if trainer.should_stop:

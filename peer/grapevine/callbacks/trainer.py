@@ -12,6 +12,7 @@ from grapevine.callbacks.framework_site import BEST_NAME, FrameworkSite, Stage
 from grapevine.sites.api.agreement import Best
 from grapevine.sites.api.loaders import base_of, is_plain
 from grapevine.sites.api.replica import refusal
+from grapevine.sites.api.schedulers import position_of
 
 #: The `Trainer` adds entries with these endings to the metrics of an evaluation.
 NO_RESULTS: Final = ("epoch", "_runtime", "_per_second", "_time", "num_input_tokens_seen")
@@ -46,7 +47,8 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
             model,
             optimizer,
             [scheduler] * follows_steps,
-            state.global_step,
+            # `global_step` counts only this site's own steps.
+            state.global_step and max(state.global_step, position_of(scheduler) if follows_steps else 0),
             state.max_steps,
             is_estimate=args.max_steps <= 0,
         )
@@ -70,6 +72,8 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
             model.zero_grad()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        if self.gossip is not None:
+            self.gossip.end_iteration(is_step=True)
         if self._is_finished and not control.should_training_stop:
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"  # or an older model could count as the best
@@ -134,6 +138,8 @@ class _Twin(TrainerCallback):  # type: ignore[misc]
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
         self._site._show_replica()
+        if self._site.gossip is not None:
+            self._site.gossip.begin_iteration()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._site.on_epoch_end(args, state, control)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -10,6 +10,7 @@ from grapevine.members.digest import MAX_COUNT
 from grapevine.members.site_lengths import Lengths
 
 MAX_RATES: Final = 4
+MAX_SCHEDULERS: Final = 8
 #: The `total` of a loop that has no end of its own.
 ENDLESS: Final = MAX_COUNT
 
@@ -84,6 +85,7 @@ class LoopProgress(NamedTuple):
     reason: int = 0
     is_open: bool = False
     stall: int = 0
+    scheduled: tuple[int, ...] = ()
 
     @property
     def lengths(self) -> Lengths:
@@ -97,13 +99,24 @@ class LoopProgress(NamedTuple):
     @property
     def is_valid(self) -> bool:
         numbers = (*self.rates, *self.base_rates, *(each for each in self if not isinstance(each, tuple)))
-        return max(len(self.rates), len(self.base_rates)) <= MAX_RATES and all(
-            0 <= number <= MAX_COUNT for number in numbers
-        )
+        fits = max(len(self.rates), len(self.base_rates)) <= MAX_RATES and len(self.scheduled) <= MAX_SCHEDULERS
+        return fits and all(0 <= number <= MAX_COUNT for number in (*numbers, *self.scheduled))
 
 
 #: The progress of a peer that runs no gossip script.
 NO_LOOP: Final = LoopProgress()
+
+
+def packed_positions(positions: Mapping[int, int]) -> tuple[int, ...]:
+    """Return the value of `LoopProgress.scheduled` for the positions of schedulers, by their keys of 16 bits."""
+    return tuple(key << 32 | min(max(position, 0), (1 << 32) - 1) for key, position in positions.items())[
+        :MAX_SCHEDULERS
+    ]
+
+
+def positions_in(scheduled: Iterable[int]) -> dict[int, int]:
+    """Undo `packed_positions`. Of several positions with the same key, the highest counts."""
+    return dict(divmod(each, 1 << 32) for each in sorted(scheduled))
 
 
 def batch_sizes(loops: Mapping[int, LoopProgress]) -> dict[int, int]:

@@ -54,7 +54,7 @@ def sgd() -> torch.optim.SGD:
         ({"model": [nn.Linear(1, 1)]}, "nn.ModuleList"),
         ({"optimizer": []}, "optimizer must be"),
         ({"optimizer": sgd()}, "parameters that the model lacks"),
-        ({"scheduler": lr_scheduler.ReduceLROnPlateau(sgd())}, "ReduceLROnPlateau"),
+        ({"unfreezes": nn.Linear(1, 1)}, "unfreezes must be"),
         ({"scheduler": object()}, "last_epoch"),
     ],
 )
@@ -72,18 +72,6 @@ def test_a_config_file_replaces_the_default_algorithm(tmp_path: Path) -> None:
     (path := tmp_path / "run.toml").write_text('algorithm = "matcha"\n')
     found = [request_of_join(["127.0.0.1:1"], file, {"peers": 4}, "Gossip") for file in (None, str(path))]
     assert [each.options["algorithm"] for each in found] == ["dpsgd", "matcha"]
-
-
-def test_a_chain_of_schedulers_follows_a_jump_and_must_be_stepped() -> None:
-    optimizer = sgd()
-    chain = lr_scheduler.ChainedScheduler([lr_scheduler.ExponentialLR(optimizer, each) for each in (0.9, 0.5)])
-    schedule = Schedule([chain])
-    assert schedule.begin(3) == 0
-    schedule.advance(7)
-    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.45**7)
-    schedule.check(7)
-    with pytest.raises(ClusterError, match="once after each optimizer step"):
-        schedule.check(8)
 
 
 @pytest.mark.parametrize(

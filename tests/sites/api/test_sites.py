@@ -164,10 +164,6 @@ def _mistakes(address: str) -> list[str]:
     def without_ddp(gossip: Gossip) -> None:
         train_on(model, optimizer, random_rows(0, 0))
 
-    def without_scheduler_step(gossip: Gossip) -> None:
-        for _ in gossip.steps(3):
-            train_on(model, optimizer, torch.arange(8))
-
     def with_new_parameters(gossip: Gossip) -> None:
         optimizer.add_param_group({"params": [*model.parameters()][2:]})
         train_on(model, optimizer, torch.arange(8))
@@ -176,7 +172,7 @@ def _mistakes(address: str) -> list[str]:
         train_on(model, torch.optim.SGD(model.parameters()), torch.arange(8))
 
     errors = []
-    for mistake in (without_ddp, without_scheduler_step, with_new_parameters, with_another_optimizer):
+    for mistake in (without_ddp, with_new_parameters, with_another_optimizer):
         optimizer = torch.optim.SGD([*(model := network()).parameters()][:2])
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
         try:
@@ -194,7 +190,7 @@ def _mistakes(address: str) -> list[str]:
 def test_a_loop_that_would_lose_its_steps_fails_on_all_ranks(group: StartGroup) -> None:
     first, second = group(2, _mistakes, free_address()).results()
     assert first == second
-    expected = ["different gradients", "must call scheduler.step()", "trains other parameters", "has made no step"]
+    expected = ["different gradients", "trains other parameters", "has made no step"]
     assert [text for text, error in zip(expected, first, strict=True) if text in error] == expected
 
 

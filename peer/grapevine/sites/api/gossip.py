@@ -27,6 +27,7 @@ from grapevine.sites.api.results import TOO_LATE, checked_metrics
 from grapevine.sites.api.schedule import Schedule
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_rank import SiteRank
+from grapevine.sites.api.unfreezing import parameters_in
 from grapevine.sites.channel.gossip import MetricsReport, SiteFacts
 from grapevine.sites.channel.messages import Interrupt
 from grapevine.sites.core import daemon_connection
@@ -56,11 +57,13 @@ class Gossip:
 
     Args:
         model: The module, after `fully_shard` or DDP. All sites start with the weights of one of them.
-        optimizer: The optimizer, or a list of them. A step ends when each has run. Master weights and the second
-            sequence of a schedule-free optimizer follow the run. It may also train float32 copies of the model's parameters.
+        optimizer: The optimizer, or a list of them. A step ends when each has run, or else with its iteration. Master weights and the
+            second sequence of a schedule-free optimizer follow the run. It may also train float32 copies of the model's parameters.
         address: `HOST:PORT` opens a run, and prints the invitation. That is `HOST:PORT/SECRET`, and joins the run with its options. With
             `peers`, this is the address of one or several sites, and the site that owns the first one starts the run.
-        scheduler: The learning-rate scheduler, or a list of them. Step it after each optimizer step, as usual. It follows if `step` jumps.
+        scheduler: The learning-rate scheduler, or a list of them. Step it as usual, after each step or epoch. It follows if `step` jumps.
+        unfreezes: The frozen modules or parameters that the loop trains later, by `requires_grad_(True)` or `add_param_group`. They are
+            mixed from the start, so each site may unfreeze them at another step. Other frozen weights are not sent.
         batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
             measured in the first steps, from the first dimension of the model's input.
         weight: A factor for this site's updates, which replaces the one from the batch sizes and speeds.
@@ -104,6 +107,7 @@ class Gossip:
         address: str | Sequence[str],
         *,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        unfreezes: nn.Module | Iterable[nn.Module | Tensor] = (),
         batch_size: int | None = None,
         weight: float | None = None,
         step: int = 0,
@@ -118,12 +122,13 @@ class Gossip:
             )
         check_numbers(step, batch_size, weight)
         self._model, self._optimizers = model, checked_optimizers(model, optimizer)
+        self._unfreezes = [*parameters_in(unfreezes)]
         self._position, self._arguments = Position(step, Schedule(as_list(scheduler))), [address, config, options]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._site = self._seed = 0
         self._state: Literal["new", "training", "showing the mean", "ended", "closed"] = "new"
         self._has_mean, self._is_same = False, same_batches
-        self._is_final, self._has_scheduler = False, bool(as_list(scheduler))
+        self._is_final = False
         self._early_total: float | None = None  # from before the block
         self._cleanup, self._pid = ExitStack(), os.getpid()
         self._daemon: daemon_connection.DaemonConnection | None = None  # only on rank 0
@@ -143,9 +148,16 @@ class Gossip:
     def _begin(self) -> None:
         model, position, cleanup = self._model, self._position, self._cleanup
         own = SiteRank(
-            model, self._optimizers, self._arguments, self._facts, cleanup, lambda: self._loop.hooks.paused()
+            model,
+            self._optimizers,
+            self._arguments,
+            self._facts,
+            cleanup,
+            lambda: self._loop.hooks.paused(),
+            self._unfreezes,
         )
         self._own, self._daemon, request = own, own.daemon, own.request
+        position.schedule.complete(self._optimizers)
         joined, reply, step = own.join(position.step)
         self._site = joined.peer
         self._seed = zlib.crc32(f"{request.options.get('seed', 0)} {self._site} {step} {next(_BLOCKS)}".encode()) >> 1
@@ -167,7 +179,7 @@ class Gossip:
 
         It follows the fastest site, so it jumps at a slow or restarted one. Test for intervals with `every`, not with `%`.
         """
-        return self._position.step
+        return self._position.read()
 
     @property
     def seed(self) -> int:
@@ -187,6 +199,7 @@ class Gossip:
         """
         if self._state == "training":
             self._end.follow_run()
+        self._position.read()
         return self._position.is_over
 
     @property
@@ -207,7 +220,7 @@ class Gossip:
             ClusterError: Before the first step, if the run has another total that this site can't adopt.
         """
         self._require_training("steps()")
-        total = cast(int, self._end.set_total(total, can_grow=not self._has_scheduler))
+        total = cast(int, self._end.set_total(total, can_grow=not self._position.schedule))
         self._data.begin_training()
         yield from self._loop.iterate(total)
 
@@ -300,7 +313,9 @@ class Gossip:
             self._require_training("every()")
         caller = (frame := inspect.currentframe()) and frame.f_back
         place = caller and (caller.f_code.co_filename, caller.f_lineno)
-        return self._position.intervals.is_due(place, interval, self.step)
+        return self._position.intervals.is_due(
+            place, interval, self.step + (self._state == "training" and self._loop.is_step_open)
+        )
 
     def log_metrics(self, metrics: Mapping[str, Tensor | float] | None = None, /, **more: Tensor | float) -> None:
         """Report validation metrics, for the web pages and the Prometheus metrics of all sites. Call this inside the `with` block.
@@ -437,6 +452,29 @@ class FrameworkGossip(Gossip):
     def set_total(self, total: float, *, is_estimate: bool = False) -> None:
         """`is_estimate` is whether the total comes from a number of epochs, so that it may differ between the sites."""
         self._end.set_total(total, is_estimate=is_estimate)
+
+    @property
+    def total(self) -> float:
+        return self._position.total
+
+    @property
+    def schedule(self) -> Schedule:
+        return self._position.schedule
+
+    @property
+    def is_in_lockstep(self) -> bool:
+        """Whether the sites wait for each other, so that `step` does not jump."""
+        return self.has_own_data or self._own.request.options.get("closing") == "barrier"
+
+    def begin_iteration(self) -> None:
+        if self._state == "training":
+            self._loop.shows_step = False
+            self._loop.begin_iteration()
+
+    def end_iteration(self, *, is_step: bool) -> int:
+        """See `LoopSteps.end_iteration`."""
+        is_open = self._state == "training" and self._position.is_in_iteration
+        return self._loop.end_iteration(is_step=is_step) if is_open else 0
 
     def end_training(self, reason: Literal["total", "early_stop", "leave"] = "total") -> None:
         """Load the mean, but stay in the run until `close`.

@@ -66,7 +66,7 @@ def _optimizers(replica: Replica, *, is_new: bool) -> Iterator[Sketch]:
             if "initial_lr" in group:
                 values["lr"] = float(group["initial_lr"])
             by_id |= dict.fromkeys(map(id, group["params"]), values)
-    found = [by_id[id(each)] for each in replica.parameters]
+    found = [by_id[id(each)] for each in replica.parameters if id(each) not in replica.later]
     for name in dict.fromkeys(name for values in found for name in values):
         if name != "lr" or all("lr" in values for values in found):
             yield _sketch(f"the optimizer's {name}", [values.get(name) for values in found])

@@ -1,8 +1,9 @@
 """What each rank does before an optimizer, after a step, and at the end of an iteration of `Gossip.steps`.
 
-Each step ends with an *exchange*: rank 0 reports the step, and all ranks get the reply. The daemon can ask for the site's state in an
-exchange, but a script updates its EMA and its scaler after the optimizer. So with registered objects, the exchange waits for the end of the
-iteration. Whatever needs it earlier calls `catch_up`. A ring asks for the state only in its next step, so its exchange never waits.
+A step ends when each optimizer has run, or else with its iteration. It ends with an *exchange*: rank 0 reports the step, and all ranks
+get the reply. The daemon can ask for the site's state in an exchange, but a script updates its EMA and its scaler after the optimizer. So
+with registered objects, the exchange waits for the end of the iteration. Whatever needs it earlier calls `catch_up`. A ring asks for the
+state only in its next step, so its exchange never waits.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from grapevine.members.site_lengths import SitePlan
+from grapevine.sites.api.cadence import Cadence
 from grapevine.sites.api.chunks import Chunks
 from grapevine.sites.api.position import Position
 from grapevine.sites.api.replica import refusal
@@ -22,6 +24,7 @@ from grapevine.sites.api.ring_ranks import fused_scale
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_rank import SiteRank
 from grapevine.sites.api.step_hooks import StepHooks
+from grapevine.sites.api.unfreezing import average_gradients
 from grapevine.sites.channel.gossip import MixedModel
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.site import common_rate
@@ -41,6 +44,8 @@ class LoopSteps:
         leave: Leaves the run after a signal, and delivers that.
     """
 
+    shows_step = True
+
     def __init__(
         self,
         model: nn.Module,
@@ -53,10 +58,15 @@ class LoopSteps:
         self._leave = leave
         self._own, self._position, self._data, self._require_training = own, position, data, require_training
         self._settings, self._num_resets = StepSettings(), position.reply.num_resets
-        self._has_stepped = self._is_iterating = self._is_exchange_due = False
+        self._is_iterating = self._is_exchange_due = False
+        self._num_steps = 0  # in this iteration
+        self._cadence, self._unchecked = Cadence(len(own.replica.optimizers)), {*range(len(own.replica.optimizers))}
+        own.states.read_scheduled = position.schedule.positions
         self.chunks = Chunks(model, own.ranks, lambda: 0.0 if own.daemon is None else own.daemon.waited, own.ring)
         restore, is_ignored = self._after_update, partial(own.replica.is_initializing, own.ranks)
-        self.hooks = StepHooks(own.replica.optimizers, self._before_update, restore, self._after_step, is_ignored)
+        self.hooks = StepHooks(
+            own.replica.optimizers, self._before_update, restore, self._after_step, is_ignored, self._has_gone_on
+        )
 
     def close(self) -> None:
         self.hooks.close()
@@ -70,49 +80,89 @@ class LoopSteps:
         num_idle, is_over = 0, position.is_over
         while (step := position.step) < total and not is_over:
             self._is_iterating = True
+            self.begin_iteration()
             try:
                 yield step
             finally:
-                self._is_iterating = False
+                self._is_iterating = position.is_in_iteration = False
             is_over = position.is_over  # if only the next exchange brings the end, the loop still sees the last step
-            self._end_iteration(step)
+            self._own.ranks.pass_by()
+            self.end_iteration()
             if (num_idle := (num_idle + 1) * (position.step == step)) >= MAX_IDLE:
                 raise refusal(
                     f"{MAX_IDLE} iterations of gossip.steps() made no optimizer step; accumulate gradients inside one "
                     "iteration, and pass the optimizer that updates the weights"
                 )
 
-    def _end_iteration(self, step: int) -> None:
-        """End an iteration that began at this step."""
+    def begin_iteration(self) -> None:
+        self._position.is_in_iteration, self._num_steps = True, 0
+
+    @property
+    def is_step_open(self) -> bool:
+        """Whether some optimizers have run, and the end of this iteration will count that as its step."""
+        return self._position.is_in_iteration and not (self._num_steps or self.hooks.is_between_steps)
+
+    def end_iteration(self, *, is_step: bool = False) -> int:
+        """End an iteration, and return the number of this site's steps in it.
+
+        Args:
+            is_step: Whether a framework counts it as a step, even if a GradScaler has skipped the optimizers.
+        """
         own, position = self._own, self._position
-        own.ranks.pass_by()
-        self.catch_up()
+        self.hooks.end_iteration()
+        self._exchange_if_due()
+        if not (self._num_steps or self.hooks.is_between_steps):
+            self._end_step_late()
+        elif not self._num_steps:
+            self._skip(int(is_step or position.schedule.step > position.step), is_in_step=False)
+        position.is_in_iteration = False
+        position.schedule.settle(position.step)
         position.intervals.end_iteration()
         own.losses.end_iteration()
-        self.hooks.end_iteration()
-        # After an overflow, a GradScaler skips the optimizer, but the script steps its scheduler.
+        return max(self._num_steps, int(is_step))
+
+    def _end_step_late(self) -> None:
+        """End a step in which not all optimizers have run."""
+        self._is_exchange_due = True
+        self.hooks.end_step()
+
+    def _skip(self, num_steps: int, *, is_in_step: bool) -> None:
+        """Count the steps in which a GradScaler has skipped the optimizers. `is_in_step` is whether the next one has begun."""
+        own, position = self._own, self._position
         if own.ring is None or position.reply.is_over:
-            position.step = max(position.step, position.scheduled_after(step))
-        elif position.step == step:  # the other sites may still have made a step
-            has_stepped = not self.hooks.is_between_steps
-            reply = own.ring.end_iteration(position.scheduled_after(step), has_stepped=has_stepped)
-            position.follow_ring(reply, is_scheduled=True)
+            position.count_skipped(num_steps)
+            return
+        # The other sites may still have made these steps.
+        reply = own.ring.skip_to(position.step + num_steps, is_in_step=is_in_step)
+        position.count_skipped(max(min(reply.position - position.step, num_steps), 0))
+        position.follow_ring(reply, is_late=True)
+
+    def _has_gone_on(self) -> bool | None:
+        position = self._position
+        return None if position.is_in_iteration else all(self._own.ranks.all_gather(position.has_gone_on))
 
     # the hooks
 
     def _before_update(self, optimizer: Optimizer, number: int) -> None:
-        own = self._own
+        own, position, optimizers = self._own, self._position, self._own.replica.optimizers
         self._require_training("optimizer.step()")
         self.chunks.require_ended("optimizer.step()")
-        self.catch_up()
-        self._position.check_schedule()
+        self._exchange_if_due()
         self._settings.restore()  # a closure can run several times
-        if not own.ranks.rank:
-            own.leader.before_step(optimizer, number)
+        if num_skipped := position.num_skipped:
+            self._skip(num_skipped, is_in_step=True)
+        position.schedule.settle(position.step)
+        position.schedule.check(position.step - self.hooks.follows_clock(number))
+        position.note_update()
+        # The other sites compare the rates of all optimizers, also of those that this step leaves out.
+        for each in () if own.ranks.rank else range(len(optimizers)) if self.hooks.is_between_steps else (number,):
+            own.leader.before_step(optimizers[each], each)
+        own.states.complete(optimizer)
+        average_gradients(own.ranks, own.replica.unfrozen_in(optimizer))
         if own.ring is None:
             self._before_own_update(optimizer, number)
         else:
-            own.ring.before_update(number)
+            own.ring.before_update(number, self._cadence.interval(number))
         if problem := own.replica.copies.before_step(optimizer, is_mixed=own.ring is None):
             raise refusal(problem)
 
@@ -128,7 +178,8 @@ class LoopSteps:
             self._settings.apply(groups, with_rate(groups, rate))
         share = self.chunks.work.share if own.request.weights_samples else 1.0
         self._settings.scale_rates(groups, reply.standing.rate_scale(share))
-        if not self._has_stepped:
+        if number in self._unchecked:
+            self._unchecked.remove(number)
             own.replica.check_gradients(own.ranks, optimizer)
         if own.mixes_gradients and not reply.is_over:
             scale, is_first = fused_scale(optimizer), self.hooks.is_between_steps
@@ -139,18 +190,28 @@ class LoopSteps:
     def _after_step(self) -> None:
         own, was_over = self._own, self._position.is_over
         self._position.count_step()
-        work, self._has_stepped = self.chunks.end_step(), True
+        work, self._num_steps = self.chunks.end_step(), self._num_steps + 1
+        self._cadence.add_step(self.hooks.last_step)
+        if not own.ranks.rank:
+            own.leader.update_facts(scheduled=self._position.schedule.positions())
         own.losses.end_step(has_batch=work.started > 0)
         if work.started and own.first_batches.is_open:
             own.describe_batches(work.started, is_compared=self._data.is_compared)
         if work.started and not own.ranks.rank:
             own.leader.note_chunks(work, self.chunks.pace)
         may_wait = self._is_iterating and own.states.has_objects and own.ring is None
-        self._exchange(was_over=was_over, may_wait=may_wait and not was_over)
+        self._exchange(was_over=was_over, may_wait=may_wait and not (was_over or self._is_exchange_due))
 
     # the exchange
 
     def catch_up(self) -> None:
+        """Report all updates so far, because the model is about to be replaced."""
+        position = self._position
+        self._exchange_if_due()
+        if self.is_step_open or not (self.hooks.is_between_steps or position.is_in_iteration or self._own.ring):
+            self._end_step_late()
+
+    def _exchange_if_due(self) -> None:
         """Make the exchange that has waited for the rest of its iteration, if any."""
         if self._is_exchange_due:
             self._exchange(was_over=False)
@@ -164,10 +225,11 @@ class LoopSteps:
             self._is_exchange_due = True
             return
         if own.ring is None:
-            position.follow(reply, is_late=is_late)
+            # Only a loop that can see the step may choose its optimizers by it.
+            position.follow(reply, is_late=is_late, allowed=self._cadence.allowed if self.shows_step else int)
         else:
             own.ring.end_step()
-            position.follow_ring(reply, is_scheduled=False)
+            position.follow_ring(reply, is_late=is_late)
         self.chunks.begin_step(position.step, reply.standing.pacemaker)
         self._data.after_step(position.step, reply.standing, is_described=not own.first_batches.is_open)
         if reply.num_resets > self._num_resets:  # it has returned from the quarantine

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
 from weakref import WeakSet
 
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
+from grapevine.sites.api.instances import instances_of
 from grapevine.sites.api.replica import refusal
 from grapevine.sites.torch_internals import LOSS_SCALE, SCALED_OPTIMIZERS
 
@@ -18,8 +18,7 @@ class LossScales:
 
     def __init__(self) -> None:
         gc.collect()  # a scaler may belong to an earlier training
-        kinds = [*_with_subclasses(GradScaler)]
-        self._scalers = WeakSet(each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+        self._scalers = WeakSet(instances_of(GradScaler))
 
     def current(self) -> list[GradScaler]:
         """Return the scalers that have scaled a loss. All have the same scale. Raises ClusterError."""
@@ -44,9 +43,3 @@ class LossScales:
 
     def _disagree(self) -> bool:
         return len(used := self._used()) > 1 and len({each.get_scale() for each in used}) > 1
-
-
-def _with_subclasses(kind: type[GradScaler]) -> Iterator[type[GradScaler]]:
-    yield kind
-    for each in kind.__subclasses__():
-        yield from _with_subclasses(each)

@@ -45,10 +45,27 @@ class OptimizerStates:
     def __init__(self, replica: Replica, ranks: Ranks, transfers: Transfers) -> None:
         self._parameters, self._optimizers = replica.parameters, replica.optimizers
         self._ranks, self._transfers = ranks, transfers
-        owners = {id(each): optimizer for optimizer in replica.optimizers for each in parameters_of(optimizer)}
-        self._owners = [owners[id(each)] for each in replica.parameters]
+        self._unowned: dict[
+            Tensor, ParameterState
+        ] = {}  # of the parameters that the script has yet to add to an optimizer
         self._classes = [type(each).__name__ for each in replica.optimizers]
-        ranks.serve(self._allocate_states)
+        ranks.serve(self._allocate_states, self._set_aside)
+
+    @property
+    def _owners(self) -> list[Optimizer]:
+        """The optimizer of each parameter. The first one stands in for a parameter that has none yet."""
+        owners = {id(each): optimizer for optimizer in self._optimizers for each in parameters_of(optimizer)}
+        return [owners.get(id(each), self._optimizers[0]) for each in self._parameters]
+
+    def _set_aside(self) -> None:
+        state, owned = self._optimizers[0].state, {id(p) for each in self._optimizers for p in parameters_of(each)}
+        self._unowned = {each: state.pop(each) for each in self._parameters if id(each) not in owned and each in state}
+
+    def complete(self, optimizer: Optimizer) -> None:
+        """Give an optimizer the loaded states of the parameters that it has got since. All ranks call this."""
+        for parameter in parameters_of(optimizer) if self._unowned else ():
+            if parameter in self._unowned:
+                optimizer.state[parameter] = self._unowned.pop(parameter)
 
     def read(self, writer: StateWriter) -> Tree:
         """Return the state. Its shards are gathered one tensor at a time, while it is written. Raises StateError."""
@@ -99,6 +116,7 @@ class OptimizerStates:
             if isinstance(value, _Shaped)
         ]
         self._transfers.from_host(pairs)
+        self._ranks.everywhere(self._set_aside)
 
     @torch.no_grad()
     def _allocate_states(self, outlines: Sequence[ParameterState], groups: Sequence[Sequence[dict[str, Any]]]) -> None:

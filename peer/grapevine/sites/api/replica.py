@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.shards import boxes_of, copies_among, is_on_submesh, is_sharded, local_of, reshard, shape_of
+from grapevine.sites.api.unfreezing import parameters_in
 from grapevine.sites.core.buffer import saved_buffers
 from grapevine.sites.core.checksums import has_checksum
 from grapevine.sites.core.daemon_connection import ClusterError
@@ -81,9 +82,10 @@ class Replica:
         parameters: Those in the model vector. They have the order of the model, because sites may group them differently.
         copies: The other copies of these. If the optimizers train float32 copies of the model, those are the `parameters`.
         further: Other tensors that the ranks are about to transfer.
+        later: The ids of those among them that the script may train only later.
     """
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], unfreezes: object = ()) -> None:
         refuse_known_classes(*model.modules())
         reshard(model)
         self.model, self.optimizers = unwrapped(model), optimizers
@@ -94,6 +96,12 @@ class Replica:
         self.further: dict[Hashable, Tensor] = {}
         self._buffers = [each for module in self.model.modules() for each in saved_buffers(module)]
         mixed = {id(each) for optimizer in optimizers for each in mixed_parameters(optimizer)}
+        later = {id(self._stand_ins.get(id(each), each)) for each in parameters_in(unfreezes)}
+        if not later <= {*map(id, self._named.values())}:
+            raise refusal("unfreezes must be modules or parameters of the model, after fully_shard")
+        self.later = {id(each) for each in self._named.values() if id(each) in later and each.is_floating_point()}
+        self._frozen = {id(each) for each in self._named.values() if id(each) in later and not each.requires_grad}
+        mixed |= self.later
         self.parameters: list[Tensor] = [each for each in self._named.values() if id(each) in mixed]
         if len(self.parameters) < len(mixed):
             raise refusal(
@@ -102,6 +110,15 @@ class Replica:
             )
         if not (self._stand_ins or any(each.requires_grad for each in self.parameters)):
             raise refusal("the optimizer has no parameter that requires a gradient, so there is nothing to train")
+
+    def unfrozen_in(self, optimizer: Optimizer) -> list[Tensor]:
+        """Return the parameters of `unfreezes` that were frozen at the start, and that this optimizer has now."""
+        return [each for each in parameters_of(optimizer) if id(each) in self._frozen] if self._frozen else []
+
+    def lacks_optimizer(self) -> str:
+        """Return the name of a parameter in the model vector that no optimizer has yet, or ""."""
+        lacking = {*map(id, self.parameters)} - {id(p) for each in self.optimizers for p in parameters_of(each)}
+        return next((name for name, each in self._named.items() if id(each) in lacking), "")
 
     def tensors(self) -> dict[Hashable, Tensor]:
         """Return all weights, gradients and optimizer states, by keys that are the same on all ranks."""
@@ -222,6 +239,8 @@ class Replica:
         """Raise ClusterError if the script trains something outside the vector."""
         if not (vector.fits and all(map(vector.has, self.optimizers))):
             raise refusal(
-                "the script now trains other parameters than at the start of grapevine.Gossip, or their shapes have "
-                "changed; end the `with` block before that change, and begin another one"
+                "the script now trains other parameters than at its start; name their modules in the argument `unfreezes` "
+                "of grapevine.Gossip or of the callback, at all sites"
+                if vector.fits
+                else "the shapes of the model have changed; begin another `with` block or training for the new model"
             )

@@ -10,9 +10,10 @@ from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.leader import SiteParts, opaque_optimizer
 from grapevine.sites.api.loss_scales import LossScales
 from grapevine.sites.api.ranks import Ranks
-from grapevine.sites.api.replica import Replica
+from grapevine.sites.api.replica import Replica, refusal
 from grapevine.sites.api.ring_leader import ALL, Own, RingLeader
 from grapevine.sites.api.ring_ranks import RingRanks, fused_scale
+from grapevine.sites.api.unfreezing import NOT_IN_RING
 from grapevine.sites.channel.gossip import MixedModel, SiteFacts
 from grapevine.sites.core.daemon_connection import DaemonConnection
 from grapevine.sites.core.optimizers import parameters_of
@@ -46,6 +47,8 @@ class Ring:
         without_hooks: Callable[[], AbstractContextManager[object]],
         batch_size: Callable[[], float],
     ) -> None:
+        if name := replica.lacks_optimizer():
+            raise refusal(NOT_IN_RING.format(name))
         self._parts = RingRanks(ranks, replica, without_hooks)
         self._ranks, self._replica, self._request, self._batch_size = ranks, replica, request, batch_size
         # The loop may add noise to private gradients, so they stay at the site until its optimizer runs.
@@ -94,8 +97,8 @@ class Ring:
         for number in () if settings else numbers:
             self._drop_gradients(number, has_scaler=bool(scalers))
 
-    def before_update(self, number: int) -> None:
-        """Prepare the step of an optimizer."""
+    def before_update(self, number: int, interval: int) -> None:
+        """Prepare the step of an optimizer. `interval` is the number of this site's steps since its last one."""
         if self._overrides is not None:
             assert self._scales is not None
             self._scales.check(self._replica.optimizers[number])
@@ -103,7 +106,7 @@ class Ring:
             return
         self._check(number)
         own = Own(self._share, fused_scale(self._replica.optimizers[number]))
-        if settings := self._ranks.lead(lambda: self._leader.reduce_one(number, own)).settings:
+        if settings := self._ranks.lead(lambda: self._leader.reduce_one(number, own, interval)).settings:
             self._parts.use_settings(number, settings[0])
         else:
             self._drop_gradients(number, has_scaler=False)
@@ -116,11 +119,11 @@ class Ring:
     def end_step(self) -> None:
         self._overrides, self._share = None, 1.0
 
-    def end_iteration(self, steps: int, *, has_stepped: bool) -> MixedModel:
-        """See `RingLeader.end_iteration`."""
-        if not has_stepped:
+    def skip_to(self, steps: int, *, is_in_step: bool) -> MixedModel:
+        """See `RingLeader.skip_to`."""
+        if not is_in_step:
             self.end_step()
-        return self._ranks.lead(lambda: self._leader.end_iteration(steps, has_stepped=has_stepped))
+        return self._ranks.lead(lambda: self._leader.skip_to(steps, is_in_step=is_in_step))
 
     def _check(self, number: int, started: float = 1.0) -> None:
         """Check the first gradients, and measure the batch, because already the first mean needs its weight."""

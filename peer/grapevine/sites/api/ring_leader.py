@@ -6,6 +6,9 @@ An entry of the log has one of two kinds, which its settings name:
   apply an entry that it has missed. It does so in an iteration without chunks.
 - Otherwise the mean is taken just before one optimizer, after the loop's clipping. A site that has missed such entries runs the optimizers
   itself, and leaves only the newest entry to the loop's call.
+
+Each step of the second kind has an entry for each optimizer. If a loop leaves one out, as a GAN does, that entry has no gradients. A site
+that calls such an optimizer out of turn keeps its gradient for the next turn, so the optimizer runs as often as in one process.
 """
 
 from __future__ import annotations
@@ -100,6 +103,8 @@ class RingLeader(Leader):
         self._share = 0.0  # of a batch, in this step
         self._present = set[int]()  # the slots with an own gradient
         self._has_agreed = False
+        self._ran_at: dict[int, int] = {}  # by optimizer: the last step with its gradients
+        self._pausing = set[int]()  # the optimizers that have had an entry without gradients
 
     def begin(self, step: int) -> tuple[Joined, MixedModel, bool]:
         joined, _, _ = super().begin(step)
@@ -107,7 +112,7 @@ class RingLeader(Leader):
         self._memory, self._slots = self._gradients, RingSlots(self._model, self._gradients)
         for each in self._optimizers:  # numbers them in the same order at all sites
             self._site.history(each)
-        self.steps = self._first_step = self._run_step
+        self.steps = self._first_step = self._last_own = self._run_step
         return joined, self._reply(), False
 
     @property
@@ -159,14 +164,17 @@ class RingLeader(Leader):
 
     # before an optimizer
 
-    def reduce_one(self, number: int, own: Own) -> Reduced:
-        """Replace the gradients of an optimizer by the newest mean, after applying all earlier ones."""
+    def reduce_one(self, number: int, own: Own, interval: int) -> Reduced:
+        """Replace the gradients of an optimizer by the newest mean, after applying all earlier ones. See `Ring` for `interval`."""
         is_late = number in self._stepped - self._called  # this site has already run it for the loop
         self._called.add(number)
         weight = 0.0 if is_late else self._write(number, own)
         is_finite = weight > 0 or not own.share
         while not (self.skips or is_late):
-            key, entry = self._next, self._exchange(number, weight, is_finite=is_finite)
+            key, is_optional = self._next, self._is_out_of_turn(number, interval)
+            entry = self._exchange(number, weight, is_finite=is_finite, is_optional=is_optional)
+            # Sites can offer different optimizers for one entry, and then only one of them counts.
+            is_lost = weight > 0 and entry is not None and entry[0] != number and self._has_gradients(number)
             weight, is_finite = 0.0, True
             if entry is None:
                 is_late = number in self._stepped
@@ -174,29 +182,46 @@ class RingLeader(Leader):
                 return Reduced(entry[1] if self._read(number, own.scale) else ())
             else:
                 self._apply(*entry)
+                weight = self._write(number, own) if is_lost else 0.0
         return Reduced()
+
+    def _is_out_of_turn(self, number: int, interval: int) -> bool:
+        """Return whether the loop calls an optimizer too soon after another site, or in a step that it has not chosen it for."""
+        step = self._next[0]
+        has_jumped = step > self._last_own + 1 and number in self._pausing
+        return len(self._optimizers) > 1 and (has_jumped or step < self._ran_at.get(number, -interval) + interval)
+
+    def _has_gradients(self, number: int) -> bool:
+        flags = self._memory.flags.tolist()
+        return any(flags[slot] == PRESENT for slot in self._slots_of(number))
 
     def _apply(self, number: int, settings: Sequence[str]) -> None:
         if number != ALL and self._read(number, fused_scale(self._optimizers[number]), keeps_own=True):
             self._ring.step(number, settings[0])
 
-    def end_iteration(self, steps: int, *, has_stepped: bool) -> MixedModel:
-        """End an iteration in which not all optimizers have run. If a GradScaler has skipped them, take part without a gradient.
+    def skip_to(self, steps: int, *, is_in_step: bool) -> MixedModel:
+        """Take part without a gradient in the steps up to this one, because a GradScaler has skipped the optimizers.
 
         Args:
-            steps: The step that the loop's schedulers have reached.
-            has_stepped: Whether some optimizers have run.
+            is_in_step: Whether the loop has computed the gradients of the next step.
         """
-        if self._num_loops and not has_stepped:
+        if self._num_loops and not is_in_step:
             self._end_step()
+        self._take_part(steps)
+        if self._applied[1] == AFTER and not self._num_loops:
+            self._end_step()
+            self._last_own = self._run_step
+        return self._reply()
+
+    def _take_part(self, steps: int) -> None:
+        """Complete the steps up to this one, for the optimizers that the loop has left out."""
         while self._run_step < steps and not (self.skips or self._num_loops):
             stepped = self._stepped if self._applied[1] != AFTER else set()
             number = min({*range(len(self._optimizers))} - stepped)
-            if (entry := self._exchange(number, 0.0, is_finite=True)) is not None:
+            if (
+                entry := self._exchange(number, 0.0, is_finite=True, is_optional=len(self._optimizers) > 1)
+            ) is not None:
                 self._apply(*entry)
-        if self._applied[1] == AFTER:
-            self._end_step()
-        return self._reply()
 
     def _end_step(self) -> None:
         if self._num_loops:
@@ -208,6 +233,8 @@ class RingLeader(Leader):
 
     def after_step(self, steps: int, total: float) -> MixedModel:
         """Count a step. The next gradient reports it."""
+        if len(self._called) < len(self._optimizers) and self._applied[1] != AFTER:
+            self._take_part(self._applied[0])
         self._end_step()
         self.steps = self._last_own = steps if self.skips else self._run_step
         self._replica.check_trained(self._model)
@@ -245,7 +272,9 @@ class RingLeader(Leader):
             torch.stack([slots[-1].sum(), *(each.on_host.sum() for each in pairs)]).isfinite().all()
         )
 
-    def _exchange(self, number: int, weight: float, *, is_finite: bool) -> tuple[int, list[str]] | None:
+    def _exchange(
+        self, number: int, weight: float, *, is_finite: bool, is_optional: bool = False
+    ) -> tuple[int, list[str]] | None:
         """Offer the gradients in the slots, and wait for the next entry. Return its optimizer and settings, or None after a jump."""
         site, key, first = self._site, self._next, self._optimizers[max(number, 0)]
         flags = self._memory.flags.zero_().numpy()
@@ -257,7 +286,7 @@ class RingLeader(Leader):
         offer = offer._replace(rate=rate_of(first.param_groups) * (weight > 0), base=site.history(first).base)
         offer = offer._replace(marks=self._ring.marks(key[0]), evidence=self._evidence_for(number, weight))
         self.steps = self._run_step
-        site.report(offer=offer)
+        site.report(offer=offer._replace(is_optional=is_optional))
         while _is_missed(site.reply.sum):  # the daemon copies a state when the loop waits for a new entry
             key = max(key[0], site.reply.newest[0]) + 1, 0
             site.report(offer=offer._replace(key=key, weight=0.0, rate=0.0, is_finite=True))
@@ -288,6 +317,10 @@ class RingLeader(Leader):
             self._stepped.clear()
         if number != ALL:
             self._stepped.add(number)
+            if self._has_gradients(number):
+                self._ran_at[number] = key[0]
+            else:
+                self._pausing.add(number)
         self._applied = (key[0], AFTER) if len(self._stepped) == len(self._optimizers) else key
 
     def _read(self, number: int, scale: float, *, keeps_own: bool = False) -> bool:

@@ -41,6 +41,7 @@ class SiteRank:
         facts: What the user has said about the site.
         cleanup: Gets the functions that free the parts, also if the constructor fails.
         without_hooks: See `RingRanks`.
+        unfreezes: See `Gossip`.
 
     Attributes:
         daemon: None except on rank 0.
@@ -59,6 +60,7 @@ class SiteRank:
         facts: SiteFacts,
         cleanup: ExitStack,
         without_hooks: Callable[[], AbstractContextManager[object]],
+        unfreezes: object = (),
     ) -> None:
         self.daemon: DaemonConnection | None = None
         self.ring: Ring | None = None
@@ -67,7 +69,7 @@ class SiteRank:
         cleanup.callback(self.signals.close)  # the last one to run, because it may end the process
         ranks = self.ranks = Ranks()
         cleanup.callback(ranks.close)
-        replica = self.replica = Replica(model, optimizers)
+        replica = self.replica = Replica(model, optimizers, unfreezes)
         replica.check_layout(ranks)
         replica.copies.connect(ranks)
         states = self.states = SiteState(replica, ranks)
@@ -97,11 +99,12 @@ class SiteRank:
 
     def join(self, step: int) -> tuple[Joined, MixedModel, int]:
         """Join the run, and load its state. `step` is that of the user's own checkpoint. Also return the step of the run."""
-        (joined, reply, self.mixes_gradients), step = self.ranks.lead(
-            lambda: (self.leader.begin(step), self.leader.steps)
+        (joined, reply, self.mixes_gradients), step, saved = self.ranks.lead(
+            lambda: (self.leader.begin(step), self.leader.steps, self.states.scheduled)
         )
         self.averages.follow_join()
-        return joined, reply, step
+        standing = reply.standing._replace(scheduled=(*reply.standing.scheduled, *saved))
+        return joined, reply._replace(standing=standing), step
 
     def describe_batches(self, started: float, *, is_compared: bool) -> None:
         """Tell the other sites about the batches of one of the first steps. `started` is the fraction of its chunks that have run."""

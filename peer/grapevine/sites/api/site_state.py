@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Hashable, Mapping, MutableMapping
+from collections.abc import Callable, Hashable, Mapping, MutableMapping
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
@@ -24,7 +24,7 @@ from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import WRAPPERS, Replica, refusal
 from grapevine.sites.api.shards import boxes_of, is_sharded, local_of, view_of
-from grapevine.sites.channel.gossip import REGISTERED
+from grapevine.sites.channel.gossip import REGISTERED, SCHEDULED
 from grapevine.sites.core.optimizers import StateError
 from grapevine.sites.core.saved_state import or_none
 from grapevine.system.own_process import print_warning
@@ -45,6 +45,8 @@ class SiteState(OptimizerStates):
 
     Attributes:
         transfers: Moves the tensors of the replica, and the shards of the registered objects.
+        read_scheduled: Returns the positions of the schedulers, as in `LoopProgress`.
+        scheduled: Those in the loaded state. Only rank 0 has them.
     """
 
     def __init__(self, replica: Replica, ranks: Ranks) -> None:
@@ -55,6 +57,8 @@ class SiteState(OptimizerStates):
         self._waiting: dict[str, _Saved] = {}  # loaded states whose objects are not registered yet
         self._known: set[str] | None = None  # the names that need no warning, once a state has been loaded
         self._warn_once = cache(self._warn)
+        self.read_scheduled: Callable[[], tuple[int, ...]] = tuple
+        self.scheduled: tuple[int, ...] = ()
         ranks.serve(self._find_shards, self._receive_states)
         problems = [self._problem(name, each) for name, each in self._registry.objects.items()]
         if problem := next((each for found in ranks.all_gather(problems) for each in found if each), ""):
@@ -85,6 +89,8 @@ class SiteState(OptimizerStates):
 
     def read(self, writer: StateWriter) -> Tree:
         optimizers = or_none(partial(super().read, writer)) or {}
+        if scheduled := self.read_scheduled():
+            optimizers |= {SCHEDULED: [*scheduled]}
         states = dict(self._waiting)
         for name, obj in self._registry.objects.items():
             try:
@@ -146,6 +152,7 @@ class SiteState(OptimizerStates):
     def restore(self, state: Tree) -> None:
         super().restore(state)
         try:
+            self.scheduled = tuple(map(int, state.get(SCHEDULED, ())))
             states = {name: _Saved(text, [*tensors]) for name, text, tensors in state.get(REGISTERED, ())}
             outlines = {
                 name: (text, [(each.shape, each.dtype) for each in tensors]) for name, (text, tensors) in states.items()

@@ -11,20 +11,25 @@ from typing import Any, Final
 import torch
 from torch.optim import Optimizer
 
-from grapevine.sites.api.replica import refusal
-
-#: One of several optimizers may step this often without the others.
-MAX_ALONE: Final = 1000
+#: An optimizer that runs this often without the others is in no inner loop.
+MAX_ALONE: Final = 200
 
 
 class StepHooks:
-    """A step ends when each optimizer has run. An optimizer that a GradScaler tells to skip its update has not run.
+    """A step ends when each optimizer has run, or with `end_step`. An optimizer that a GradScaler tells to skip its update has not run.
+
+    Nothing calls `end_step` in a loop whose iterations are unknown. If an optimizer runs there in a second iteration before all others
+    have run, it becomes the *clock*: each of its runs ends a step.
 
     Args:
         before_update: Called with an optimizer and its number, when its gradients are final. With a closure, that is after each call.
         after_update: Called after that optimizer.
         after_step: Called after the last optimizer of a step.
         is_ignored: Returns whether the step that an optimizer is about to make without a closure is no training.
+        has_gone_on: Returns whether another iteration has begun since the last optimizer, or None if the iterations are known.
+
+    Attributes:
+        last_step: The numbers of the optimizers that have run in the last step.
     """
 
     def __init__(
@@ -34,9 +39,12 @@ class StepHooks:
         after_update: Callable[[], object],
         after_step: Callable[[], object],
         is_ignored: Callable[[Optimizer], bool],
+        has_gone_on: Callable[[], bool | None] = lambda: None,
     ) -> None:
         self._num_optimizers, self._counts = len(optimizers), Counter[int]()
         self._is_ignored, self._counts_step = is_ignored, True
+        self._has_gone_on, self.last_step = has_gone_on, frozenset[int]()
+        self._clock: int | None = None
         self._depth = 0  # the `step` of a subclass may call that of its base class, which runs the hooks again
         self._before_update, self._after_update, self._after_step = before_update, after_update, after_step
         before, after = map(torch.compiler.disable, (self._before, self._after))  # `optimizer.step` may be compiled
@@ -60,6 +68,10 @@ class StepHooks:
     def is_between_steps(self) -> bool:
         return not self._counts
 
+    def follows_clock(self, number: int) -> bool:
+        """Return whether an optimizer may run after the end of its iteration's step."""
+        return self._clock not in (None, number)
+
     def _before(self, number: int, optimizer: Optimizer, args: Any, options: Any) -> Any:
         self._depth += 1
         if self._depth > 1:
@@ -68,6 +80,8 @@ class StepHooks:
         self._counts_step = not _is_skipped(optimizer) and (has_closure or not self._is_ignored(optimizer))
         if not self._counts_step:
             return None
+        if number in self._counts and (has_gone_on := self._has_gone_on()) is not None:
+            self._clock = number if has_gone_on or self._counts[number] >= MAX_ALONE else self._clock
         if callable(closure := options.get("closure")):
             return args, {**options, "closure": partial(self._run_closure, closure, optimizer, number)}
         if len(args) > 1 and callable(args[1]):
@@ -90,13 +104,13 @@ class StepHooks:
             return
         self._after_update()
         self._counts[number] += 1
-        if len(self._counts) == self._num_optimizers:
-            self._counts.clear()
-            self._after_step()
-        elif self._counts[number] > MAX_ALONE:
-            raise refusal(
-                f"one optimizer has made {MAX_ALONE} steps without another one; pass only those that the loop uses"
-            )
+        if len(self._counts) == self._num_optimizers or number == self._clock:
+            self.end_step()
+
+    def end_step(self) -> None:
+        self.last_step = frozenset(self._counts)
+        self._counts.clear()
+        self._after_step()
 
     def close(self) -> None:
         while self._handles:

@@ -24,8 +24,8 @@ LATER_PHASE: Final = 1 << 40
 #: A report has one of this many parts of Adam's second moments, and its step count selects the part. The moments change slowly, so that
 #: is nearly as good as all of them. A prime shares no factor with the short period of a time-varying topology.
 MOMENT_PARTS: Final = 7
-#: In the saved state of a `Gossip` loop, the key of its registered objects.
-REGISTERED: Final = "registered"
+#: In the saved state of a `Gossip` loop, the keys of its registered objects and of its `SiteFacts.scheduled`.
+REGISTERED, SCHEDULED = "registered", "scheduled"
 
 
 class FrozenWeight(NamedTuple):
@@ -74,7 +74,7 @@ class SiteFacts(NamedTuple):
         weight: The factor for its updates, if the user has set it; otherwise 0.
         step_seconds: The usual duration of a step with all chunks; 0 if unknown.
         finished: The fraction of its recent batches that it has finished; None if it has no chunks.
-        total, claim, stall: See `LoopProgress`.
+        total, claim, stall, scheduled: See `LoopProgress`.
     """
 
     ranks: int = 0
@@ -86,6 +86,7 @@ class SiteFacts(NamedTuple):
     total: int = 0
     claim: int = 0
     stall: int = 0
+    scheduled: tuple[int, ...] = ()
 
 
 class Total(NamedTuple):
@@ -119,6 +120,7 @@ class SiteStanding(NamedTuple):
         has_other_rates: Whether another site has used a different learning rate at the same step.
         pacemaker: The site whose pace the chunks keep; None if all of them run.
         num_sites: One more than their highest id.
+        scheduled: The positions of the schedulers at the sites that are ahead, as in `LoopProgress`.
     """
 
     step: int = 0
@@ -129,6 +131,7 @@ class SiteStanding(NamedTuple):
     rate_factor: float = 1.0
     pacemaker: Pacemaker | None = None
     num_sites: int = 0
+    scheduled: tuple[int, ...] = ()
 
     def rate_scale(self, share: float) -> float:
         """Return the factor for the learning rate of a step with this share of a batch."""
@@ -267,6 +270,7 @@ class GradientReady(NamedTuple):
         stride: This site contributes a batch to one in this many steps.
         should_freeze: Whether the site requests freezing BatchNorm, because its features differ too much from those of all sites.
         base: The configuration of the optimizer.
+        is_optional: Whether the gradient waits for a round in which another site asks for that of the same optimizer.
         evidence: What may justify a large gradient.
     """
 
@@ -282,6 +286,7 @@ class GradientReady(NamedTuple):
     should_freeze: bool = False
     base: BaseSettings = BaseSettings()
     evidence: Evidence = Evidence()
+    is_optional: bool = False
 
 
 class SpeedupReport(NamedTuple):
@@ -374,6 +379,7 @@ class RunStep(NamedTuple):
 
     step: int
     pacemaker: Pacemaker | None = None
+    scheduled: tuple[int, ...] = ()
 
 
 class MeanReport(NamedTuple):

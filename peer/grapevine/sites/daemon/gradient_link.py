@@ -74,7 +74,7 @@ class GradientLink(ScriptLink):
             if not self._is_site:  # a site has no shard, and its timing may depend on its private data
                 self._ring.pace = Pace(self._pacing.speed, report.num_ahead)
             await self._keep_in_step(lambda: trainer.local_optimizer.is_new or offer.key[0] <= trainer.log.newest[0])
-            self._ring.request = offer, slots
+            self._ring.request = offer, slots[-1:] if offer.is_optional else slots
             self._peer.control.state_changed.set()
         while not self._is_over:
             round_id = trainer.round_id

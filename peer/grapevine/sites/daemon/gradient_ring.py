@@ -380,7 +380,7 @@ class GradientRing(RingAllReduce):
         sizes, buffers = [*map(len, parts[:-1])], parts[-1] * weights[-1]
         stride = self._stride if self.state.weighting == "samples" else 1.0
         strides = self._rows(torch.tensor([stride * bool(weights.any())], device="cpu")).view(-1)
-        samples = (weights * own.present)[:-1].max()[None]  # 0 in a round without a batch
+        samples = torch.cat([(weights * own.present)[:-1], zeros(1)]).max()[None]  # 0 in a round without a batch
         exact = [
             weights / stride,
             strides,
@@ -395,7 +395,7 @@ class GradientRing(RingAllReduce):
         gradients = self._staged[: sum(sizes)]
         for part, weight, out in zip(parts, weights.tolist(), gradients.split_with_sizes(sizes), strict=False):
             torch.mul(part, weight, out=out)
-        if self._ratio and len(self._view.members) > 1:
+        if self._ratio and sizes and len(self._view.members) > 1:
             yield from self._sum_factors(own.slots[:-1], gradients.split_with_sizes(sizes), exact)
         elif self.state.wire.name.kind == "fp32":
             gradients = yield from self._sum(exact, num_staged=len(gradients))

@@ -50,7 +50,7 @@ from grapevine.sites.protocol.chunk_pace import Pacemakers
 from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.pacing import Pacing
 from grapevine.sites.protocol.rates import Rates
-from grapevine.sites.protocol.site_standing import batch_weight, has_same_batches, highest_step
+from grapevine.sites.protocol.site_standing import batch_weight, has_same_batches, highest_step, scheduled_ahead
 from grapevine.system.event_loop import first_of
 
 log = logging.getLogger("grapevine.peer")
@@ -264,13 +264,14 @@ class ScriptLink:
     def _standing(self, others: Mapping[int, LoopProgress]) -> SiteStanding:
         own, loops = self.progress, others.values()
         if self._is_site:  # such sites stay in step by waiting, and share one learning rate
-            return SiteStanding()
+            return SiteStanding(scheduled=() if self.last.steps else scheduled_ahead(own, loops))
         self._rates.highest(own, others)
         same = has_same_batches(own, loops)
         step = 0 if self._peer.config.closing == "barrier" else highest_step(own, loops)
         state = self._peer.parts.algorithm.state
         weight = (state.sample_weight or self._batch_weight()) if self._weighs_own_steps() else 0.0
         standing = SiteStanding(step, same, self._rates.have_diverged, weight, state.step_limit, state.rate_factor)
+        standing = standing._replace(scheduled=scheduled_ahead(own, loops))
         return standing._replace(pacemaker=self._pacemaker(others), num_sites=max(others, default=0) + 1)
 
     def _pacemaker(self, others: Mapping[int, LoopProgress]) -> Pacemaker | None:
@@ -446,7 +447,8 @@ class ScriptLink:
             self._trainer.last_step = last_step(self.progress.mean + 1, other_loops(self._peer.control), self.progress)
         if self._background.reached.steps and not self.has_ended:
             others = self._trusted(other_loops(self._peer.control))
-            self._background.tell(highest_step(self.progress, others.values()), self._pacemaker(others))
+            own, loops = self.progress, others.values()
+            self._background.tell(highest_step(own, loops), self._pacemaker(others), scheduled_ahead(own, loops))
 
     def _trusted(self, loops: Mapping[int, LoopProgress]) -> dict[int, LoopProgress]:
         held = self._peer.control.coordination.members.held
@@ -501,8 +503,8 @@ class ScriptLink:
         control, trainer, before = self._peer.control, self._trainer, self.progress
         self._pacing.update_speed(self._steps, other_loops(control))
         if (site := self.last.site).ranks:
-            changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample}
             changes |= {"stall": site.stall, **({"total": site.total, "claim": site.claim} if site.total else {})}
+            changes |= {"batch_size": site.batch_size, "first_sample": site.first_sample, "scheduled": site.scheduled}
             changes["step_seconds"] = 0.0 if self._is_site else site.step_seconds
             newest = self._background.reached if self._background.reached.steps > self.last.steps else self.last
             is_current = self._is_site or newest.steps == self._steps  # the others compare rates by their step

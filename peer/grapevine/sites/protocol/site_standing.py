@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import LoopProgress, packed_positions, positions_in
 
 
 def batch_weight(own: int, sizes: Collection[int], *, is_global: bool) -> float:
@@ -28,6 +28,12 @@ def highest_step(own: LoopProgress, others: Collection[LoopProgress]) -> int:
     The round would be no such bound, because a timeout can close it.
     """
     return max((each.steps for each in others if each.num_left == own.num_left and not each.is_skipping), default=0)
+
+
+def scheduled_ahead(own: LoopProgress, others: Collection[LoopProgress]) -> tuple[int, ...]:
+    """Return the highest positions of the schedulers. A site behind this one does not count, since its script may have called one twice."""
+    ahead = (each for each in others if each.num_left == own.num_left and each.steps >= own.steps)
+    return packed_positions(positions_in(position for each in ahead for position in each.scheduled))
 
 
 def has_same_batches(own: LoopProgress, others: Collection[LoopProgress]) -> bool:

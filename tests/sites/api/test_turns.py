@@ -1,0 +1,140 @@
+"""Schedulers that count epochs, optimizers that take turns, and unfrozen backbones, with real daemons."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+import pytest
+import torch
+from torch import Tensor
+from torch.optim import SGD, Adam, lr_scheduler
+
+from grapevine import ClusterError, Gossip
+from grapevine.launch.addresses import free_address
+from tests.sites.api.groups import StartGroup, flat, loss_of, network, random_rows, rank, train_on, wrapped
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+TOTAL, EPOCH = 100, 20
+TWO: Final[dict[str, Any]] = {"peers": 2, "metrics_port": -1}
+RING: Final[dict[str, Any]] = {"algorithm": "ring-all-reduce"}
+
+
+def _in_epochs(address: str, seconds: float, options: dict[str, Any], total: int = TOTAL) -> dict[int, int]:
+    """Return the position of the scheduler in each step."""
+    optimizer, positions = SGD((model := network()).parameters(), 0.1), dict[int, int]()
+    scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)
+    used: list[int] = []
+    optimizer.register_step_post_hook(lambda *_: used.append(scheduler.last_epoch))
+    with Gossip(model, optimizer, address, scheduler=scheduler, **TWO | options) as gossip:
+        gossip.set_total(total)
+        while (step := gossip.step) < total and not gossip.is_over:
+            time.sleep(seconds)
+            train_on(model, optimizer, random_rows(gossip.seed, step))
+            positions[gossip.step - 1] = used[-1]
+            if not len(positions) % EPOCH:
+                scheduler.step()
+    return positions
+
+
+@pytest.mark.parametrize("options", [{}, pytest.param(RING, marks=pytest.mark.nightly)], ids=["dpsgd", "ring"])
+def test_a_slow_site_reaches_the_last_epochs_of_its_schedule(options: dict[str, Any], group: StartGroup) -> None:
+    address = free_address()
+    sites = [group(0, _in_epochs, address, seconds, options) for seconds in (0.02, 0.2)]
+    fast, slow = (site.results()[0] for site in sites)
+    assert len(slow) < 2 * EPOCH
+    assert all(position <= step // EPOCH for site in (fast, slow) for step, position in site.items())
+    assert slow[max(slow)] >= max(slow) // EPOCH - 1 >= 2
+    assert "warning" not in "".join(site.output for site in sites)
+
+
+def _resumed(address: str, options: dict[str, Any]) -> list[dict[int, int]]:
+    options = options | {"min_peers": 1, "checkpoint": "saved"}
+    return [_in_epochs(address, 0.0, options, total) for total in (50, 55)]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("options", [{}, RING], ids=["dpsgd", "ring"])
+def test_a_checkpoint_has_the_epoch_of_a_schedule(options: dict[str, Any], group: StartGroup) -> None:
+    ((_, resumed),) = group(0, _resumed, free_address(), options).results()
+    assert resumed == dict.fromkeys(range(50, 55), 2)
+
+
+def _gan(
+    address: str, seconds: float, order: list[int], phase: int | None, options: dict[str, Any]
+) -> tuple[Tensor, list[float], int]:
+    """Return the weights, the updates of each optimizer, and the iterations. With a `phase`, the loop counts these itself."""
+    first, _, last = (model := network()).children()
+    optimizers, count = [Adam(each.parameters(), 0.01) for each in (first, last)], 0
+    with Gossip(model, optimizers, address, **TWO | options) as gossip:
+        for count, step in enumerate(gossip.steps(TOTAL), 1):
+            time.sleep(seconds)
+            model.zero_grad()
+            torch.autograd.backward(loss_of(model, random_rows(gossip.seed, step)))
+            for number in order:
+                if not (number and (step if phase is None else count + phase) % 5):
+                    optimizers[number].step()
+    return flat(model), [float(next(iter(each.state.values()))["step"]) for each in optimizers], count
+
+
+@pytest.mark.parametrize(
+    ("seconds", "order", "phases", "options"),
+    [
+        (0.05, [0, 1], (None, None), {}),
+        pytest.param(0.05, [1, 0], (None, None), {"compress": True}, marks=pytest.mark.nightly),
+        pytest.param(0.01, [1, 0], (0, 2), {"closing": "barrier"}, marks=pytest.mark.nightly),
+        pytest.param(0.01, [0, 1], (0, 2), {"partition": "own"}, marks=pytest.mark.nightly),
+    ],
+    ids=["slow", "generator first", "other phases", "private"],
+)
+def test_a_ring_steps_a_generator_as_often_as_one_process(
+    seconds: float, order: list[int], phases: tuple[Any, Any], options: dict[str, Any], group: StartGroup
+) -> None:
+    address = free_address()
+    sites = [
+        group(0, _gan, address, each, order, phase, RING | options)
+        for each, phase in zip((0.01, seconds), phases, strict=True)
+    ]
+    (weights, (critic, generator), _), (others, *_) = (site.results()[0] for site in sites)
+    assert torch.equal(weights, others)
+    assert critic == pytest.approx(TOTAL, abs=3)
+    assert generator == pytest.approx(TOTAL / 5, abs=3)
+    assert "differed" not in "".join(site.output for site in sites)
+
+
+def _finetuned(address: str, layout: str, unfrozen_at: int, options: dict[str, Any]) -> tuple[Tensor, bool]:
+    """Also return whether the backbone has changed."""
+    backbone, _, head = (inner := network()).children()
+    before, model = flat(backbone.requires_grad_(False)), wrapped(inner, layout)
+    optimizer = Adam((model if options == RING else head).parameters(), 0.01)
+    with Gossip(model, optimizer, address, unfreezes=backbone, closing="barrier", **TWO | options) as gossip:
+        for step in gossip.steps(30):
+            if step == unfrozen_at and backbone.requires_grad_() and options != RING:
+                optimizer.add_param_group({"params": backbone.parameters()})
+            train_on(model, optimizer, random_rows(gossip.seed + rank(), step))
+    return flat(model), not torch.allclose(flat(backbone), before, atol=0.01)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("options", [{}, RING, {"partition": "own"}], ids=["dpsgd", "ring", "private"])
+def test_sites_unfreeze_a_backbone_at_different_steps(options: dict[str, Any], group: StartGroup) -> None:
+    address = free_address()
+    sites = [group(2, _finetuned, address, *each, options) for each in (("ddp", 5), ("fsdp", 15))]
+    ranks = [each for site in sites for each in site.results()]
+    assert all(has_changed and torch.equal(weights, ranks[0][0]) for weights, has_changed in ranks)
+    assert "differed" not in "".join(site.output for site in sites)
+
+
+def _refusal(address: str) -> str:
+    backbone, _, head = (model := network()).children()
+    try:
+        with Gossip(model, SGD(head.parameters()), address, unfreezes=backbone, **TWO | RING):
+            return ""
+    except ClusterError as error:
+        return str(error)
+
+
+@pytest.mark.nightly
+def test_a_ring_refuses_a_later_parameter_group_before_the_training(group: StartGroup) -> None:
+    assert "the optimizer needs 0.weight from the start" in group(0, _refusal, free_address()).results()[0]
