@@ -8,6 +8,7 @@
 A run that failed or whose options have changed counts as missing. This host should be otherwise idle. The slow links need root and the
 Debian package iproute2.
 
+All runs have `--split loader`, so they make the steps of one machine.
 A target loss counts as reached when peer 0's local model reaches it after a step, or else when the final averaged model does.
 """
 
@@ -48,7 +49,7 @@ def name_of(options: str) -> str:
 
 def over_slow_links(options: str) -> Run:
     peers = " --peers 4" if "--algorithm" in options else ""
-    return Run(name_of(options), LINKS, "slow links", 4, options=options + peers)
+    return Run(name_of(options), LINKS, "slow links", 4, options=f"{options}{peers} --split loader")
 
 
 # tables
@@ -120,7 +121,7 @@ PARTS = {
     "delays": Part(
         "8 peers with random delays",
         [
-            Run(name_of(options + closing), DELAYS, machines=8, options=options + closing)
+            Run(name_of(options + closing), DELAYS, machines=8, options=f"{options}{closing} --split loader")
             for options in DELAYS_OPTIONS
             for closing in (" --closing barrier", "")
         ],

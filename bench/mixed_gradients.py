@@ -29,7 +29,7 @@ ADAMW, SGD = "--lr 0.01", "--sgd --lr 0.3"
 
 
 def gossip(options: str) -> Run:
-    return Run(name_of(options), LONGER, machines=4, options=f"--algorithm {options}")
+    return Run(name_of(options), LONGER, machines=4, options=f"--algorithm {options} --split loader")
 
 
 def slow(options: str) -> Run:
@@ -38,7 +38,7 @@ def slow(options: str) -> Run:
         LONGER,
         "slow links",
         4,
-        options=f"--algorithm {options} --peers 4",
+        options=f"--algorithm {options} --peers 4 --split loader",
         mbit=MBIT,
     )
 

@@ -84,7 +84,7 @@ METHODS = {
     "ddp": Method("DDP", "-m torch.distributed.run --nproc-per-node 2 --master-addr 127.0.0.1", ranks=2),
     "loader": Method("`--split loader`", f"{GRAPEVINE} --split loader"),
     "threads": Method("`python`, two threads", threads=2),
-    "dpsgd": Method("`--algorithm dpsgd`", f"{GRAPEVINE} --algorithm dpsgd"),
+    "dpsgd": Method("`--algorithm dpsgd --split loader`", f"{GRAPEVINE} --algorithm dpsgd --split loader"),
 }
 ROWS = "python", "threads", "ddp", "default", "loader", "dpsgd"
 LONG_METHODS = {

@@ -106,7 +106,7 @@ def command(peer: int, row: str, parameters: int) -> list[str]:
     ]
     script = []
     if row.startswith("script"):
-        options = [f"run --join {slow_links.address(0)}:{PORT} --whole-batches", *options]
+        options = [f"run --join {slow_links.address(0)}:{PORT}", *options]
         script = [str(HERE / "workloads" / "large.py"), str(BATCH), str(STEP_SECONDS)]
     else:
         options = [

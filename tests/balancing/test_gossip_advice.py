@@ -10,7 +10,7 @@ import pytest
 
 from grapevine.assembly.parts import check_method
 from grapevine.balancing import pace
-from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, rate_advice, traffic_fixes
+from grapevine.balancing.gossip_advice import SlowEdge, edge_advice, scaling_advice, traffic_fixes
 from grapevine.balancing.shards import ShardAssignment
 from grapevine.daemon.watches.ring_watch import RingWatch
 from grapevine.options.config import validated
@@ -33,31 +33,20 @@ def test_a_few_slices_get_no_message() -> None:
     assert not edge_advice(THIN._replace(rounds=3.0), DPSGD)
 
 
-@pytest.mark.parametrize(("num_batches", "factor"), [(4, "2"), (8, "2.8"), (256, "4")])
-def test_the_rate_grows_with_the_square_root_up_to_a_limit(num_batches: int, factor: str) -> None:
-    assert rate_advice(num_batches, DPSGD).endswith(f"try {factor} times that rate")
-
-
-@pytest.mark.parametrize(
-    ("num_batches", "options"),
-    [
-        (2, {}),
-        (8, {"partition": "dirichlet"}),
-        (8, {"partition": "own"}),
-        (8, {"local_steps": 4}),
-        (8, {"algorithm": "relay"}),
-        (8, {"algorithm": "matcha"}),
-    ],
-)
-def test_no_rate_is_suggested_where_it_is_not_known_to_help(num_batches: int, options: dict[str, Any]) -> None:
-    assert not rate_advice(num_batches, DPSGD | options)
+def test_the_factor_of_the_rate_is_suggested_only_where_it_exists_and_matters() -> None:
+    assert "--scale-lr raises" in scaling_advice(8, DPSGD, None)
+    assert not scaling_advice(2, DPSGD, None)
+    assert not scaling_advice(8, DPSGD, THIN)
+    assert not scaling_advice(8, {"algorithm": "relay"}, None)
 
 
 def summary_of_script(monkeypatch: pytest.MonkeyPatch, edge: SlowEdge | None, **request: Any) -> str:
     """Return the summary of one of four scripts that compute for 0.2 s and wait for 0.2 s, with a round trip of 50 ms."""
     now = 0.0
     monkeypatch.setattr(pace, "time", SimpleNamespace(monotonic=lambda: now))
-    times = StepTimes(ClusterRequest([], **{"options": DPSGD} | request), cast(Any, SimpleNamespace(num_whole=32)))
+    times = StepTimes(
+        ClusterRequest([], **{"options": DPSGD, "split": "loader"} | request), cast(Any, SimpleNamespace(num_whole=32))
+    )
     reply = MixedModel(share=ShardAssignment(speed=1.0, num_peers=4, round_trip=0.05), work=0.25, slow_edge=edge)
     for _ in range(10):
         now += 0.2
@@ -72,11 +61,6 @@ def test_a_script_with_slices_blames_the_bandwidth_and_not_the_latency(monkeypat
     text = summary_of_script(monkeypatch, THIN)
     assert "latency" not in text
     assert text.count(edge_advice(THIN, DPSGD)) == 1
-
-
-def test_a_script_gets_a_rate_only_if_its_global_batch_grows(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "learning rate" not in summary_of_script(monkeypatch, None)
-    assert "try 2 times that rate" in summary_of_script(monkeypatch, None, whole_batches=True)
 
 
 def test_a_site_is_advised_to_accumulate(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,10 +107,3 @@ def test_int8_is_not_suggested_to_a_run_that_compresses(options: dict[str, Any],
     times.mixes_gradients()
     assert ("int8" in times.pace.fix) == suggests
     assert ("int8" in RingWatch(Mock(), validated(options).model_dump(), prints=False)._fix) == suggests
-
-
-@pytest.mark.parametrize("whole_batches", [False, True])
-def test_a_script_is_told_of_its_outer_momentum(whole_batches: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    text = summary_of_script(monkeypatch, THIN._replace(momentum=0.7), whole_batches=whole_batches)
-    assert "the outer momentum of 0.70 already multiplies the learning rate" in text
-    assert "times that rate" not in text

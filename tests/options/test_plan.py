@@ -196,11 +196,11 @@ def test_the_outer_momentum_selects_no_algorithm(momentum: float) -> None:
 @pytest.mark.parametrize(
     ("options", "is_adam", "has_momentum"),
     [
-        ({}, False, False),
-        ({}, True, True),
-        ({"whole_batches": True}, False, True),
+        ({"split": "loader"}, False, False),
+        ({"split": "loader"}, True, True),
+        ({}, False, True),
         ({"partition": "own"}, False, True),
-        ({"outer_momentum": 0.5}, False, True),
+        ({"split": "loader", "outer_momentum": 0.5}, False, True),
     ],
     ids=str,
 )
@@ -210,3 +210,22 @@ def test_sgd_with_the_rate_of_a_sharded_batch_gets_no_outer_momentum(
     request = read_options({"algorithm": "dpsgd", **options}).request([], total=3)
     plan = resolve_request(request, Workload(is_sgd=not is_adam, is_adam=is_adam))
     assert (bool(plan.outer_momentum), plan.warnings) == (has_momentum, ())
+
+
+@pytest.mark.parametrize(
+    ("options", "are_whole"),
+    [
+        ({}, True),
+        ({"split": "loader"}, False),
+        ({"loss_reduction": "sum"}, False),
+        ({"whole_batches": False}, False),
+        ({"split": "loader", "whole_batches": True}, True),
+    ],
+    ids=str,
+)
+def test_a_gossip_script_has_whole_batches_unless_it_asks_for_shards(options: dict[str, Any], are_whole: bool) -> None:
+    request = read_options({"algorithm": "dpsgd", **options}).request([], total=3)
+    plan = resolve_request(request, Workload(is_adam=True, normalizes_steps=True))
+    assert request.has_whole_batches == bool(plan.model_weights) == bool(plan.scale_lr) == are_whole
+    assert ("; whole batches;" if are_whole else "; sharded batches;") in plan.describe()
+    assert read_options({"local_steps": 4, **options}).request([], total=3).has_whole_batches == are_whole

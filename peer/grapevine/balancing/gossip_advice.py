@@ -15,8 +15,8 @@ from grapevine.options.request import MIXING_GRADIENTS
 
 #: An edge that exchanges a model in fewer rounds costs little, and the delays of a busy host can cause them.
 MANY_ROUNDS: Final = 8
-#: A smaller factor for the learning rate is not worth a message, and a larger one is not measured.
-MIN_FACTOR, MAX_FACTOR = 1.5, 4.0
+#: A smaller factor for the learning rate is not worth a message.
+MIN_FACTOR: Final = 1.5
 #: The algorithms for which `--wire-dtype int8` is an option, and those that refuse `--local-steps`.
 _WITH_INT8: Final = ("ring-all-reduce", "dpsgd", "matcha", "slowmo", "diloco")
 _WITHOUT_LOCAL_STEPS: Final = ("qg-dsgdm", "gradient-tracking", "async-sgd", "ad-psgd", "relay")
@@ -98,41 +98,16 @@ def traffic_fixes(options: Mapping[str, Any]) -> list[str]:
     return fixes
 
 
-def rate_factor(num_batches: float) -> float:
-    """Return the factor for one machine's learning rate, if a step of the mean model has this many batches."""
-    return round(min(math.sqrt(num_batches), MAX_FACTOR), 1)
-
-
-def rate_advice(num_batches: float, options: Mapping[str, Any], edge: SlowEdge | None = None) -> str:
-    """Return a message with the learning rate that a script should try, or "" if one machine's rate is about right.
-
-    A run does not show for which batch size its rate was tuned. So the message is the same for every rate. With non-IID data, a larger
-    rate makes the models drift apart. With MATCHA, the factor is not measured.
+def scaling_advice(num_batches: float, options: Mapping[str, Any], edge: SlowEdge | None) -> str:
+    """Return the message for a run that has no factor of the rate only because of its optimizer, or "" if a factor would be small.
 
     Args:
         num_batches: How many batches all peers compute in a round.
-        options: The options of the run, by name. Missing ones have their defaults.
+        options: The options of the run, by name. Missing ones have their defaults. The caller checks the optimizer.
         edge: The slowest one.
     """
-    if edge is not None and edge.momentum:
-        return f"the outer momentum of {edge.momentum:.2f} already multiplies the learning rate; use the rate of one machine"
-    is_measured = options.get("algorithm") == "dpsgd" and options.get("local_steps", 1) == 1
-    is_iid = options.get("partition", "iid") in ("iid", "iid-fixed")
-    if not (is_measured and is_iid) or (factor := rate_factor(num_batches)) < MIN_FACTOR:
-        return ""
-    return (
-        f"the global batch is {num_batches:.1f} times that of a peer; "
-        f"if the learning rate was tuned on one machine, try {factor:g} times that rate"
-    )
-
-
-def scaling_advice(num_batches: float, options: Mapping[str, Any], edge: SlowEdge | None) -> str:
-    """Return the message for a task that has no factor of the rate only because of its optimizer, or "" if a factor would be small.
-
-    `rate_advice` describes the arguments. The caller checks the optimizer.
-    """
     with_scaling = resolve(options, Workload(normalizes_steps=True)).scale_lr
-    if not with_scaling or edge_advice(edge, options) or rate_factor(num_batches) < MIN_FACTOR:
+    if not with_scaling or edge_advice(edge, options) or round(math.sqrt(num_batches), 1) < MIN_FACTOR:
         return ""
     return (
         f"the global batch is {num_batches:.1f} times that of a peer; "

@@ -88,7 +88,7 @@ class SpeedupMeter:
     ) -> None:
         self.fix = fix
         self._latency_message = LATENCY_OF_SITES if is_site else LATENCY
-        self._counts_samples = counts_samples
+        self.counts_samples = counts_samples
         self.num_steps = 0
         self.num_gone = 0
         self.num_peers = 1
@@ -179,7 +179,7 @@ class SpeedupMeter:
         growth = max(size / self._first_size, 1.0) if size else 1.0
         self._contention += contention
         uncontended = max(1 - contention / computing, 0.0) if computing > 0 else 1.0
-        if (part == 1 and not self._counts_samples) or is_replicated:  # otherwise more peers mean a larger batch
+        if (part == 1 and not self.counts_samples) or is_replicated:  # otherwise more peers mean a larger batch
             self._uncontended_whole.append(uncontended * computing / growth)
             self.whole_seconds.append(computing / growth)
         if is_replicated:
@@ -233,7 +233,7 @@ class SpeedupMeter:
     @property
     def saved_seconds(self) -> float | None:
         """The seconds saved compared with an idle single machine. None if unknown, or if a single machine would make different steps."""
-        is_different = self.is_whole or self._counts_samples or self.has_unequal_sites or self.has_copied
+        is_different = self.is_whole or self.counts_samples or self.has_unequal_sites or self.has_copied
         if is_different or self.num_peers == 1 or len(self._steps) < MIN_STEPS:
             return None
         extrapolated = [step.uncontended * step.whole / step.growth for step in self._steps]
@@ -269,7 +269,7 @@ class SpeedupMeter:
     def _speedup_messages(self, gain: float) -> Iterator[str]:
         # A site with little data mostly follows the other sites, so its speedup would be meaningless.
         if self.num_peers > 1 and len(self._steps) >= MIN_STEPS and not self.has_unequal_sites:
-            counts_samples = self.is_whole or self._counts_samples
+            counts_samples = self.is_whole or self.counts_samples
             yield from speedup_messages(gain, self.num_peers, self.reason(), counts_samples=counts_samples)
         if self.edge_advice:
             yield self.edge_advice

@@ -210,6 +210,12 @@ class ShardSchedule:
         self._is_left_out = False  # in the current step
         self._next: deque[tuple[int, ShardRange]] = deque()
 
+    @property
+    def newest(self) -> ShardRange | None:
+        """The shard that was scheduled last, or None if that is EMPTY."""
+        part = self._next[-1][1] if self._next else self.part
+        return None if part is EMPTY else part
+
     def add(self, part: ShardRange, first: int) -> None:
         """Schedule a shard from training batch number `first` on, replacing what was scheduled for these batches."""
         while self._next and self._next[-1][0] >= first:

@@ -129,8 +129,9 @@ class Ending:
             return {"step", "patience"}
         if any(each.steps > self.last_step or (each.ranks and not self._waits_for_all) for each in running):
             return {"patience"}
-        # All others are stragglers so far. Only a minority skips its steps.
-        return {"grace"} if len(leaving) >= len(running) and not self._waits_for_all else set()
+        # All others are stragglers so far. Shards keep loops in step, so then only a minority skips its steps.
+        may_skip = len(leaving) >= len(running) or all(each.batch_size and not each.ranks for each in running)
+        return {"grace"} if may_skip and not self._waits_for_all else set()
 
     def _count(self, number: int, num_present: int, now: float) -> None:
         self._number, self._most = number, max(self._most if number == self._number else 0, num_present)

@@ -120,7 +120,11 @@ def positions_in(scheduled: Iterable[int]) -> dict[int, int]:
 
 
 def batch_sizes(loops: Mapping[int, LoopProgress]) -> dict[int, int]:
-    """Return the samples in a step of each site. If one of them does not know these, the ranks of all sites count instead."""
+    """Return the samples in a step of each site. If one of them does not know these, the ranks of all sites count instead.
+
+    Without a site of `grapevine.Gossip`, the result has the unchanged scripts that compute whole batches.
+    """
     sites = {j: each for j, each in loops.items() if each.ranks}
+    sites = sites or {j: each for j, each in loops.items() if each.batch_size}
     are_known = all(each.batch_size for each in sites.values())
     return {j: each.batch_size if are_known else each.ranks for j, each in sites.items()}

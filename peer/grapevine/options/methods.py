@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar, Final, Literal, Protocol, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from grapevine.options.interfaces import LOOP, NO_SHARDS, RUN, SCRIPTS, OfTask, Without
+from grapevine.options.interfaces import NO_SHARDS, SCRIPTS, OfTask, Without
 from grapevine.options.request import COMPRESS_RATIO
 from grapevine.system.limits import MAX_PEERS
 
@@ -189,9 +189,7 @@ class DecentralizedSGD(GradientMixingOptions):
         description="Momentum of the outer optimizer. With dpsgd and matcha, it applies to quantized edges, and 0 turns it off (default: "
         "up to 0.85 on very slow links; 0.7 for slowmo; 0.9 for diloco; 0.5 for noloco)",
     )
-    scale_lr: Annotated[
-        Alike[bool | None], Without((RUN, LOOP), "only tasks and grapevine.Gossip have this option")
-    ] = Field(
+    scale_lr: Alike[bool | None] = Field(
         default=None,
         description="Multiply the learning rate by a measured factor, from 1 to the square root of the number of peers, so that the "
         "rate of one machine suits the run. With SGD, this can diverge. --no-scale-lr keeps the rate "
@@ -250,7 +248,7 @@ class SharedBatchOptions(Compressing):
     whole_batches: Annotated[Alike[bool], NO_SHARDS] = Field(
         default=False,
         description="Give each peer a full batch, as DDP does. The global batch grows with the number of peers, and steps do not get "
-        "faster. For a script, this implies --split loader",
+        "faster. A script with gossip does this by default",
     )
 
     @classmethod

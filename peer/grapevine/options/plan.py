@@ -47,7 +47,7 @@ class Workload(NamedTuple):
         is_opaque: Whether an optimizer must step with its local gradients, which must not leave the peer.
         fits_device: Whether an accelerator can hold the peer's model.
         normalizes_steps: Whether all optimizers are Adam, AdamW or Muon, whose steps do not grow with the gradient.
-        is_site: Whether the script uses `grapevine.Gossip`.
+        has_whole_batches: Whether each peer of a script computes batches of its own, instead of shards.
         is_schedule_free: Whether an adaptive optimizer returns the mean of its steps in `eval()`.
     """
 
@@ -58,7 +58,7 @@ class Workload(NamedTuple):
     is_opaque: bool = False
     fits_device: bool = False
     normalizes_steps: bool = False
-    is_site: bool = False
+    has_whole_batches: bool = False
     is_schedule_free: bool = False
 
 
@@ -108,7 +108,6 @@ class Facts(NamedTuple):
     outer_momentum: float | None = None
     scale_lr: bool | None = None
     random_graph_every: int = 0
-    whole_batches: bool = False
     compress: bool = False
     checkpoint: object = None
 
@@ -167,8 +166,12 @@ def _script_default_with_iid_data(requirement: Requirement) -> Requirement:
 
 _DECENTRALIZED = Requirement("`dpsgd` or `matcha`", "algorithm", lambda run: run.algorithm in MIXING_GRADIENTS)
 _TASK = Requirement("a task", "", lambda run: not run.workload.is_script, "a script steps its own optimizer")
-_IID_SITE = Requirement("IID data", "partition", lambda run: run.is_iid).unless(
-    lambda run: not run.workload.is_site, "for `Gossip`"
+_IID_SCRIPT = Requirement("IID data", "partition", lambda run: run.is_iid).unless(_TASK.holds, "for a script")
+_NO_SHARDS = Requirement(
+    "no `--split loader`",
+    "split",
+    lambda run: run.workload.has_whole_batches or not run.workload.is_script,
+    "the learning rate of the script is that of the global batch",
 )
 _ONE_STEP = Requirement("no `--local-steps`", "local_steps", lambda run: run.local_steps == 1)
 _NO_OUTER_STEP = Requirement("no outer optimizer", "algorithm", lambda run: not run.traits.steps_locally)
@@ -219,9 +222,9 @@ _GRADIENTS: tuple[Requirement, ...] = (
     # A schedule-free optimizer returns the mean of its steps, and loses most if a site's own gradients normalize these.
     _script_default_with_iid_data(
         Requirement(
-            "for `Gossip`, `--closing barrier` or a schedule-free optimizer",
+            "`--closing barrier`, `--split loader` or a schedule-free optimizer",
             "",
-            lambda run: not run.workload.is_site or run.closing == "barrier" or run.workload.is_schedule_free,
+            lambda run: not run.workload.has_whole_batches or run.closing == "barrier" or run.workload.is_schedule_free,
             "the sites have IID data",
         )
     ),
@@ -317,11 +320,9 @@ FEATURES: Final[Mapping[str, Feature]] = {
                 "no `--random-graph-every`", "random_graph_every", lambda run: not run.random_graph_every
             ).unless(lambda run: run.outer_momentum, "without `--outer-momentum`"),
             # The rate of SGD for N times the batch is N times as high, so it leaves no room. That of Adam rises far less.
-            Requirement(
-                "a task, Adam or AdamW, `--whole-batches` or `--partition own`",
-                "",
-                lambda run: run.workload.is_adam or not run.workload.is_script or run.whole_batches or not run.is_iid,
-                "the learning rate of the script is that of the global batch",
+            _NO_SHARDS._replace(
+                text="no `--split loader`, or Adam or AdamW",
+                holds=lambda run: run.workload.is_adam or _NO_SHARDS.holds(run),
             ).unless(lambda run: run.outer_momentum, "without `--outer-momentum`"),
         ),
         "edges with a very slow link",
@@ -342,12 +343,13 @@ FEATURES: Final[Mapping[str, Feature]] = {
                 "`dpsgd`, `matcha`, `choco-sgd` or `qg-dsgdm`", "algorithm", lambda run: run.algorithm in _WITH_MASSES
             ),
             Requirement(
-                "`--weighting relative`, or `samples` for `Gossip`",
+                "`--weighting relative`, or `samples` for a script",
                 "weighting",
-                lambda run: run.weighting == ("samples" if run.workload.is_site else "relative"),
+                lambda run: run.weighting == ("samples" if run.workload.is_script else "relative"),
             ),
-            _IID_SITE,
-            _NO_WAITING[0].unless(lambda run: not run.workload.is_site, "for `Gossip`"),
+            _NO_SHARDS._replace(reason="all peers make the same steps"),
+            _IID_SCRIPT,
+            _NO_WAITING[0].unless(_TASK.holds, "for a script"),
             _NO_CLIPPING,  # a peer that claims many samples would outweigh the others
         ),
     ),
@@ -356,10 +358,10 @@ FEATURES: Final[Mapping[str, Feature]] = {
         "scale_lr",
         (
             _DECENTRALIZED,
-            _TASK._replace(text="a task or `Gossip`", holds=lambda run: run.workload.is_site or _TASK.holds(run)),
+            _NO_SHARDS,
             Requirement("no `--no-scale-lr`", "scale_lr", lambda run: run.scale_lr is not False),
-            _ONE_STEP.unless(lambda run: run.workload.is_site, "for a task"),
-            _IID_SITE,
+            _ONE_STEP.unless(lambda run: run.workload.is_script, "for a task"),
+            _IID_SCRIPT,
             # With large batches, SGD can diverge before the factor falls.
             Requirement(
                 "only Adam, AdamW and Muon",
@@ -465,6 +467,8 @@ class TrainingPlan:
         parts = [
             f"plan: {self.algorithm.value}" + (f", because {self.algorithm.reason}" if self.algorithm.reason else "")
         ]
+        if self.workload.is_script:
+            parts.append("whole batches" if self.workload.has_whole_batches else "sharded batches")
         if self.chosen_graph:
             parts.append(f"topology {self.chosen_graph}")
         if self.mixing_order:
@@ -536,10 +540,9 @@ def resolve(
 
 def resolve_request(request: ClusterRequest, workload: Workload) -> TrainingPlan:
     """Return the plan of a script from its own options. Its daemon takes the features that depend on the optimizer from it."""
-    options = {**request.options, "mix_gradients": request.mix_gradients, "whole_batches": request.whole_batches}
-    return resolve(
-        options, workload._replace(is_script=True), origins=Origins(request.option_sources, request.selection)
-    )
+    options = {**request.options, "mix_gradients": request.mix_gradients}
+    workload = workload._replace(is_script=True, has_whole_batches=request.has_whole_batches)
+    return resolve(options, workload, origins=Origins(request.option_sources, request.selection))
 
 
 def default_weighting(algorithm: str, options: Mapping[str, object]) -> str:

@@ -84,13 +84,13 @@ class ClusterRequest(NamedTuple):
     split: Annotated[
         Literal["calls", "loader"] | None,
         "How to shard the work. calls: shard each forward pass, with the same result as on one machine. loader: shard the data "
-        "loader, so that the script sees only its shard of each batch, as with DDP (default: calls; loader with gossip)",
+        "loader, so that the script sees only its shard of each batch, as with DDP (default: calls; whole batches with gossip)",
         NO_SHARDS,
     ] = None
     loss_reduction: Annotated[
         Literal["mean", "sum"] | None,
-        "With --split loader or gossip: how the script's losses reduce over a batch. The gradients of the shards are "
-        "averaged for mean, and added for sum (default: inferred from the loss)",
+        "With --split loader: how the script's losses reduce over a batch. The gradients of the shards are averaged for mean, "
+        "and added for sum. With gossip, this implies --split loader (default: inferred from the loss)",
         NO_SHARDS,
     ] = None
     min_batch_norm: Annotated[
@@ -139,6 +139,11 @@ class ClusterRequest(NamedTuple):
     @property
     def has_own_data(self) -> bool:
         return self.options.get("partition") == "own"
+
+    @property
+    def has_whole_batches(self) -> bool:
+        """Whether each peer computes batches of its own, instead of shards of the same batch."""
+        return self.whole_batches or self.has_own_data or (self.is_gossip and self.split is None)
 
     @property
     def weights_samples(self) -> bool:

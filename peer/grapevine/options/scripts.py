@@ -213,6 +213,8 @@ def _checked(given: dict[str, Any], unchanged: set[str], typed: Collection[str])
     conflicts = _gossip_conflicts(config, given) if is_gossip else _shared_conflicts(given, unchanged)
     if message := next(chain(_refusals(config, given), misplaced.values(), conflicts), None):
         raise ConfigError(message)
+    if is_gossip and ("loss_reduction" in given or ("whole_batches" in typed and not given["whole_batches"])):
+        given["split"] = "loader"
     has_effect = {*_FIELDS, *config.options_in_effect()} - {*(() if is_gossip else _OF_GOSSIP)}
     given = {name: value for name, value in given.items() if name in has_effect}
     if not is_gossip and "start_timeout" in unchanged:
@@ -278,7 +280,7 @@ def _loss_reduction_conflicts(config: Config, given: Mapping[str, Any]) -> Itera
     if given.get("whole_batches") or config.partition == "own":
         yield "--loss-reduction: this option has no effect if each peer computes full batches; leave it out"
     if config.algorithm == SHARED_BATCH and given.get("split") != "loader":
-        yield "--loss-reduction: this option needs --split loader or a gossip algorithm"
+        yield "--loss-reduction: this option needs --split loader"
 
 
 def _gossip_conflicts(config: Config, given: Mapping[str, Any]) -> Iterator[str]:
@@ -314,7 +316,7 @@ def _shared_conflicts(given: Mapping[str, Any], unchanged: set[str]) -> Iterator
 def _loader_conflicts(given: Mapping[str, Any], cause: str) -> Iterator[str]:
     """Yield an error message for each option that conflicts with loader sharding, which the flag `cause` enabled."""
     if given.get("split") == "calls":
-        yield f"{cause}: this option needs --split loader, not --split calls"
+        yield f"{cause}: this option needs --split loader or whole batches, not --split calls"
     for name in ("trusted_network", "reload_data"):
         if given.get(name):
             yield f"{flag(name)}: this option has no effect with {cause}; leave it out"

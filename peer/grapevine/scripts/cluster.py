@@ -68,10 +68,10 @@ def import_engine(request: ClusterRequest) -> None:
 
 
 def part(batch: T) -> T:
-    """Return this peer's shard of a batch, for loader sharding or gossip in a loop without a DataLoader.
+    """Return this peer's shard of a batch, for loader sharding in a loop without a DataLoader.
 
-    Every peer must pass the same global batch. The default engine does not need this function: the first call switches from it to loader
-    sharding (`--split loader`). Shard sizes can differ between peers and between steps.
+    Every peer must pass the same global batch. The default engine and gossip do not need this function: the first call
+    switches them to `--split loader`. Shard sizes can differ between peers and between steps.
 
     Args:
         batch: A tensor, an array or a list with one element per sample, or a tuple or dict of them.
@@ -259,7 +259,8 @@ class Cluster:
             torch.set_num_threads(self.context.num_cores)
 
     def split_loader(self) -> None:
-        """Switch to loader sharding, unless that or gossip is already active."""
+        """Switch to loader sharding. Gossip stays active, but shards its batches."""
+        self._engine.use_shards()
         if self._engine is not self._calls and not isinstance(self._engine, NoEngine):
             return
         if self._request.checkpoint is not None and not self._request.splits_loader:

@@ -84,7 +84,7 @@ def join(
         metrics_port: Port of the web page and of `/metrics`. The default is any free port, closed to other hosts; -1 disables both.
         preset: Network timeouts: `"local"`, `"lan"` or `"wan"`. The default is `"local"` for loopback addresses, else `"lan"`.
         listen: Local `HOST:PORT` to bind, if a router or a container maps the public address to it.
-        whole_batches: Give each peer a full batch, as DDP does, instead of a shard.
+        whole_batches: Give each peer a full batch, as DDP does, instead of a shard. Gossip does so by default.
         local_steps: For slow links: the number of optimizer steps between two synchronizations.
         config: TOML file with options. Keyword arguments take precedence over it.
         **options: Other options of `grapevine run` by their Python names, except those that start processes. For example,

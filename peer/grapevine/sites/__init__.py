@@ -35,6 +35,6 @@ and daemon/site_ring.py for the length of its rounds.
 - Without a barrier, a site with private data keeps its round open for as long as it usually needs (`Patient` in
   grapevine/gossip/round_closing/policies.py). Otherwise the smallest site would run ahead, and all other gradients would be stale,
   without any speedup.
-- With common data, a site of `Gossip` gets the weights and the factor of a task's peer (grapevine/gossip/core/site_paces.py). They
+- With common data, a loop with whole batches gets the weights and the factor of a task's peer (grapevine/gossip/core/site_paces.py). They
   multiply its learning rate during each step (api/step_rates.py).
 """

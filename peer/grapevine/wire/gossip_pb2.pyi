@@ -1955,7 +1955,7 @@ class LoopProgress(_message.Message):
     ranks: _builtins.int
     """The next four fields are for `grapevine.Gossip`. The processes of the site; 0 for any other script."""
     batch_size: _builtins.int
-    """The samples in one step of all its ranks; 0: unknown."""
+    """The samples in one step of all its ranks; 0: unknown. An unchanged script has 1 with whole batches, and 0 with shards."""
     first_sample: _builtins.int
     """With a shared dataset: a checksum of its first batches; 0: unknown."""
     resumed_at: _builtins.int

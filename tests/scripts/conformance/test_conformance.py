@@ -27,8 +27,8 @@ Results = dict[str, Any]
 ENGINES: Final = {
     "default": "",
     "loader": "--split loader",
-    "ring": "--algorithm ring-all-reduce --closing barrier",
-    "dpsgd": "--algorithm dpsgd --closing barrier --weighting peers",
+    "ring": "--algorithm ring-all-reduce --closing barrier --split loader",
+    "dpsgd": "--algorithm dpsgd --closing barrier --weighting peers --split loader",
     "federated": "--partition own",
 }
 HOLD: Final = str(train.HOLD_STEP)
@@ -78,7 +78,7 @@ def start_in(folder: Path, machine: Start, options: str, pace: Path, **variables
         folder.mkdir()
         shutil.copy(train.__file__, folder)
     # An idle peer of loader sharding gets only the final model, and the load of the computer decides which peer is idle.
-    program = [PATIENT] if "--split loader" in options else []
+    program = [PATIENT] if options.startswith("--split loader") else []
     words = [*program, "run", "--metrics-port", "-1", *options.split(), "train.py"]
     return machine(*words, folder=folder, PACE=str(pace), TEST_REAL_PLANNER="1", **variables)
 

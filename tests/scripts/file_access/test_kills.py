@@ -29,9 +29,9 @@ pytestmark = [
 ENGINES: Final = {
     "default": "--local 1",
     "loader": "--local 1 --split loader",
-    "ring": "--local 2 --algorithm ring-all-reduce --closing barrier",
+    "ring": "--local 2 --algorithm ring-all-reduce --closing barrier --split loader",
     "federated": "--local 2 --partition own",
-    "dpsgd": "--local 2 --algorithm dpsgd --closing barrier --weighting peers",
+    "dpsgd": "--local 2 --algorithm dpsgd --closing barrier --weighting peers --split loader",
 }
 PAUSE: Final = 0.04
 

@@ -75,7 +75,7 @@ def test_a_slow_site_keeps_its_whole_batches(machine: Start, tmp_path: Path) -> 
 
 @pytest.mark.nightly
 def test_a_slow_machine_gets_smaller_parts(machine: Start, tmp_path: Path) -> None:
-    outputs = run_local(machine, tmp_path, 2, "--algorithm dpsgd", "slow=1 sample=0.003 epochs=5")
+    outputs = run_local(machine, tmp_path, 2, "--algorithm dpsgd --split loader", "slow=1 sample=0.003 epochs=5")
     check_same_model(outputs)
     fast, slow = (sorted(samples(each))[25] for each in outputs)
     assert slow <= 4
@@ -87,7 +87,9 @@ def test_a_slow_machine_gets_smaller_parts(machine: Start, tmp_path: Path) -> No
 def test_a_straggler_whose_parts_are_no_faster_skips_its_last_steps(
     algorithm: str, machine: Start, tmp_path: Path
 ) -> None:
-    fast, slow = outputs = run_local(machine, tmp_path, 2, f"--algorithm {algorithm}", "fixed=1 sample=0.002 epochs=6")
+    fast, slow = outputs = run_local(
+        machine, tmp_path, 2, f"--algorithm {algorithm} --split loader", "fixed=1 sample=0.002 epochs=6"
+    )
     check_same_model(outputs)
     skipped = re.search(r"skips its steps after step (\d+)", slow)
     assert skipped, slow

@@ -52,6 +52,7 @@ def write_held_script(folder: Path, condition: str = "True") -> str:
     "options",
     [
         "--peers 2 --algorithm dpsgd",
+        pytest.param("--peers 2 --algorithm dpsgd --split loader", marks=pytest.mark.nightly),
         pytest.param("--peers 2 --algorithm ring-all-reduce", marks=pytest.mark.nightly),
         "--peers 3 --min-peers 2 --partition own",
         pytest.param("--peers 3 --min-peers 2 --partition own --algorithm dpsgd", marks=pytest.mark.nightly),

@@ -33,7 +33,7 @@ print("weight", weight.item())
 def test_the_machines_make_a_common_step_with_momentum_after_their_local_steps(machine: Start, tmp_path: Path) -> None:
     """Three displacements of 4 with Nesterov momentum 0.5 give the steps 6, 7 and 7.5."""
     (tmp_path / "train.py").write_text(SCRIPT)
-    outputs = run_local(machine, tmp_path, 2, "--local-steps 4 --whole-batches", script="train.py")
+    outputs = run_local(machine, tmp_path, 2, "--local-steps 4", script="train.py")
     assert [printed("weight", each) for each in outputs] == [20.5, 20.5]
 
 
@@ -46,7 +46,7 @@ def test_a_machine_whose_partner_does_not_come_has_the_result_of_python(machine:
 
 @pytest.mark.nightly
 def test_machines_can_join_without_a_number_of_peers(machine: Start, tmp_path: Path) -> None:
-    words = ["run", *QUIET, "--join", free_address(), "--local-steps", "2", TRAIN, "epochs=100000"]
+    words = ["run", *QUIET, "--join", free_address(), "--local-steps", "2", "--split", "loader", TRAIN, "epochs=100000"]
     first = machine(*words, END=str(tmp_path / "end"))
     first.wait_for("^step 20 ")
     late = machine(*words, END=str(tmp_path / "end"))

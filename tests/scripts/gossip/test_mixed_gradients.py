@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import runpy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -220,14 +221,17 @@ def decision(kind: Any, **options: object) -> bool:
 
 
 def test_the_default_depends_on_optimizer_data_and_link() -> None:
-    assert decision(torch.optim.RMSprop)
+    shards = partial(decision, split="loader")
+    assert shards(torch.optim.RMSprop)
+    assert decision(torch.optim.RMSprop, closing="barrier")
+    assert not decision(torch.optim.RMSprop)
     assert decision(AdamW, algorithm="matcha", wire_dtype="int8", partition="own")
     assert decision(SGD, mix_gradients=True)
-    assert not any(map(decision, (SGD, LBFGS, AdamW)))
-    assert not decision(torch.optim.RMSprop, algorithm="matcha")
+    assert not any(map(shards, (SGD, LBFGS, AdamW)))
+    assert not shards(torch.optim.RMSprop, algorithm="matcha")
     off = {"wire_dtype": "int8", "preset": "wan", "local_steps": 2, "algorithm": "al-dsgd", "mix_gradients": False}
     for name, value in off.items():
-        assert not decision(torch.optim.RMSprop, **{name: value})
+        assert not shards(torch.optim.RMSprop, **{name: value})
 
 
 def test_the_option_is_refused_where_it_has_no_effect() -> None:

@@ -40,4 +40,5 @@ def test_a_run_ends_with_one_model(seed: int, machine: Start, tmp_path: Path) ->
     arguments = (
         f"sample={chance.choice([0, 0.0005])} slow={chance.randint(-1, 1)} more={has_own_data * chance.randint(0, 3)}"
     )
+    options += " --split loader" * (not has_own_data and chance.random() < 0.5)
     check_same_model(run_local(machine, tmp_path, chance.randint(2, 4), options, arguments), error=0.9)

@@ -68,7 +68,7 @@ def test_other_adaptive_optimizers_mix_their_gradients() -> None:
     assert sent(Adam, AdamW, SGD, partition="own") == {"gradients", "moments"}
     assert not sent(SGD, partition="own")
     for other in (RMSprop, Subclass, partial(Adam, amsgrad=True)):
-        assert sent(other) == sent(Adam, other, partition="own") == {"gradients"}
+        assert sent(other, split="loader") == sent(Adam, other, partition="own") == {"gradients"}
     assert sent(Adam, Adam, is_shared=True, partition="own") == {"gradients"}
 
 

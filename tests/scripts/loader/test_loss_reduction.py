@@ -170,7 +170,11 @@ def test_the_option_gives_the_result_of_full_batches(machine: Start, tmp_path: P
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "options", ["--algorithm dpsgd", pytest.param("--local-steps 2 --loss-reduction sum", marks=pytest.mark.nightly)]
+    "options",
+    [
+        "--algorithm dpsgd --split loader",
+        pytest.param("--local-steps 2 --loss-reduction sum", marks=pytest.mark.nightly),
+    ],
 )
 def test_a_local_step_scales_a_sum_to_the_full_batch(machine: Start, tmp_path: Path, options: str) -> None:
     script = SCRIPT if "sum" in options else SCRIPT.replace(".mean() * (step * len(x))", ".sum() * 40")

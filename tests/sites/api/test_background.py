@@ -121,7 +121,10 @@ class Loop:
         self.vector.transfers.to_host.side_effect = self._copy
         daemon: Any = Daemon(self.vector.vector)
         request = ClusterRequest([], {"algorithm": "dpsgd", "local_steps": local_steps})
-        times = StepTimes(request, Mock(num_whole=0.0, batch_size=0, min_samples=1, num_ahead=0, problem=None))
+        times = StepTimes(
+            request,
+            Mock(num_whole=0.0, batch_size=0, min_samples=1, num_ahead=0, problem=None, picks_own_batches=False),
+        )
         shared = SharedModel(self.vector, None, None, self.vector.message)
         self.daemon, self.site = daemon, BackgroundSite(daemon, request, times, shared, self)
 

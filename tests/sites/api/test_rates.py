@@ -16,7 +16,7 @@ from grapevine.sites.channel.gossip import MixedModel, SiteStanding, StepsReport
 from grapevine.sites.core.step_settings import StepSettings
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
 
-SITE = Workload(is_script=True, is_site=True, normalizes_steps=True)
+SITE = Workload(is_script=True, has_whole_batches=True, normalizes_steps=True)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ SITE = Workload(is_script=True, is_site=True, normalizes_steps=True)
         (SITE, {"weighting": "peers"}, False, True),
         (SITE, {"closing": "barrier"}, False, False),
         (SITE, {"partition": "own"}, False, False),
-        (SITE._replace(is_site=False), {}, False, False),
+        (SITE._replace(has_whole_batches=False), {}, False, False),
     ],
 )
 def test_the_plan_of_a_site(workload: Workload, options: dict[str, Any], has_weights: bool, has_factor: bool) -> None:

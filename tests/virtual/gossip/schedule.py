@@ -11,9 +11,9 @@ from tests.virtual.gossip.oracles import PROBLEM, check_trained, same_weights
 
 #: The options for each kind of link between a script and its daemon, with shared and with private data.
 ENGINES: Final[dict[str, dict[str, Any]]] = {
-    "models": {"algorithm": "dpsgd", "whole_batches": True},
-    "mixed": {"algorithm": "dpsgd", "whole_batches": True, "mix_gradients": True},
-    "ring": {"algorithm": "ring-all-reduce"},
+    "models": {"algorithm": "dpsgd"},
+    "mixed": {"algorithm": "dpsgd", "mix_gradients": True},
+    "ring": {"algorithm": "ring-all-reduce", "split": "loader"},
     "ring-of-sites": {"partition": "own"},
     "graph-of-sites": {"partition": "own", "algorithm": "dpsgd", "mix_gradients": True},
 }

@@ -95,6 +95,7 @@ class Script(ABC):
         self.states: dict[int, Tensor] = {}
         self.left: LeftCluster | None = None
         self._request, self._problem, self._slowness = request, problem, slowness
+        self._rate_scale = 1.0
         self._unreported: list[tuple[int, float]] = []  # samples and seconds
         self._received: tuple[int, Tensor] | None = None  # a momentum, and the step at which to load it
         size = len(self.vector)
@@ -142,6 +143,7 @@ class Script(ABC):
                 break
             if samples:
                 self.samples[self.steps] = samples
+            self._rate_scale = self.reply.standing.rate_scale(1.0)
             await self._step(self._problem.gradient(self.peer, self.steps, self.weights), samples)
         await self._end_loop()
         if not self.reply.averaged.is_premature:
@@ -152,7 +154,7 @@ class Script(ABC):
     async def _compute(self) -> int:
         """Spend the time of a forward and a backward pass, and return the number of samples."""
         batch, began = range(0 if self.skips else BATCH_SIZE), time.monotonic()
-        if not (self._request.has_own_data or self._request.whole_batches):
+        if not self._request.has_whole_batches:
             batch = batch[self.reply.share.part.of(BATCH_SIZE)]
         await asyncio.sleep(SKIP_SECONDS + self._slowness * STEP_SECONDS * len(batch) / BATCH_SIZE)
         self._seconds = time.monotonic() - began
@@ -164,7 +166,7 @@ class Script(ABC):
         if self._problem.is_adam:
             self.second = self.second.lerp(gradient**2, (1 - BETA_2) / (1 - BETA_2 ** len(self.samples)))
             direction = self._first_moment() / (self.second.sqrt() + 1e-8)
-        self.weights = self.weights - self._problem.lr * direction
+        self.weights = self.weights - self._rate_scale * self._problem.lr * direction
         self.states[self.steps + 1] = torch.stack([self.weights, self.momentum])
 
     def _first_moment(self) -> Tensor:
@@ -195,7 +197,9 @@ class Script(ABC):
             fraction=samples / (BATCH_SIZE * len(done)) if done else 1.0,
             seconds=seconds,
             step_seconds=seconds / max(len(done), 1),
-            batch_size=0 if self._request.whole_batches else BATCH_SIZE,
+            batch_size=0 if self._request.has_whole_batches else BATCH_SIZE,
+            site=self.model.site,
+            rate_scale=self._rate_scale,
             num_stepped=min(self.steps, 1),
             rates=() if self.skips else rates,
             base_rates=rates,

@@ -50,7 +50,8 @@ def test_relay_applies_the_updates_of_a_restarted_peer() -> None:
 def test_the_others_continue_while_a_peer_is_paused(engine: str) -> None:
     """At the end, a peer gets 3 s for its last steps. So one of the three can skip 6 or 7 steps, which costs the mean a third."""
     pause = Fault("pause", 1, 3, 4.5)
-    result = simulate(plan := Plan(PROBLEM, {**ENGINES[engine], "whole_batches": True}, [pause]))
+    equal = {"weighting": "peers"} if engine == "mixed" else {}  # with masses, its late steps would add to the run's
+    result = simulate(plan := Plan(PROBLEM, {**ENGINES[engine], "whole_batches": True, **equal}, [pause]))
     check_trained(plan, common_model(result, range(3)), lost_steps=7 / 3)
     assert result.reached[pause][0] > 6
 

@@ -83,7 +83,7 @@ def test_a_script_ends_with_the_mean_model_of_a_task(options: Options) -> None:
     *({"algorithm": each} for each in ("matcha", "choco-sgd", "al-dsgd", "sync-sgd", "ad-psgd", "relay")),
 )
 def test_each_algorithm_trains_on_shards(options: Options) -> None:
-    result = simulate(Plan(PROBLEM, options))
+    result = simulate(Plan(PROBLEM, {**options, "split": "loader"}))
     weights = common_model(result, range(3))
     assert (weights[FITTED] - 1).abs().max() < 0.2
     assert weights[TALLY][:3].min() > weights[CLOCK] / 5 > 0
@@ -110,7 +110,7 @@ def test_scripts_finish_although_one_link_delivers_no_vector(options: Options, m
 
 @pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
 def test_a_slow_peer_gets_a_smaller_shard(algorithm: str) -> None:
-    result = simulate(Plan(PROBLEM, {"algorithm": algorithm}, peers=2, steps=40, slowness={1: 3}))
+    result = simulate(Plan(PROBLEM, {"algorithm": algorithm, "split": "loader"}, peers=2, steps=40, slowness={1: 3}))
     common_model(result, range(2))
     assert [each.samples[30] for each in result.scripts] == pytest.approx([12, 4], abs=1)
 
@@ -121,6 +121,12 @@ def test_a_straggler_with_whole_batches_skips_its_last_steps(engine: str) -> Non
     assert common_model(result, range(2))[CLOCK] > clock_after(16) / 2
     assert len(result.finished[0].samples) == 16
     assert 0 < len(result.finished[1].samples) < 8
+
+
+def test_a_majority_of_stragglers_neither_delays_nor_dilutes_the_fastest_script() -> None:
+    result = simulate(Plan(PROBLEM, ENGINES["models"], steps=60, slowness={1: 4, 2: 4}))
+    assert common_model(result, range(3))[CLOCK] > 0.85 * clock_after(60)
+    assert [len(result.finished[peer].samples) < 30 for peer in range(3)] == [False, True, True]
 
 
 @each_of(

@@ -1,4 +1,4 @@
-"""Expresses the paces of the sites of `grapevine.Gossip` as those of a task's peers, so that run_weights.py applies to both.
+"""Expresses the paces of scripts with whole batches as those of a task's peers, so that run_weights.py applies to both.
 
 A task's peer makes at most one step in a round. A site makes any number, with its own batch size. So the unit of time is a step of the
 run instead of a round: a step of the site that supplies the most samples. The run's model then moves as fast as that site's would alone.
@@ -37,13 +37,14 @@ class SitePaces:
     def paces(self) -> Mapping[int, Pace]:
         """Return the paces for a step of the run, with the samples in units of this site's batch. It is the same object until one changes.
 
-        It is empty while an unchanged script takes part, because that mixes without masses.
+        It is empty while a script has shards, or while `grapevine.Gossip` and unchanged scripts meet, whose batch sizes have other units.
         """
         coordination, tallied = self._coordination, self._tallies.paces()
         members = (coordination.members.held[j].member for j in coordination.connected())
         loops = {each.slot: each.loop for each in members if each.state in (State.READY, State.TRAINING)}
         loops[coordination.peer] = coordination.members.own.loop
-        sizes = batch_sizes(loops) if all(each.ranks for each in loops.values()) else {}
+        if len(sizes := batch_sizes(loops)) < len(loops):
+            sizes = {}
         if (tallied, sizes) != self._sources:
             self._sources = tallied, sizes
             relative = {j: size / sizes[coordination.peer] for j, size in sizes.items()}

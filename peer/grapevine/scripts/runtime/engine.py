@@ -106,6 +106,9 @@ class Engine(ABC):
     def activate(self) -> None:
         """Install the hooks and patches. Models, optimizers and loaders may already exist."""
 
+    def use_shards(self) -> None:  # noqa: B027
+        """Follow a call of `grapevine.part`."""
+
     @abstractmethod
     def close(self, *, is_complete: bool = True) -> None:
         """Remove the hooks and patches. If the loop `is_complete`, first give other peers the state that they still need."""

@@ -81,6 +81,7 @@ class _WholeBatches(NamedTuple):
     min_samples: int = 1
     num_ahead: int = 0
     problem: None = None
+    picks_own_batches: bool = False
 
 
 class SiteParts(NamedTuple):
@@ -141,11 +142,10 @@ class Leader:
         request, replica = self._request, self._replica
         self.steps = self._num_own = 0  # only a loop without any step gets the optimizers and the registered objects
         make_vector = partial(replica.make_vector, self._transfers, has_own_data=request.has_own_data)
-        with shared_model(make_vector, request, replica.optimizers, self._opaque(), is_site=True) as shared:
+        with shared_model(make_vector, request, replica.optimizers, self._opaque()) as shared:
             self._model, self._gradients = shared.model, shared.gradients
             self._site = make_site(self._daemon, request, self._times, shared, self)
             message = self._frozen.describe(self._for_one_rank(shared.message), self._untrained())
-            message = message._replace(normalizes_steps=self._normalizes(), descent=descent_of(*replica.optimizers))
             self._problem = self._problem or self._describe(message, step)
             self._daemon.send(message._replace(site=self.facts, steps=step, problem=self._problem))
             joined = self._daemon.join()

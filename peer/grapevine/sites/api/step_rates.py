@@ -33,10 +33,13 @@ class RateScales:
         share, self._shares = self._shares / count if count else 1.0, 0.0
         return report._replace(rate_scale=total / count if total else 1.0, share=share)
 
-    def summary(self, reply: MixedModel, options: Mapping[str, Any], *, normalizes_steps: bool) -> str:
-        """Return what the summary of a task says about the learning rate, or ""."""
+    def summary(
+        self, reply: MixedModel, options: Mapping[str, Any], *, normalizes_steps: bool, option: str = "scale_lr=True"
+    ) -> str:
+        """Return what the summary of a task says about the learning rate, or "". `option` is how this user turns the factor on."""
         if round(mean := self._of_run / max(self._num_steps, 1), 2) > 1:
             return f"the learning rate was scaled by {mean:.2f} on average"
         if normalizes_steps or "scale_lr" in options or options.get("partition") == "own":
             return ""
-        return scaling_advice(self._most_batches, options, reply.slow_edge).replace("--scale-lr", "scale_lr=True")
+        advice = scaling_advice(self._most_batches, options, reply.slow_edge)
+        return advice.replace("--scale-lr", option)

@@ -65,7 +65,7 @@ class LoopEnded(NamedTuple):
 
 
 class SiteFacts(NamedTuple):
-    """Describes a site of `grapevine.Gossip`. Any other script has the defaults.
+    """Describes a site of `grapevine.Gossip`. An unchanged script has the defaults with shards, and otherwise WHOLE_BATCHES.
 
     Attributes:
         ranks: The number of its processes.
@@ -88,6 +88,14 @@ class SiteFacts(NamedTuple):
     stall: int = 0
     scheduled: tuple[int, ...] = ()
 
+    @property
+    def has_whole_batches(self) -> bool:
+        return bool(self.ranks or self.batch_size)
+
+
+#: All peers run the same script, so its batch is the unit of their sizes.
+WHOLE_BATCHES: Final = SiteFacts(batch_size=1)
+
 
 class Total(NamedTuple):
     """From the loop: its number of steps, and whether it can make more. The daemon replies with the total of the run."""
@@ -109,7 +117,7 @@ class Pacemaker(NamedTuple):
 
 
 class SiteStanding(NamedTuple):
-    """How a site of `grapevine.Gossip` compares with the others.
+    """How a loop with whole batches compares with the others.
 
     Attributes:
         step: The highest step that any of them has reached; 0 if the sites wait for each other.
@@ -158,7 +166,7 @@ class PhaseModel(NamedTuple):
         mix_moments: Likewise.
         outer_momentum: Likewise.
         is_adam: See `Workload`.
-        normalizes_steps: Likewise. Only `grapevine.Gossip` sets it, and `descent`.
+        normalizes_steps: Likewise.
         sizes: The number of elements of each tensor in the vector.
         footprint: The sizes of the trained parameters and of the optimizers, for the estimate of the memory.
         steps: The step at which the script has loaded its own checkpoint.
@@ -192,11 +200,14 @@ class PhaseModel(NamedTuple):
     def with_plan(self, plan: TrainingPlan) -> PhaseModel:
         """Return this message with the parts of the script's plan that depend on its optimizers."""
         model = self._replace(mix_gradients=plan.mix_gradients, mix_moments=plan.mix_moments)
-        return model._replace(outer_momentum=plan.outer_momentum, is_adam=plan.workload.is_adam)
+        model = model._replace(is_adam=plan.workload.is_adam, normalizes_steps=plan.workload.normalizes_steps)
+        site = WHOLE_BATCHES if plan.workload.has_whole_batches else SiteFacts()
+        return model._replace(outer_momentum=plan.outer_momentum, site=site)
 
     @property
     def workload(self) -> Workload:
-        return Workload(is_adam=self.is_adam, normalizes_steps=self.normalizes_steps, is_site=bool(self.site.ranks))
+        optimizers = Workload(is_adam=self.is_adam, normalizes_steps=self.normalizes_steps)
+        return optimizers._replace(has_whole_batches=self.site.has_whole_batches)
 
     @property
     def decided(self) -> dict[str, Choice]:

@@ -7,6 +7,7 @@ from typing import Final
 
 from torch.optim import ASGD, LBFGS, SGD, Optimizer
 
+from grapevine.gossip.core.descent import normalizes_steps
 from grapevine.options.plan import TrainingPlan, Workload, resolve_request
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.core.daemon_connection import ClusterError
@@ -27,9 +28,7 @@ ONLY_MODELS: Final = (
 )
 
 
-def complete_plan(
-    request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None = None, *, is_site: bool = False
-) -> TrainingPlan:
+def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None = None) -> TrainingPlan:
     """Return the plan for the optimizers of a script's first step. `exchanges_gradients` describes `opaque`."""
     adaptive = [each for each in optimizers if not isinstance(each, SGD | ASGD)]
     ids = [key for each in filter(has_second_moments, optimizers) for key in {*map(id, parameters_of(each))}]
@@ -38,15 +37,13 @@ def complete_plan(
         is_adam=bool(adaptive) and all(map(has_second_moments, adaptive)),
         shares_parameters=len(ids) != len({*ids}),
         is_opaque=opaque is not None,
-        is_site=is_site,
+        normalizes_steps=all(map(normalizes_steps, optimizers)),
         is_schedule_free=any(has_modes(each) and "SGD" not in type(each).__name__ for each in adaptive),
     )
     return resolve_request(request, workload)
 
 
-def exchanges_gradients(
-    request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None, *, is_site: bool = False
-) -> bool:
+def exchanges_gradients(request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None) -> bool:
     """Return whether this peer sends its gradients.
 
     Args:
@@ -55,7 +52,7 @@ def exchanges_gradients(
     Raises:
         ClusterError: An option needs gradients that must stay private.
     """
-    is_wanted = request.sums_gradients or bool(complete_plan(request, optimizers, is_site=is_site).mix_gradients)
+    is_wanted = request.sums_gradients or bool(complete_plan(request, optimizers).mix_gradients)
     if opaque is None or not is_wanted:
         return is_wanted
     needs_loss = any(isinstance(each, LBFGS) for each in optimizers)

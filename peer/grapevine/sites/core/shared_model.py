@@ -10,6 +10,7 @@ from typing import Generic, NamedTuple, TypeVar
 from torch.optim import Optimizer
 
 from grapevine.channel.shared_memory import remove_file
+from grapevine.gossip.core.descent import descent_of
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.channel.gossip import PhaseModel
 from grapevine.sites.channel.slots import make_slots, map_slots
@@ -48,25 +49,21 @@ class SharedModel(NamedTuple, Generic[V_co]):
 
 @contextmanager
 def shared_model(
-    make_vector: Callable[[], V_co],
-    request: ClusterRequest,
-    optimizers: Sequence[Optimizer],
-    opaque: str | None,
-    *,
-    is_site: bool = False,
+    make_vector: Callable[[], V_co], request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None
 ) -> Iterator[SharedModel[V_co]]:
     """Yield the memory for the plan of these optimizers. The daemon must map its files inside the block. Raises ClusterError.
 
     Args:
         opaque: The name of an optimizer that must step with local gradients, or None.
     """
-    plan = complete_plan(request, optimizers, opaque, is_site=is_site)
-    exchanges = exchanges_gradients(request, optimizers, opaque, is_site=is_site)
+    plan = complete_plan(request, optimizers, opaque)
+    exchanges = exchanges_gradients(request, optimizers, opaque)
     with ExitStack() as files:
         try:
             model = make_vector()
             files.callback(remove_file, Path(model.message.path))
             message = model.message.with_plan(plan)._replace(footprint=script_footprint(model.parameters, optimizers))
+            message = message._replace(descent=descent_of(*optimizers))
             if gradients := GradientMemory(model) if exchanges else None:
                 files.callback(remove_file, gradients.path)
                 message = message._replace(gradient_path=str(gradients.path), shapes=gradients.shapes)

@@ -6,13 +6,13 @@ import time
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from grapevine.balancing.gossip_advice import edge_advice, rate_advice, traffic_fixes
+from grapevine.balancing.gossip_advice import edge_advice, traffic_fixes
 from grapevine.balancing.pace import SpeedupMeter, slow_link_fix
 from grapevine.balancing.shards import ShardRange
 from grapevine.members.site_lengths import SitePlan
 from grapevine.options.plan import Workload, resolve_request
 from grapevine.options.request import ClusterRequest
-from grapevine.sites.channel.gossip import MixedModel, SpeedupReport, StepsReport
+from grapevine.sites.channel.gossip import WHOLE_BATCHES, MixedModel, SiteFacts, SpeedupReport, StepsReport
 from grapevine.system.own_process import print_notice
 
 #: The interval at which the speedup is recomputed, in seconds.
@@ -20,6 +20,10 @@ GAIN_SECONDS: Final = 1.0
 #: Slices choose their own format, and `edge_advice` names a slow link.
 FIX_WITH_SLICES: Final = "larger batches or gradient accumulation"
 FIX_OF_SITES: Final = "gradient accumulation or a faster link"
+SAME_BATCHES: Final = (
+    "the loop picks its batches without a DataLoader, so each peer has other global random numbers. If the batches do not depend "
+    "on those, all peers compute the same ones, and gain nothing; then shard them with grapevine.part(batch)"
+)
 
 
 class BatchFacts(Protocol):
@@ -35,6 +39,8 @@ class BatchFacts(Protocol):
     def num_ahead(self) -> int: ...
     @property
     def problem(self) -> object: ...
+    @property
+    def picks_own_batches(self) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -61,7 +67,8 @@ class StepTimes:
     """
 
     def __init__(self, request: ClusterRequest, batches: BatchFacts) -> None:
-        self._has_own_batches = request.whole_batches or request.has_own_data
+        self._has_own_batches = request.has_whole_batches
+        self._may_repeat = not request.has_own_data  # whether SAME_BATCHES is still to be printed
         self._options = {**request.options, "full_precision": request.full_precision}
         self._fixes = traffic_fixes(self._options | {"mix_gradients": request.mix_gradients})
         fix = FIX_OF_SITES if request.has_own_data else " or ".join([*self._fixes, "a faster link"])
@@ -75,6 +82,10 @@ class StepTimes:
     def mixes_gradients(self) -> None:
         """Record that the peers exchange gradients as well as models, which the user can disable."""
         self.pace.fix = " or ".join(["--no-mix-gradients", *self._fixes, "a faster link"])
+
+    def use_shards(self) -> None:
+        """Record that the loop has begun to shard its batches."""
+        self._has_own_batches = self.pace.counts_samples = False
 
     def add_step(self, samples: float, reply: MixedModel) -> None:
         """Record a step. If the peers use different batches, the summary counts them together as one global batch."""
@@ -92,14 +103,9 @@ class StepTimes:
         self._stepped_at = now
 
     def _advise(self, reply: MixedModel) -> None:
-        pace, share = self.pace, reply.share
         # The summary is about the whole cluster, whose scripts end at different times.
-        if share.num_peers < pace.num_peers:
-            return
-        pace.edge_advice = edge_advice(reply.slow_edge, self._options)
-        # A sharded batch is the global one.
-        num_batches = share.num_peers - share.lacking if self._has_own_batches else 1
-        pace.rate_advice = rate_advice(num_batches, self._options, reply.slow_edge)
+        if reply.share.num_peers >= self.pace.num_peers:
+            self.pace.edge_advice = edge_advice(reply.slow_edge, self._options)
 
     def add_wait(self, seconds: float, num_steps: int, num_bytes: int) -> None:
         self._stepped_at += seconds
@@ -120,13 +126,19 @@ class StepTimes:
             min_samples=self._batches.min_samples,
             num_ahead=self._batches.num_ahead,
             gain=self._gain,
+            site=WHOLE_BATCHES if self._has_own_batches else SiteFacts(),
         )
 
     def print_news(self, reply: MixedModel, plan: SitePlan) -> None:
         self.pace.has_unequal_sites |= plan.max_stride >= 2
         for message in self.pace.news():
             print_notice(message)
-        is_needed = reply.share.num_peers > 1 and not (self.pace.is_unshardable or self._has_own_batches)
-        if is_needed and (problem := self._batches.problem) is not None:
+        if reply.share.num_peers < 2 or self.pace.is_unshardable:
+            return
+        if self._has_own_batches:
+            if self._may_repeat and self._batches.picks_own_batches:
+                self._may_repeat = False
+                print_notice(SAME_BATCHES)
+        elif (problem := self._batches.problem) is not None:
             self.pace.is_unshardable = True
             print_notice(f"{problem}. Until then, each peer computes full batches, so the steps are no faster")

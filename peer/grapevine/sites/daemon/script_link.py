@@ -50,7 +50,13 @@ from grapevine.sites.protocol.chunk_pace import Pacemakers
 from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.pacing import Pacing
 from grapevine.sites.protocol.rates import Rates
-from grapevine.sites.protocol.site_standing import batch_weight, has_same_batches, highest_step, scheduled_ahead
+from grapevine.sites.protocol.site_standing import (
+    batch_weight,
+    has_same_batches,
+    highest_step,
+    schedule_weight,
+    scheduled_ahead,
+)
 from grapevine.system.event_loop import first_of
 
 log = logging.getLogger("grapevine.peer")
@@ -254,7 +260,7 @@ class ScriptLink:
             last = last_step(self._num_left + 1, others, self.progress)
             reply = reply._replace(last=last, rates=rates, is_outvoted=self._rates.is_outvoted)
             self._publish_dissent()
-        if report.site.ranks:
+        if report.site.has_whole_batches:
             reply = reply._replace(standing=self._standing(self._trusted(others)))
         reply = reply._replace(must_end=self._peer.control.evictions.end is not None)
         work, num_resets = self._divide(others), self._trainer.local_optimizer.num_resets
@@ -288,7 +294,7 @@ class ScriptLink:
 
     def _batch_weight(self) -> float:
         """Return the factor for the updates of a site of `grapevine.Gossip`."""
-        if self.last.site.weight or self._peer.config.weighting != "samples":
+        if self.last.site.weight or self._peer.config.weighting != "samples" or not self.last.site.ranks:
             return self.last.site.weight or 1.0
         sizes, is_global = self._batch_sizes(), self._peer.parts.algorithm.sums_gradients
         return batch_weight(sizes[self._peer.peer], sizes.values(), is_global=is_global)
@@ -332,6 +338,9 @@ class ScriptLink:
             weight = 1.0 if self._weighs_own_steps() else self._batch_weight()
         elif config.weighting == "samples" and self._is_site:
             weight = self._site_weight()
+        elif report.site.has_whole_batches and not self._is_site:
+            others, slack = self._trusted(other_loops(self._peer.control)).values(), (LEAD + 1) * config.local_steps
+            weight = schedule_weight(report.steps, max(report.rates, default=0.0), others, slack)
         elif config.weighting == "samples":  # the weights of all peers must sum to the number of peers
             num_peers = 1 + len(other_loops(self._peer.control))
             weight = num_peers * (report.fraction if report.fraction < 1 else 1 / self.share.num_peers)
@@ -511,6 +520,8 @@ class ScriptLink:
             changes |= {"rates": newest.rates if is_current else (), "base_rates": self.last.base_rates}
         elif self._is_site and not before.ranks:
             changes["total"] = ENDLESS
+        elif self.last.steps:  # `grapevine.part` can end the whole batches
+            changes["batch_size"] = site.batch_size
         now = before._replace(
             reason=self._reason,
             round=control.round if self._peer.parts.algorithm.has_rounds else 0,

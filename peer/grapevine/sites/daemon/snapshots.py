@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+from grapevine.checkpoints.resumed import WHOLE_BATCHES
 from grapevine.checkpoints.script_optimizer import ScriptOptimizer
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, pack_tree, unpack_tree
 from grapevine.daemon.snapshots import Snapshots
@@ -15,6 +18,10 @@ class ScriptSnapshots(Snapshots):
     @property
     def _has_common_optimizer(self) -> bool:
         return isinstance(self._parts.algorithm, GradientRing)
+
+    def _more_settings(self) -> dict[str, Any]:
+        own = self._control.coordination.members.own.loop
+        return {WHOLE_BATCHES: bool(own.ranks or own.batch_size)}
 
     def restore_private(self, snapshot: Snapshot, *, is_late: bool) -> None:
         saved = ScriptOptimizer("")

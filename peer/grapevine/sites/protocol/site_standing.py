@@ -36,6 +36,18 @@ def scheduled_ahead(own: LoopProgress, others: Collection[LoopProgress]) -> tupl
     return packed_positions(positions_in(position for each in ahead for position in each.scheduled))
 
 
+def schedule_weight(steps: int, rate: float, others: Collection[LoopProgress], slack: int) -> float:
+    """Return the factor for the updates of an unchanged script, given its steps and its learning rate.
+
+    A straggler is early in its schedule, and its large steps would undo the annealing of the peer that is furthest.
+
+    Args:
+        slack: Peers that are at most this many steps apart count as being at the same step.
+    """
+    ahead = [each for each in others if each.steps > steps + slack and not each.is_skipping]
+    return min(max(ahead, key=lambda each: each.steps).learning_rate / rate, 1.0) if ahead and rate else 1.0
+
+
 def has_same_batches(own: LoopProgress, others: Collection[LoopProgress]) -> bool:
     """Return whether at least half of the others began with the batches of this site. With little data, a few do so by chance."""
     samples = [each.first_sample for each in others if each.first_sample]

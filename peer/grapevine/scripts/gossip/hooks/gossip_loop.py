@@ -60,7 +60,8 @@ class GossipLoop(Engine):
     def __init__(self, context: ScriptContext) -> None:
         super().__init__(context)
         daemon, request, seed = context.daemon, context.request, context.seed
-        self.batches = Batches(None if request.has_own_data else seed, self._divide, are_whole=request.whole_batches)
+        is_whole = request.has_whole_batches
+        self.batches = Batches(None if request.has_own_data else seed, self._divide, are_whole=is_whole)
         make: Callable[..., Gradients] = Gradients
         if request.has_own_data:
             make = partial(SiteGradients, trusts_optimizer=request.trust_optimizer)
@@ -76,11 +77,12 @@ class GossipLoop(Engine):
         )
         self.batches.random.accelerators = gradients.accelerators
         # The weight of a site's gradient must not reveal the tokens or the class weights in its loss.
-        gradients.losses.is_idle = request.has_own_data or (request.whole_batches and not request.sums_gradients)
+        gradients.losses.is_idle = request.has_own_data or (is_whole and not request.sums_gradients)
         gradients.losses.declared_reduction = request.loss_reduction
         gradients.losses.num_batches = lambda: self.batches.num_in_step
         gradients.sums_buffers = False
         gradients.skips = lambda: self._script is not None and self._script.skips
+        gradients.rate_scale = lambda: 1.0 if self._script is None else self._script.reply.standing.rate_scale(1.0)
         daemon.on_lost = self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop, self._see_line)
         self._times = StepTimes(request, self.batches)
@@ -189,6 +191,7 @@ class GossipLoop(Engine):
         if (script := self._script) is None:
             return []
         pace = self._times.pace
+        pace.rate_advice = script.rate_advice() if self.batches.are_whole else ""
         return [
             *(pace.summary() if pace.num_steps else ()),
             *self._outcome.messages(script, is_common=pace.num_peers > 1 and not self._phases.difference),
@@ -407,6 +410,12 @@ class GossipLoop(Engine):
 
     # shards
 
+    def use_shards(self) -> None:
+        if self.batches.are_whole and not (self._request.whole_batches or self._request.has_own_data):
+            self._request = self._request._replace(split="loader")
+            self.batches.are_whole = self.gradients.losses.is_idle = False
+            self._times.use_shards()
+
     def _divide(self) -> None:
         self._divides = True
         self._use_part()
@@ -422,7 +431,9 @@ class GossipLoop(Engine):
         self.batches.use_part(part, script.reply.share.delay, self._daemon.join().peer)
         # Loaders prefetch, and the first batch after the skipped steps must contain its real samples.
         lead = (self.batches.num_ahead + 2) * script.count.plan.stride
-        if script.life_cycle in SKIPPING_TO_END or script.count.steps + lead < script.reply.position:
+        # No replay restores the sums of a straggler after the end of the run. So it computes them, with the final model.
+        is_idle = script.life_cycle in SKIPPING_TO_END and (self._request.has_own_data or not self.batches.are_whole)
+        if is_idle or script.count.steps + lead < script.reply.position:
             self.batches.skip()
 
     def _continue_alone(self, reason: str) -> None:

@@ -32,11 +32,8 @@ from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.state.heap import one_scan
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
-from grapevine.sites.channel.gossip import (
-    Evidence,
-    MixedModel,
-    StepsReport,
-)
+from grapevine.sites.api.step_rates import RateScales
+from grapevine.sites.channel.gossip import Evidence, MixedModel, StepsReport
 from grapevine.sites.core.daemon_connection import DaemonConnection
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.shared_model import SharedModel
@@ -78,6 +75,7 @@ class Participant(ABC):
         self.skipped = SkippedState(inventory, gradients, self.count, request)
         self.provenance = Provenance(self.model.parameters)
         self.first, self.samples = (0, 0), 0.0
+        self._scales, self._normalizes = RateScales(), shared.message.normalizes_steps
         self.life_cycle = LifeCycle.TRAINING
         self._daemon, self._request, self._gradients, self._times = daemon, request, gradients, times
         self._state: Received | None = None
@@ -116,6 +114,10 @@ class Participant(ABC):
         if self.life_cycle in (LifeCycle.AVERAGED, LifeCycle.STOPPED):
             return False
         return self._has_steps_to_replay or self.skipped.is_pending
+
+    def rate_advice(self) -> str:
+        options = self._request.options
+        return self._scales.summary(self.reply, options, normalizes_steps=self._normalizes, option="--scale-lr")
 
     # the loop
 
@@ -169,6 +171,8 @@ class Participant(ABC):
             self.life_cycle = LifeCycle.TRAINING
         if self.count.add_step(trained_ids(optimizer)):
             self.site.add_step(0.0 if self.count.is_following else self.samples, counts=self.samples > 0)
+            if self.samples > 0:
+                self._scales.add_step(self.reply, 1.0)
         if self._gradients.is_between_steps:
             self.skipped.reach(Moment.AFTER_STEP)
             self._between_steps()
@@ -261,7 +265,7 @@ class Participant(ABC):
         losses = self._gradients.whole_loss if self._times.loss is None else [self._times.loss]
         if losses and (report.has_update or report.num_steps) and not self._request.has_own_data:
             report = report._replace(loss=sum(map(float, losses)))
-        return report._replace(num_stepped=self.count.num_stepped)
+        return self._scales.complete(report._replace(num_stepped=self.count.num_stepped))
 
     def load(self, reply: MixedModel, load_model: Callable[[], object]) -> None:
         was_over = self.life_cycle is LifeCycle.OVERTAKEN

@@ -31,8 +31,8 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     check_writable(folder := Path(request.checkpoint))
     _check_engine(request, folder)
     if request.is_gossip:  # its peers have the checkpoints of tasks
-        _check_gossip_command(request, folder, words)
-        return request._replace(words=words)
+        request = request._replace(words=words)
+        return _resume_gossip(request, folder) if files.has_checkpoints(folder) else request
     seed = seed_for(folder)
     if (found := files.read_newest(folder, print_notice)) is not None:
         seed, changes = found.header.seed, files.changes(found.header, words)
@@ -46,15 +46,15 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
     return request._replace(words=words, run_seed=seed, seed=None if request.seed is None else seed)
 
 
-def _check_gossip_command(request: ClusterRequest, folder: Path, words: Sequence[str]) -> None:
-    """Warn if the script or its arguments have changed. This is no error, because users extend a run by raising its epochs."""
-    if request.resume_changed or not files.has_checkpoints(folder):
-        return
-    if (saved := recorded_command(folder, words)) is None or not (changes := files.changes(saved, words)):
-        return
-    print_warning(
-        f"this command continues from {folder}, although {changes}. Choose another folder to start from scratch"
-    )
+def _resume_gossip(request: ClusterRequest, folder: Path) -> ClusterRequest:
+    """Keep the batches of the run. A changed script or argument is no error, because users extend a run by raising its epochs."""
+    from grapevine.checkpoints.resumed import with_saved_batches  # it imports torch
+
+    saved = None if request.resume_changed else recorded_command(folder, request.words)
+    if saved is not None and (changes := files.changes(saved, request.words)):
+        advice = "Choose another folder to start from scratch"
+        print_warning(f"this command continues from {folder}, although {changes}. {advice}")
+    return with_saved_batches(request)
 
 
 def _check_engine(request: ClusterRequest, folder: Path) -> None:

@@ -37,6 +37,10 @@ def _record_command(request: ClusterRequest, model: PhaseModel) -> None:
 
 async def _prepare(script: str, *arguments: Any) -> Prepared:
     request = request_of_join(*arguments)._replace(script=script)
+    if request.checkpoint is not None:
+        from grapevine.checkpoints.resumed import with_saved_batches  # it imports torch
+
+        request = with_saved_batches(request)
     return request, partial(make_session, request)
 
 

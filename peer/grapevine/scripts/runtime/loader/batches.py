@@ -4,6 +4,8 @@ All peers draw the same random order (random_order.py), and each takes a differe
 as a single machine would. A loader is sharded only after an optimizer has stepped on its batches. Until then, and in evaluations, each peer
 reads full batches, which is always correct. Batches that another thread reads are never sharded.
 
+With whole batches, each peer reads all batches of that order instead, from a start of its own (`rotate`, and streams.py).
+
 A peer that is behind gets placeholders (placeholders.py) until its loaders reach the position of the others (position.py).
 """
 
@@ -23,7 +25,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from grapevine.balancing.shards import EMPTY, WHOLE, ShardRange, ShardSchedule
 from grapevine.scripts.runtime.loader.norm_layers import NormLayers
-from grapevine.scripts.runtime.loader.own_batches import cut, num_samples, problem_with
+from grapevine.scripts.runtime.loader.own_batches import NUM_STEPS_WITHOUT_BATCH, cut, num_samples, problem_with
 from grapevine.scripts.runtime.loader.passes import (
     LoaderBatch,
     Modes,
@@ -40,7 +42,7 @@ from grapevine.scripts.runtime.loader.passes import (
 )
 from grapevine.scripts.runtime.loader.placeholders import is_cycled, placeholder_batches, request_placeholder
 from grapevine.scripts.runtime.loader.position import DataPosition, PassPosition, Phase, ShardPosition, has_used
-from grapevine.scripts.runtime.loader.random_order import OrderState, StepRandom, has_drawn
+from grapevine.scripts.runtime.loader.random_order import OrderState, StepRandom, has_drawn, rotate, start_of
 from grapevine.scripts.runtime.loader.step_samples import StepSamples
 from grapevine.scripts.runtime.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.scripts.runtime.patching import Method, patched
@@ -104,8 +106,11 @@ class Batches:
 
     def __init__(self, seed: int | None, begin: Callable[[], None], *, are_whole: bool = False) -> None:
         self._seed, self._begin = seed, begin
-        self._are_whole = are_whole
-        self._offset = 0.0  # where it begins to read full batches, as a fraction of an epoch
+        self.are_whole = are_whole
+        self._place = self._own_from = (
+            0  # the id that selects its order of full batches, and the batch with which that begins
+        )
+        self._real_part: ShardRange | None = None  # the shard that `skip` has replaced
         self._has_begun = self._has_ended = False
         self.norm_layers = NormLayers()
         self._schedule = ShardSchedule()
@@ -186,7 +191,7 @@ class Batches:
     @property
     def batch_size(self) -> int:
         """The size of the largest sharded batch, or 0 if none is sharded."""
-        return 0 if self._are_whole or self.problem is not None else self._longest or 0
+        return 0 if self.are_whole or self.problem is not None else self._longest or 0
 
     @property
     def epoch(self) -> int:
@@ -215,6 +220,11 @@ class Batches:
         return self._sources.longest is not None
 
     @property
+    def picks_own_batches(self) -> bool:
+        """Whether the first steps have shown that the loop reads no DataLoader, or has read it before them."""
+        return self._steps.num_repeated >= NUM_STEPS_WITHOUT_BATCH
+
+    @property
     def _longest(self) -> int | None:
         return self._own.source.longest or self._sources.longest
 
@@ -227,16 +237,19 @@ class Batches:
         Args:
             peer: This peer's id. Peers that join one after another can get the same shard, but need different random numbers.
         """
+        if self.are_whole:
+            if not self._place and self._seed is not None:  # zipped loaders must change their order at the same batch
+                self._place, self._own_from = peer, self._steps.next_number + self.num_ahead
+            part = ShardRange(start_of(self._place), 1.0)
         if part.start > 0 and not self.own_seed and self._seed is not None:
             self.own_seed = round(part.start * 2**32) - peer
             if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
-                self.random.diverge(self.own_seed, makes_own_batches=self._sources.longest is None)
-        if self._are_whole:
-            self._offset, part = 0.0 if self._seed is None else part.start, WHOLE
-        self._schedule.add(part, self._steps.next_number + delay)
+                self.random.diverge(self.own_seed, makes_own_batches=self.picks_own_batches or not self.has_loader)
+        self._schedule.add(WHOLE if self.are_whole else part, self._steps.next_number + delay)
 
     def skip(self) -> None:
         """Give the script almost empty batches until the next call of `use_part`."""
+        self._real_part = self._schedule.newest or self._real_part or WHOLE
         self._schedule.add(EMPTY, self._steps.next_number)
 
     def position(self) -> DataPosition:
@@ -256,7 +269,7 @@ class Batches:
             passes=passes,
             num_passes=self._num_passes,
             order=self._order.state,
-            digest=0 if self._are_whole else self.digest,
+            digest=0 if self.are_whole else self.digest,
             part=None if (part := self._spent_part()) is None else [*part],
         )
 
@@ -268,7 +281,7 @@ class Batches:
     def _spent_part(self) -> ShardRange | None:
         """Return the shard of the last batch, if no later step needs a batch that the script has received."""
         steps = self._steps
-        if self._are_whole or steps.num_unused or steps.reuses_batches or len(steps.latest) != 1 or not steps.last_size:
+        if self.are_whole or steps.num_unused or steps.reuses_batches or len(steps.latest) != 1 or not steps.last_size:
             return None
         return dict(self._recent_parts).get(steps.next_number - 1)
 
@@ -339,7 +352,7 @@ class Batches:
         if self._order.is_separate:
             self.random.enter(self.own_seed, is_pass=False)
         if is_skipped:
-            return batch if self._are_whole else cut(batch, slice(0, self._placeholder_size))
+            return batch if self.are_whole else cut(batch, slice(0, self._placeholder_size))
         return batch if part is None else cut(batch, samples if count else slice(0, 1))
 
     # passes
@@ -413,6 +426,8 @@ class Batches:
             return None
         number, target = progress.first + progress.num_requested, self._target
         part = self._schedule.next_part(number, length, self._steps.begins_step(progress))
+        if part is EMPTY and progress.source.is_cycled:  # the script would repeat an empty batch in real steps
+            part = self._real_part or part
         # With the run's shard, the last skipped step gets the run's outputs too, which the script may add to its totals.
         if (
             target
@@ -423,6 +438,11 @@ class Batches:
             part = ShardRange(*saved)
         self._recent_parts.append((number, part))
         return part
+
+    def _place_in(self, current: Pass) -> int:
+        """Return the id that selects the order of the remaining batches of a pass. 0 keeps that of the script."""
+        is_due = self.are_whole and current.first + current.num_requested >= self._own_from
+        return self._place if is_due and self._trains_with(current) else 0
 
     def _divide(self, current: Pass, indices: Any, is_batch: bool, dataset: Any) -> Any:
         """Return the indices of this peer's shard of a batch. If it is empty, a sample takes its place."""
@@ -445,17 +465,17 @@ class Batches:
         )
         current.num_requested += 1
         if is_skipped:
-            few = indices[: self._placeholder_size] if is_batch and not self._are_whole else indices
+            few = indices[: self._placeholder_size] if is_batch and not self.are_whole else indices
             return request_placeholder(few, is_batch=is_batch)
         return filled(own, indices, self.min_samples) if is_cut else own
 
     def _request_stream(self, current: Pass, length: int) -> StreamRequest:
         index, part = current.num_requested, self._next_part(current, length)
-        min_samples = self.min_samples
-        if part is not None and not self._are_whole and self._is_skipped(current):
+        min_samples, place = self.min_samples, self._place_in(current)
+        if part is not None and not self.are_whole and self._is_skipped(current):
             part, min_samples = EMPTY, self._placeholder_size
         current.num_requested += 1
-        return StreamRequest(length, index, part, current.order, min_samples)
+        return StreamRequest(length, index, part, current.order, min_samples, place)
 
     # hooks in torch
 
@@ -553,7 +573,9 @@ class Batches:
             current = pass_of(iterator) if self._is_other_loop() else self._starting or pass_of(iterator)
             if current is None:
                 return next_index(iterator)
-            current.rotate(iterator, self._offset)
+            if not (current.is_rotated or current.is_stream) and (place := self._place_in(current)):
+                current.is_rotated = True
+                rotate(iterator, start_of(place))
             draw = partial(next_index, iterator)
             if current.is_stream:
                 return self._request_stream(current, len(current.draw(draw) or ()))

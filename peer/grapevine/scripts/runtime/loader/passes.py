@@ -17,12 +17,7 @@ from zlib import crc32
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 
-from grapevine.scripts.runtime.loader.random_order import (
-    CommonRandom,
-    OrderState,
-    draws_at_start,
-    rotate,
-)
+from grapevine.scripts.runtime.loader.random_order import CommonRandom, OrderState, draws_at_start
 from grapevine.scripts.runtime.loader.streams import StreamBatch
 from grapevine.system.user_code import OWN_FOLDER, is_user_code
 
@@ -199,13 +194,6 @@ class Pass(Progress):
     def is_over(self) -> bool:
         """Whether the loop receives no more batches from this pass."""
         return self.has_ended or self.iterator() is None
-
-    def rotate(self, iterator: Any, start: float) -> None:
-        """Rotate the loader's iterator, once, so that it starts at a fraction of its batches."""
-        if start and not (self.is_rotated or self.is_stream) and self.source.is_training:
-            self.is_rotated = True
-            with self.random:
-                rotate(iterator, start)
 
     def draw(self, draw: Callable[[], Any]) -> Any:
         """Return the next indices of the sampler. All peers get the same ones."""

@@ -7,7 +7,8 @@ numbers of its own. They replace those of the script only while a sampler or a s
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Sized
+from copy import copy
 from inspect import getgeneratorlocals
 from itertools import chain, islice
 from types import GeneratorType
@@ -23,8 +24,8 @@ from torch.utils.data import BatchSampler, DataLoader
 from grapevine.scripts.system.torch_internals import SAMPLER_ITERATOR, index_sampler
 from grapevine.training.devices import generator_state, restore_generator, seed_accelerator
 
-#: `rotate` changes the order of at most this many batches.
-MAX_ROTATED: Final = 100_000
+#: `rotate` holds the indices of this many samples. A longer epoch is rotated piece by piece.
+MAX_ROTATED: Final = 1 << 20
 #: The samplers of these packages use only the random numbers of torch, and draw all of them before their first batch.
 KNOWN_PACKAGES = {"torch", "accelerate", "transformers"}
 #: The iterators over a list, a tuple and a range.
@@ -212,12 +213,21 @@ def has_drawn(indices: Iterator[Any]) -> bool:
     return type(indices) in FINISHED
 
 
-def rotate(iterator: Any, start: float) -> None:
-    """Rotate a loader's batch order so that it begins at the fraction `start` of the epoch.
+def start_of(peer: int) -> float:
+    """Return where a peer enters an order: at 0, 1/2, 1/4, 3/4, 1/8 and so on. A new peer halves a gap, and moves no other one."""
+    return int(f"{peer:b}"[::-1], 2) / (1 << peer.bit_length())
 
-    Peers that compute full batches then read different ones, with any sampler. At most MAX_ROTATED batches are reordered.
-    """
-    batches = getattr(iterator, SAMPLER_ITERATOR)
-    found = list(islice(batches, MAX_ROTATED))
-    first = round(start * len(found))
-    setattr(iterator, SAMPLER_ITERATOR, chain(found[first:], found[:first], batches))
+
+def rotate(iterator: Any, start: float) -> None:
+    """Let a loader begin at the fraction `start` of its remaining batches, with any sampler. A short last batch stays the last one."""
+
+    def rotated(batches: Iterator[Any]) -> Iterator[Any]:
+        for first in batches:
+            size = len(first) if isinstance(first, Sized) else 1
+            found = [first, *islice(batches, MAX_ROTATED // max(size, 1))]
+            count = len(found) - (isinstance(found[-1], Sized) and len(found[-1]) < size)
+            middle = int(start * count)
+            yield from chain(found[middle:count], found[:middle], found[count:])
+
+    # A sampler may reuse its list.
+    setattr(iterator, SAMPLER_ITERATOR, rotated(map(copy, getattr(iterator, SAMPLER_ITERATOR))))

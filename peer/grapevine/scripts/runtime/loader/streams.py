@@ -2,13 +2,17 @@
 
 The samples are read where the dataset is: in this process, or in the worker processes of a DataLoader. Each request for a batch contains
 what a worker must know. So this also works if a worker is a new process (`spawn`, `forkserver`).
+
+With whole batches, a peer reads every n-th batch instead, and then reads the stream again for the others (`_in_turns`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple
+from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
+from itertools import count
+from typing import Any, Final, NamedTuple
 
 from torch.utils.data import DataLoader, get_worker_info
 
@@ -18,6 +22,11 @@ from grapevine.scripts.runtime.loader.random_order import CommonRandom
 from grapevine.scripts.runtime.patching import Method, patched, unpatched
 from grapevine.scripts.system.torch_internals import StreamFetcher
 
+#: A peer reads a stream at most this often in one epoch.
+MAX_TURNS: Final = 16
+ONE_SHOT: Final = (
+    "this IterableDataset can be read only once, so the peers can't read it in different orders; add --split loader"
+)
 #: Keeps the patches of a worker process until it ends.
 _patches = ExitStack()
 
@@ -30,16 +39,23 @@ class StreamRequest(list[None]):
         part: The shard to return, or None for all samples.
         order: The seeds of the stream's random numbers.
         min_samples: The minimum number of samples to return.
+        place: Selects the order of the remaining batches. 0 keeps that of the stream.
     """
 
     def __init__(
-        self, length: int, batch: int, part: ShardRange | None, order: tuple[int | None, ...], min_samples: int
+        self,
+        length: int,
+        batch: int,
+        part: ShardRange | None,
+        order: tuple[int | None, ...],
+        min_samples: int,
+        place: int,
     ) -> None:
         super().__init__([None] * length)
-        self.batch, self.part, self.order, self.min_samples = batch, part, order, min_samples
+        self.batch, self.part, self.order, self.min_samples, self.place = batch, part, order, min_samples, place
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return StreamRequest, (len(self), self.batch, self.part, self.order, self.min_samples)
+        return StreamRequest, (len(self), self.batch, self.part, self.order, self.min_samples, self.place)
 
 
 class StreamBatch(NamedTuple):
@@ -78,7 +94,8 @@ def _start(make: Method) -> Method:
     def new(fetcher: Any, dataset: Any, *args: Any) -> None:
         make(fetcher, _Later(dataset), *args)
         fetcher.dataset = dataset
-        fetcher.random = None
+        fetcher.random = fetcher.turns = None
+        fetcher.num_read = 0
 
     return new
 
@@ -87,18 +104,51 @@ def _fetch(read: Method) -> Method:
     def new(fetcher: Any, request: Any) -> Any:
         if not isinstance(request, StreamRequest):
             return read(fetcher, request)
-        if fetcher.random is None:
-            worker = get_worker_info()
-            fetcher.random = CommonRandom(*request.order, worker.id if worker else 0)
-        collate, fetcher.collate_fn = fetcher.collate_fn, _return
-        try:
-            with fetcher.random:
-                samples = read(fetcher, request)
-        finally:
-            fetcher.collate_fn = collate
-        return _answer(request, samples, collate, fetcher.auto_collation)
+        if request.place and fetcher.turns is None and not _holds_iterator(fetcher.dataset):
+            fetcher.turns = _in_turns(read, copy(fetcher), request)
+        samples = next(fetcher.turns) if fetcher.turns else _samples(read, fetcher, request)
+        return _answer(request, samples, fetcher.collate_fn, fetcher.auto_collation)
 
     return new
+
+
+def _samples(read: Method, fetcher: Any, request: StreamRequest) -> Any:
+    """Return the samples of the next batch. Each new fetcher gives the stream the same random numbers."""
+    if fetcher.random is None:
+        worker = get_worker_info()
+        fetcher.random = CommonRandom(*request.order, worker.id if worker else 0)
+    collate, fetcher.collate_fn = fetcher.collate_fn, _return
+    fetcher.num_read += 1
+    try:
+        with fetcher.random:
+            return read(fetcher, request)
+    finally:
+        fetcher.collate_fn = collate
+
+
+def _holds_iterator(dataset: Any) -> bool:
+    """Return whether a stream depends on an open file or a generator, so that a second reading may find it exhausted."""
+    return any(isinstance(each, Iterator) for each in (dataset, *getattr(dataset, "__dict__", {}).values()))
+
+
+def _in_turns(read: Method, fetcher: Any, request: StreamRequest) -> Iterator[Any]:
+    """Yield each remaining batch of a stream once. An endless stream gives peer 1 every second batch, and peers 2 and 3 every fourth."""
+    num_turns, first, short = min(1 << request.place.bit_length(), MAX_TURNS), fetcher.num_read, []
+    for turn in range(num_turns):
+        with suppress(StopIteration):
+            for index in count(fetcher.num_read):
+                samples = _samples(read, fetcher, request)
+                if index >= first and index % num_turns == (request.place + turn) % num_turns:
+                    if fetcher.auto_collation and len(samples) < len(request):
+                        short.append(samples)
+                    else:
+                        yield samples
+        if not index and turn:
+            raise RuntimeError(ONE_SHOT)
+        if index <= first:
+            break
+        fetcher = type(fetcher)(fetcher.dataset, fetcher.auto_collation, fetcher.collate_fn, fetcher.drop_last)
+    yield from short
 
 
 def _return(samples: Any) -> Any:

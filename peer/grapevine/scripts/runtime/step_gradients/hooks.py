@@ -83,7 +83,7 @@ class _Trained:
         self.hidden: list[tuple[Tensor, Tensor]] = []  # parameters and their gradients, during a skipped step
         self.handles: list[RemovableHandle] = []
 
-    def prepare_step(self, optimizer: Optimizer) -> None:
+    def prepare_step(self, optimizer: Optimizer, rate_scale: float = 1.0) -> None:
         """Apply the hyperparameters that came with the last all-reduce, or hide the gradients if the step must be skipped.
 
         Optimizers leave parameters without a gradient unchanged. GradScaler needs the gradients, but has already checked them by now.
@@ -92,8 +92,11 @@ class _Trained:
             self.hidden = [(each, each.grad) for each in parameters_of(optimizer) if each.grad is not None]
             for parameter, _ in self.hidden:
                 parameter.grad = None
-        elif self.sum_settings is not None:
-            self.settings.apply(optimizer.param_groups, self.sum_settings)
+            return
+        if rate_scale != 1:
+            self.settings.restore()  # a closure can run several times
+        self.settings.apply(optimizer.param_groups, self.sum_settings or "")
+        self.settings.scale_rates(optimizer.param_groups, rate_scale)
 
 
 class _Changes:
@@ -131,6 +134,7 @@ class Gradients:
         factors: The PowerSGD factors of the current all-reduce.
         sums_buffers: Whether float buffers are all-reduced with the gradients.
         skips: Returns whether `adder` will skip the current step without reading its gradient.
+        rate_scale: Returns the factor for the learning rates during the current step.
         summing: The optimizer of the last all-reduce.
         agreement: Checks for divergence in each all-reduce, or None.
         loss: The loss of the last global batch as estimated from this peer's shard, or None if unknown.
@@ -154,6 +158,7 @@ class Gradients:
         self.factors: Factors | None = None
         self.sums_buffers = True
         self.skips: Callable[[], bool] = lambda: False
+        self.rate_scale: Callable[[], float] = lambda: 1.0
         self.summing: Optimizer | None = None
         self.agreement: Agreement | None = None
         self.loss: float | None = None
@@ -359,8 +364,12 @@ class Gradients:
         if len(args) > 1 and callable(args[1]):
             return (args[0], self._summing_closure(optimizer, trained, args[1]), *args[2:]), options
         self._add_up_if_new(optimizer, trained, is_step=True)
-        trained.prepare_step(optimizer)
+        self._prepare_step(optimizer, trained)
         return None
+
+    def _prepare_step(self, optimizer: Optimizer, trained: _Trained) -> None:
+        is_outermost = self._outermost == id(optimizer)  # a wrapper shares its groups with the inner optimizer
+        trained.prepare_step(optimizer, self.rate_scale() if is_outermost else 1.0)
 
     def _summing_closure(self, optimizer: Optimizer, trained: _Trained, closure: Closure) -> Closure:
         def new() -> Any:
@@ -368,7 +377,7 @@ class Gradients:
             # LBFGS also needs the mean loss, even if clipping in the closure already all-reduced the gradients.
             is_needed = isinstance(optimizer, LBFGS)
             mean = self._add_up_if_new(optimizer, trained, loss=loss, is_step=True, is_needed=is_needed)
-            trained.prepare_step(optimizer)
+            self._prepare_step(optimizer, trained)
             return mean
 
         return new
