@@ -17,9 +17,10 @@ from torch import Tensor, nn
 
 from grapevine.sites.api.agreement import Agreement
 from grapevine.sites.api.gossip import FrameworkGossip
-from grapevine.sites.api.options import as_list
+from grapevine.sites.api.options import as_list, checked_optimizers
 from grapevine.sites.api.results import usable_metrics
 from grapevine.sites.api.site_data import SiteData
+from grapevine.sites.api.unfreezing_code import foreseen, names_in_hooks
 from grapevine.system.invitation import hide
 
 #: The name of the checkpoint in which a site saves the best model of another one.
@@ -64,11 +65,17 @@ class FrameworkSite:
         total: float,
         *,
         is_estimate: bool,
+        hooks: Sequence[object],
         unfreezes: Sequence[Tensor] = (),
     ) -> None:
-        """Join the run. `step` is that of the framework's own checkpoint."""
+        """Join the run. `step` is that of the framework's own checkpoint, and `hooks` are the objects that get its events."""
         self._fail(RuntimeError())  # an earlier training has failed
-        options = {**self._options, "unfreezes": [unfreezes, self._options.get("unfreezes", ())]}
+        options = {**self._options}
+        if options.get("unfreezes") is None:
+            options["unfreezes"] = [
+                unfreezes,
+                foreseen(model, checked_optimizers(model, optimizers), names_in_hooks(hooks)),
+            ]
         self.gossip = FrameworkGossip(model, optimizers, self._address, scheduler=schedulers, step=step, **options)
         self.gossip.__enter__()
         self._is_open, self._is_in_run, self._stops_early = True, True, False

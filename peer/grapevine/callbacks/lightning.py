@@ -47,6 +47,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             plan.own_steps,
             plan.total,
             is_estimate=plan.is_estimate,
+            hooks=[module, *trainer.callbacks],
             unfreezes=plan.unfreezes,
         )
         assert self.gossip is not None

@@ -51,6 +51,7 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
             state.global_step and max(state.global_step, position_of(scheduler) if follows_steps else 0),
             state.max_steps,
             is_estimate=args.max_steps <= 0,
+            hooks=_calling_trainer().callback_handler.callbacks,
         )
         self._is_resumed, self._has_ended_late = state.global_step > 0, False
         if self._is_finished:

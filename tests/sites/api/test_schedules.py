@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -22,6 +23,7 @@ from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica
 from grapevine.sites.api.schedule import Schedule
 from grapevine.sites.api.site_state import SiteState
+from grapevine.sites.api.unfreezing_code import foreseen, names_in_block, names_in_hooks
 from grapevine.sites.channel.gossip import MixedModel, SiteStanding
 from grapevine.sites.protocol.site_standing import scheduled_ahead
 from tests.sites.api.groups import network, train_on
@@ -263,3 +265,45 @@ def test_a_restarted_site_keeps_the_state_of_a_backbone_until_it_unfreezes_it() 
     loaded.complete(new)
     for ours, theirs in zip(restarted.parameters(), model.parameters(), strict=True):
         torch.testing.assert_close(new.state[ours], optimizer.state[theirs])
+
+
+class Block:
+    def __enter__(self) -> set[str]:
+        return names_in_block((frame := inspect.currentframe()) and frame.f_back)
+
+    def __exit__(self, *_: object) -> None:
+        pass
+
+
+def _unfreeze(model: nn.Module) -> None:
+    for each in model.parameters():
+        each.requires_grad = True
+
+
+class Hooks:
+    def on_fit_start(self, optimizer: SGD) -> None:
+        optimizer.add_param_group({})
+
+    def on_train_epoch_start(self, model: nn.Module) -> None:
+        self._thaw(model)
+
+    def _thaw(self, model: nn.Module) -> None:
+        _unfreeze(model)
+
+
+@pytest.mark.parametrize("head", ["head", "lora_A"])
+def test_frozen_weights_are_mixed_only_if_the_loop_can_unfreeze_them(head: str) -> None:
+    model = nn.ModuleDict({"backbone": nn.Linear(9, 9).requires_grad_(False), head: nn.Linear(1, 1)})
+    whole, of_head = SGD(model.parameters()), SGD(model[head].parameters())
+    with Block() as reading:
+        assert model[head].weight.requires_grad
+        model["backbone"].requires_grad_(False)
+    with Block() as unfreezing:
+        _unfreeze(nn.Linear(1, 1))
+    with Block() as adding:
+        sgd = SGD(nn.Linear(1, 1).parameters())
+        sgd.add_param_group({"params": nn.Linear(1, 1).parameters()})
+
+    loops = reading, unfreezing, names_in_hooks([Hooks(), model]), adding
+    found = [[bool(foreseen(model, [each], names)) for names in loops] for each in (whole, of_head)]
+    assert found == ([[False, True, True, True], [False, False, False, True]] if head == "head" else [[False] * 4] * 2)

@@ -108,7 +108,7 @@ def _finetuned(address: str, layout: str, unfrozen_at: int, options: dict[str, A
     backbone, _, head = (inner := network()).children()
     before, model = flat(backbone.requires_grad_(False)), wrapped(inner, layout)
     optimizer = Adam((model if options == RING else head).parameters(), 0.01)
-    with Gossip(model, optimizer, address, unfreezes=backbone, closing="barrier", **TWO | options) as gossip:
+    with Gossip(model, optimizer, address, closing="barrier", **TWO | options) as gossip:
         for step in gossip.steps(30):
             if step == unfrozen_at and backbone.requires_grad_() and options != RING:
                 optimizer.add_param_group({"params": backbone.parameters()})

@@ -6,8 +6,9 @@ ranks then get its result, and decide only by that, or by a sum over the ranks. 
     the block    gossip.py has the public methods, site_rank.py builds the parts, and leader.py drives the core.
                  options.py and replica.py check the arguments, and identity.py describes them to other sites
     a step       loop_steps.py, from the hooks in step_hooks.py. position.py, cadence.py and intervals.py follow the step of the run,
-                 and so do schedule.py and schedulers.py, with instances.py. unfreezing.py has what is trained only later.
+                 and so do schedule.py and schedulers.py, with instances.py.
                  observations.py, eager_hooks.py and step_rates.py record batches, losses and factors
+    unfreezing   unfreezing.py and unfreezing_code.py
     chunks       chunks.py and chunk_gradients.py. protocol/chunk_pace.py decides how many run
     the ring     ring.py, ring_leader.py, ring_ranks.py and loss_scales.py
     data         site_data.py, batches.py, shares.py and loaders.py

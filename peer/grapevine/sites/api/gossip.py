@@ -28,6 +28,7 @@ from grapevine.sites.api.schedule import Schedule
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_rank import SiteRank
 from grapevine.sites.api.unfreezing import parameters_in
+from grapevine.sites.api.unfreezing_code import foreseen, names_in_block
 from grapevine.sites.channel.gossip import MetricsReport, SiteFacts
 from grapevine.sites.channel.messages import Interrupt
 from grapevine.sites.core import daemon_connection
@@ -63,7 +64,8 @@ class Gossip:
             `peers`, this is the address of one or several sites, and the site that owns the first one starts the run.
         scheduler: The learning-rate scheduler, or a list of them. Step it as usual, after each step or epoch. It follows if `step` jumps.
         unfreezes: The frozen modules or parameters that the loop trains later, by `requires_grad_(True)` or `add_param_group`. They are
-            mixed from the start, so each site may unfreeze them at another step. Other frozen weights are not sent.
+            mixed from the start, so each site may unfreeze them at another step. Other frozen weights are not sent. By default, these
+            are all frozen weights if the code of the block has such a call, except in a model with LoRA or other adapters.
         batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
             measured in the first steps, from the first dimension of the model's input.
         weight: A factor for this site's updates, which replaces the one from the batch sizes and speeds.
@@ -107,7 +109,7 @@ class Gossip:
         address: str | Sequence[str],
         *,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
-        unfreezes: nn.Module | Iterable[nn.Module | Tensor] = (),
+        unfreezes: nn.Module | Iterable[nn.Module | Tensor] | None = None,
         batch_size: int | None = None,
         weight: float | None = None,
         step: int = 0,
@@ -122,7 +124,7 @@ class Gossip:
             )
         check_numbers(step, batch_size, weight)
         self._model, self._optimizers = model, checked_optimizers(model, optimizer)
-        self._unfreezes = [*parameters_in(unfreezes)]
+        self._unfreezes = None if unfreezes is None else [*parameters_in(unfreezes)]
         self._position, self._arguments = Position(step, Schedule(as_list(scheduler))), [address, config, options]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._site = self._seed = 0
@@ -137,6 +139,9 @@ class Gossip:
         if self._state != "new":
             raise refusal("a Gossip object has only one `with` block; create another one")
         self._state, self._pid = "closed", os.getpid()
+        if self._unfreezes is None:
+            names = names_in_block(getattr(inspect.currentframe(), "f_back", None))
+            self._unfreezes = [*foreseen(self._model, self._optimizers, names)]
         try:
             self._begin()
         except BaseException:
