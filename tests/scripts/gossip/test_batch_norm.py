@@ -128,7 +128,7 @@ for _ in range(int(sys.argv[2])):
 
 @pytest.mark.processes
 def test_unequal_sites_with_other_data_freeze_by_default_and_after_a_resume(machine: Start, tmp_path: Path) -> None:
-    script, options = write(tmp_path, MODEL + UNEQUAL.format(2)), f"{OWN} --checkpoint saved"
+    script, options = write(tmp_path, MODEL + UNEQUAL.format(2)), f"{OWN} --checkpoint saved --resume-changed"
     outputs = [each for epochs in "67" for each in run_local(machine, tmp_path, 2, options, epochs, script)]
     assert all(each.count("frozen after step 100;") == 1 and "GroupNorm" not in each for each in outputs)
     assert [printed("batches", each) for each in outputs] == [100, 50] * 2
@@ -196,7 +196,8 @@ def test_sites_freeze_together_in_a_later_phase_and_after_a_resume(
     options: str, machine: Start, tmp_path: Path
 ) -> None:
     lines = "train(sgd(model[2]))\noptimizer = sgd(model)\nfor _ in range(int(sys.argv[2])):\n    train(optimizer)"
-    script, options = write(tmp_path, MODEL + lines), f"{OWN} {options} --freeze-batch-norm 25 --checkpoint saved"
+    script = write(tmp_path, MODEL + lines)
+    options = f"{OWN} {options} --freeze-batch-norm 25 --checkpoint saved --resume-changed"
     outputs = [each for epochs in "12" for each in run_local(machine, tmp_path, 2, options, epochs, script)]
     assert [printed("batches", each) for each in outputs] == [25] * 4
     first, other, resumed, other_resumed = (printed("weights", each) for each in outputs)

@@ -145,7 +145,7 @@ def test_a_run_continues_from_its_checkpoints_as_without_the_interruption(
         killed.wait_until(lambda: all(files_of(tmp_path / "saved", site) for site in (0, 1)), "both checkpoints")
         killed.kill()
 
-    outputs = run_local(machine, tmp_path, 2, f"{options} --run renamed", arguments, script)
+    outputs = run_local(machine, tmp_path, 2, f"{options} --run renamed --resume-changed", arguments, script)
     position = re.search(r"the run is at step (\d+)", outputs[0])
     assert position, outputs[0]
     assert int(position[1]) < 60
@@ -180,7 +180,7 @@ def test_unequal_sites_continue_from_checkpoints_of_format_1(algorithm: str, mac
 def test_unequal_sites_continue_from_checkpoints_of_format_2(algorithm: str, machine: Start, tmp_path: Path) -> None:
     """Release 0.2.0 has written them after two epochs, and has counted the 5 batches of the small site. The large one has 15."""
     shutil.copytree(Path(__file__).parent / "format-2" / algorithm, tmp_path / "saved")
-    options = f"--partition own --algorithm {algorithm} --checkpoint saved"
+    options = f"--partition own --algorithm {algorithm} --checkpoint saved --resume-changed"
     for epochs, position in (3, 10), (4, 25):
         outputs = run_local(machine, tmp_path, 2, options, f"batches=5 more=10 epochs={epochs}")
         check_same_model(outputs)
@@ -192,7 +192,7 @@ def test_unequal_sites_continue_from_checkpoints_of_format_2(algorithm: str, mac
 
 @pytest.mark.nightly
 def test_a_script_that_ends_before_the_step_of_its_checkpoint_fails(machine: Start, tmp_path: Path) -> None:
-    options = "--algorithm dpsgd --checkpoint saved"
+    options = "--algorithm dpsgd --checkpoint saved --resume-changed"
     run_local(machine, tmp_path, 2, options)
     output = machine("run", *QUIET, "--local", "2", *options.split(), TRAIN, "epochs=1").finish(ExitCode.CONFIG)
     assert output.count("ended after 10 steps, but the run is at step 30") == 1

@@ -134,7 +134,7 @@ def test_all_phases_resume_and_the_last_one_is_exported(
     options: str, machine: Start, grapevine: Grapevine, tmp_path: Path
 ) -> None:
     lines = "for _ in range(int(sys.argv[2])):\n    train(optimizer)\ntorch.save(model[1:].state_dict(), 'model.pt')"
-    script, options = write(tmp_path, TWO_PHASES + lines), f"{options} --checkpoint saved"
+    script, options = write(tmp_path, TWO_PHASES + lines), f"{options} --checkpoint saved --resume-changed"
     before = run_local(machine, tmp_path, 2, options, "1", script)
     after = run_local(machine, tmp_path, 2, options, "2", script)
     check_same_model(after)

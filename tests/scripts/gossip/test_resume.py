@@ -39,18 +39,18 @@ main()
 
 @pytest.mark.parametrize("options", ["--partition own", "--algorithm dpsgd"])
 @pytest.mark.nightly
-def test_a_longer_run_warns_and_repeats_the_history(options: str, machine: Start, tmp_path: Path) -> None:
+def test_a_longer_run_needs_consent_and_repeats_the_history(options: str, machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     run = "run", *QUIET, "--local", "2", "--closing", "barrier", "--checkpoint", "saved", *options.split()
     first = machine(*run, "train.py", "2").finish()
-    second = machine(*run, "train.py", "3").finish()
-    assert "although it belongs to `train.py 2`" in second
+    assert "because it belongs to `train.py 2`" in machine(*run, "train.py", "3").finish(2)
+    second = machine(*run, "--resume-changed", "train.py", "3").finish()
     before, after = (re.findall("^epoch .*", each, re.MULTILINE) for each in (first, second))
     assert len(before) == 5
     assert after[:-1] == before, second
     (tmp_path / "train.py").write_text(f"{SCRIPT}print('done')")
-    machine(*run, "train.py", "3").wait_for("although .*train.py has changed")
-    assert second.count("warning") == 1
+    assert "train.py has changed" in machine(*run, "train.py", "3").finish(2)
+    assert "warning" not in second
 
 
 @pytest.mark.nightly
@@ -99,5 +99,6 @@ def test_a_finished_run_continues_at_the_step_of_its_scheduler(machine: Start, t
     (tmp_path / "script.py").write_text(SCHEDULED)
     options = "--algorithm dpsgd --checkpoint saved"
     run_local(machine, tmp_path, 2, options, "6", script="script.py")
+    assert "--resume-changed" in machine("run", "--local", "2", *options.split(), "script.py", "10").finish(2)
     for output in run_local(machine, tmp_path, 2, f"{options} --resume-changed", "10", script="script.py"):
         assert f"step 10, rate {0.5**10}" in output

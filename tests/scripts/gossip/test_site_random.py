@@ -236,7 +236,7 @@ print("RESULT", json.dumps([split, noise, model(model.projection).tolist()]))
 @pytest.mark.processes
 def test_resumed_sites_keep_their_splits_and_draw_new_noise(machine: Start, tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
-    options = "--partition own --checkpoint saved"
+    options = "--partition own --checkpoint saved --resume-changed"
     outputs = [each for epochs in "23" for each in run_local(machine, tmp_path, 2, options, epochs, "train.py")]
     splits, noise, models = zip(*(json.loads(re.findall("RESULT (.*)", each)[-1]) for each in outputs), strict=True)
     assert "the run is at step 8" in outputs[2]

@@ -14,7 +14,7 @@ from grapevine.scripts.checkpoints import script_checkpoints as files
 from grapevine.scripts.checkpoints.gossip_commands import recorded_command
 from grapevine.scripts.checkpoints.site_seed import lacks_seeds, seed_file
 from grapevine.system.exit_codes import ConfigError
-from grapevine.system.own_process import print_notice, print_warning
+from grapevine.system.own_process import print_notice
 
 
 def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRequest:
@@ -35,26 +35,26 @@ def with_checkpoints(request: ClusterRequest, words: Sequence[str]) -> ClusterRe
         return _resume_gossip(request, folder) if files.has_checkpoints(folder) else request
     seed = seed_for(folder)
     if (found := files.read_newest(folder, print_notice)) is not None:
-        seed, changes = found.header.seed, files.changes(found.header, words)
-        if changes and not request.resume_changed:
-            advice = (
-                "Choose another folder to start from scratch, or add "
-                f"--resume-changed if the first {found.header.steps} steps would be the same"
-            )
-            raise CheckpointRefused(str(found.path), changes, advice).as_error(ConfigError)
+        seed, when = found.header.seed, f"if the first {found.header.steps} steps would be the same"
+        _check_command(request, found.path, files.changes(found.header, words), when)
         print_notice(f"the script fast-forwards to the checkpoint of step {found.header.steps} in {folder}")
     return request._replace(words=words, run_seed=seed, seed=None if request.seed is None else seed)
 
 
 def _resume_gossip(request: ClusterRequest, folder: Path) -> ClusterRequest:
-    """Keep the batches of the run. A changed script or argument is no error, because users extend a run by raising its epochs."""
+    """Check the command, and keep the batches of the run. Raises ConfigError."""
     from grapevine.checkpoints.resumed import with_saved_batches  # it imports torch
 
-    saved = None if request.resume_changed else recorded_command(folder, request.words)
-    if saved is not None and (changes := files.changes(saved, request.words)):
-        advice = "Choose another folder to start from scratch"
-        print_warning(f"this command continues from {folder}, although {changes}. {advice}")
+    if (saved := recorded_command(folder, request.words)) is not None:
+        _check_command(request, folder, files.changes(saved, request.words), "to continue that training")
     return with_saved_batches(request)
+
+
+def _check_command(request: ClusterRequest, path: Path, changes: str, when: str) -> None:
+    """Raise ConfigError if the script or its arguments have changed. `when` says in which case the user may continue."""
+    if changes and not request.resume_changed:
+        advice = f"Choose another folder to start from scratch, or add --resume-changed {when}"
+        raise CheckpointRefused(str(path), changes, advice).as_error(ConfigError)
 
 
 def _check_engine(request: ClusterRequest, folder: Path) -> None:
