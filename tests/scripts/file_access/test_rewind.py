@@ -400,3 +400,24 @@ def test_all_peers_restart(has_checkpoint: bool, machine: Start, open_end: OpenE
     again.finish()
     machine("train.py", folder=alone, PAUSE="0").finish()
     torch.testing.assert_close(torch.load(home / "last.pt"), torch.load(alone / "last.pt"))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_a_gossip_peer_rejoins_without_a_checkpoint_of_grapevine(machine: Start, open_end: OpenEnd) -> None:
+    home, other = resumable_folders("a", "b")
+    words = f"run --metrics-port -1 --join {free_address()} --algorithm dpsgd --peers 2 train.py".split()
+    first = machine(*words, folder=other)
+    first.wait_for("grapevine: ")
+    second = machine(*words, folder=home)
+    second.wait_for_step(120)
+    second.kill()
+    newest = torch.load(home / "last.pt")[1]
+    second = machine(*words, folder=home)
+    second.wait_for("begins at 100")
+    first.wait_until(lambda: torch.load(home / "last.pt")[1] > newest, "a newer checkpoint")
+    open_end.end()
+    first.finish()
+    assert re.findall(r"begins at (\d+)", second.finish()) == [str(newest), "100"]
+    assert torch.load(home / "last.pt")[1] == torch.load(other / "last.pt")[1]

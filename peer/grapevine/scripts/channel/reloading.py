@@ -1,6 +1,7 @@
 """Lets a script request a restart from `grapevine run`, because its fast-forward can't skip the batches of a data loader.
 
 With `--split loader`, a script requests this if it ended while skipping steps. After the restart, it skips none.
+With gossip, it does so if it has loaded its own checkpoint of a running cluster. It then gets its files from the start of the run.
 """
 
 from __future__ import annotations

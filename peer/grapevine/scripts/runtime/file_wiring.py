@@ -39,7 +39,8 @@ def begin_files(context: ScriptContext, agree: Callable[[int, bytes], bytes] | N
     is_resumed: bool | None = True
     if request.is_gossip or (request.splits_loader and request.checkpoint is not None):
         # These runs have no id. Without a checkpoint, this peer may still find others that are running.
-        name, is_resumed = "run", has_checkpoint or (None if request.seed is None else False)
+        has_found_others = request.is_gossip and bool(request.reloads)
+        name, is_resumed = "run", has_checkpoint or has_found_others or (None if request.seed is None else False)
     elif request.checkpoint is None or agree is None:
         name = f"{context.seed:08x}"
     else:  # all runs with this folder have the same seed

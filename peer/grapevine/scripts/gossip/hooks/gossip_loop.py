@@ -375,7 +375,7 @@ class GossipLoop(Engine):
         script.begin()
         self._daemon.can_go_on, self._has_caught_up = True, not script.reply.position
         if script.reply.position:
-            self._context.files.expect({"began at": script.reply.began_at})
+            self._context.files.rejoin(script.reply.began_at)
         self._context.files.update()
         if script.reply.position == LATER_PHASE:
             print_notice(

@@ -47,7 +47,7 @@ class PipedInput:
             (folder / path).write_bytes(data)
 
 
-def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool, can_restart: bool = False) -> WorkerInputs:
+def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool) -> WorkerInputs:
     """Open the standard input of each worker.
 
     Args:
@@ -64,7 +64,7 @@ def open_inputs(num_workers: int, stack: ExitStack, *, is_shown: bool, can_resta
         except OSError:  # only Linux can open the file again
             pass
     is_null = os.name != "nt" and os.path.samestat(os.fstat(0), os.stat(os.devnull))
-    return WorkerInputs([0, *nothing], (num_workers > 1 or can_restart) and not is_null)
+    return WorkerInputs([0, *nothing], not is_null)
 
 
 def named_descriptors(words: Sequence[str]) -> list[int]:

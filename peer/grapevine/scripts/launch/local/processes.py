@@ -87,10 +87,7 @@ RANKS: Final = (
 )
 #: How often a peer that has not joined yet checks whether the run has ended without it.
 TOO_LATE_SECONDS: Final = 1.0
-RESTART_WITH_LOADING: Final = (
-    "starting the script again, to load these batches; --reload-data does that from the beginning"
-)
-RESTART_WITHOUT_SKIPPING: Final = "starting the script again, without skipping steps"
+WITH_LOADING: Final = "to load these batches; --reload-data does that from the beginning"
 
 
 async def launch(
@@ -117,7 +114,8 @@ async def launch(
     rewind_input, piped = mark_input(), PipedInput()
     while isinstance(end := await _run_workers(request, words, piped, is_module=is_module, log_dir=log_dir), Reload):
         reject_pipes(words, "the script must restart, and can't reread")
-        print_notice(RESTART_WITHOUT_SKIPPING if request.splits_loader else RESTART_WITH_LOADING)
+        how = "without skipping steps" if request.splits_loader else WITH_LOADING
+        print_notice(f"starting the script again, {'from the start of the run' if request.is_gossip else how}")
         loader = ALL_LOADERS if request.reloads else end.loader  # so there are at most two restarts
         request = request._replace(reloads={**request.reloads, loader: end.reason})
         rewind_input()
@@ -146,7 +144,7 @@ async def _run_workers(
         # This process deletes the files, because a worker can't do so after SIGTERM.
         files = stack.enter_context(temporary_folder())
         piped.restore(Path(files))
-        inputs = open_inputs(request.num_loops, stack, is_shown=log_dir is None, can_restart=not request.is_gossip)
+        inputs = open_inputs(request.num_loops, stack, is_shown=log_dir is None)
         shared = _common_variables(listener, files, records_input=inputs.is_recorded)
         threads = stack.enter_context(ThreadPoolExecutor(request.num_loops + 1, "output"))
         # The workers get the default handlers of these signals, also if a shell has started this process with SIGINT ignored.

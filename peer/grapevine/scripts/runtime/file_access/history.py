@@ -126,6 +126,12 @@ class History:
         label = self.journal.saved.get(path, ("", 0))[0]  # a file of the last step has none
         return not label or (label != self.labels.label_of(path) and self.labels.is_ahead(label))
 
+    def own_checkpoint(self) -> Path | None:
+        """Return a model that the script has loaded before its first step, but that an earlier process has saved during this run."""
+        since, until = max(self.trained_at, self.began_at * 1e9), self._started_at * 1e9
+        models = (each for each in self._inputs if each.name.endswith(MODELS) and self.is_earlier(each))
+        return next((each for each in models if since < disk.modification_time(each) < until), None)
+
     def is_foreign(self, path: Path) -> bool:
         return self.journal is not None and self.journal.is_foreign(path)
 

@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from grapevine.scripts.channel.reloading import ALL_LOADERS, Reload
 from grapevine.scripts.runtime.file_access import overlay
 from grapevine.scripts.runtime.file_access.conflicts import Conflicts
 from grapevine.scripts.runtime.file_access.functions import translated
@@ -54,7 +55,7 @@ class FileLayer:
         self.position: Callable[[], ScriptPosition] = ScriptPosition
         self.before_save: Callable[[], object] = lambda: None
         self.on_stale_read: Callable[[str], object] = lambda name: None
-        self.has_own_results = False
+        self.has_own_results = self._may_have_resumed = False
         self._workplace = workplace = workplace or Workplace()
         self.now = ScriptPosition()
         self._history = history = History(Results(checkpoints), workplace.words, lambda: self.now.calls)
@@ -89,7 +90,7 @@ class FileLayer:
     def begin(self, run: Run) -> None:
         """Open the run's journal before the script's first line. After a restart, enter a replay. Raises ClusterError."""
         history, workplace, self.run = self._history, self._workplace, run
-        history.is_recording = not workplace.local_rank
+        history.is_recording, self._may_have_resumed = not workplace.local_rank, run.is_resumed is None
         with self._changing():
             if workplace.is_child or run.is_resumed is not False:
                 history.journal = run.find_journal(history, workplace.words, is_standby=bool(workplace.private))
@@ -161,6 +162,17 @@ class FileLayer:
         """Learn about the files of the run that this script continues."""
         with paused():
             self._history.expect(described)
+
+    def rejoin(self, began_at: float) -> None:
+        """Learn that a gossip run is under way. Raise ClusterError and restart the script if it has resumed by itself.
+
+        It would otherwise skip the earlier steps twice."""
+        self.expect({"began at": began_at})
+        with paused():
+            if self._may_have_resumed and (path := self._history.own_checkpoint()):
+                reason = f"the script has resumed from {self._history.name(path)}, but its run is still under way"
+                Reload(ALL_LOADERS, reason).save(Path(self._workplace.temporary or ""))
+                raise ClusterError(reason, ExitCode.INCOMPLETE)
 
     def confirm_buffer(self, data: bytes) -> None:
         """Learn that weights in memory are those of the run, even if a replay has saved them."""
