@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.forward.hooks.all_reduce_request import AllReduceRequest
+from grapevine.scripts.forward.hooks.calls import module_call
 from grapevine.scripts.forward.hooks.communicator import Communicator
 from grapevine.scripts.forward.hooks.hooks import TorchHooks
 from grapevine.scripts.forward.hooks.profile.budget import TimeBudget
@@ -49,6 +50,7 @@ class Imagined(Communicator):
         # The load of the computer must not postpone a check.
         self.profiler.timer.budget = TimeBudget(time.monotonic(), math.inf)
         self.num_divided = self.num_sums = 0
+        self.exit_codes: list[int] = []
 
     @property
     def obstacles(self) -> list[str | None]:
@@ -92,7 +94,8 @@ def imagined() -> Iterator[Imagined]:
     communicator = Imagined()
     hooks = TorchHooks(lambda: communicator, HostGroup())
     try:
-        with hooks.active():
+        with hooks.active(), pytest.MonkeyPatch.context() as patches:
+            patches.setattr(module_call, "set_exit_code", communicator.exit_codes.append)
             yield communicator
     finally:
         hooks.parts.gradients.discard()

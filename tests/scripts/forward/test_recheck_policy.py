@@ -60,6 +60,7 @@ def test_mixing_after_a_warm_up_is_never_divided(forward: Any, period: int) -> N
     with imagined() as cluster:
         assert train() == pytest.approx(expected, rel=1e-4)
     assert cluster.obstacles[0] == MIXES_SAMPLES
+    assert not cluster.exit_codes
 
 
 def test_a_larger_batch_gets_a_trial() -> None:
@@ -80,9 +81,10 @@ def test_a_routine_trial_that_fails_names_the_step(
             monkeypatch.setattr(recheck_policy, "BUDGET", 1e9 if step in (4, 8) else 0.0)
             yield x + 100 * (step > 5), y
 
-    with imagined():
+    with imagined() as cluster:
         habits.train(habits.Around(lambda self, x: self.net(x - x.mean(0) * (x > 50))), data=data())
     assert f"because {MIXES_SAMPLES}. Since step 5, the result may differ" in capfd.readouterr().err
+    assert cluster.exit_codes == [9]
 
 
 def test_a_shard_that_changes_a_weight_ends_the_script() -> None:

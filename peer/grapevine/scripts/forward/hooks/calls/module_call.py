@@ -35,6 +35,7 @@ from grapevine.scripts.forward.hooks.profile import counts
 from grapevine.scripts.forward.hooks.profile.sharding_spec import (
     CONSTANT_OUTPUTS,
     HOOKS,
+    MIXES_SAMPLES,
     ONE_SAMPLE,
     RESULTS,
     UNCHECKED,
@@ -67,7 +68,9 @@ from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import LogEntry, split
 from grapevine.scripts.runtime.devices.timing import Stopwatch
 from grapevine.scripts.system.torch_internals import call_module
+from grapevine.sites.core.deferred_exit import set_exit_code
 from grapevine.sites.core.device_copies import upload
+from grapevine.system.exit_codes import ExitCode
 from grapevine.training.devices import synchronize
 from grapevine.training.torch_internals import next_node_number, own_children
 
@@ -209,6 +212,9 @@ class ModuleCall(ShardableCall):
         before = self.signature.sharding_spec
         profiler = self.communicator.profiler
         began = time.monotonic()
+        # Another check precedes the first pass with a changed model or batch, so its failure says little about earlier passes.
+        is_routine = before is not None and not before.obstacle and self.rows <= GROWTH * before.num_rows
+        is_routine &= not (is_free or required_samples or signature.recheck_policy.is_urgent)
         with self.communicator.inside("trials"):
             check = ShardabilityCheck(
                 self._module, self._arguments, lambda given: _call(self._module, given), profiler.min_batch_norm
@@ -225,9 +231,11 @@ class ModuleCall(ShardableCall):
             sharding_spec = sharding_spec._replace(num_rows=max(sharding_spec.num_rows, before.num_rows))
         if sharding_spec.obstacle != CONSTANT_OUTPUTS:
             if sharding_spec.obstacle and signature.first_unchecked_step is not None:
-                self.communicator.announce(
-                    RECHECK_FAILED.format(signature.label, sharding_spec.obstacle, signature.first_unchecked_step)
-                )
+                message = RECHECK_FAILED.format(signature.label, sharding_spec.obstacle, signature.first_unchecked_step)
+                if is_routine and sharding_spec.obstacle == MIXES_SAMPLES:
+                    set_exit_code(ExitCode.INCOMPLETE)  # an exception would keep the script from saving its model
+                    message += ", so the exit code will be 9. Combine samples in the loop, outside of the model"
+                self.communicator.announce(message)
             signature.first_unchecked_step = None
         signature.learn(sharding_spec)
         signature.was_checked_on_zeros = self.communicator.has_zeros
