@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gc
 import json
+import tempfile
 import time
 import weakref
 from argparse import Namespace
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy
@@ -52,6 +54,24 @@ def test_sums_are_restored_but_options_clocks_and_batch_sizes_are_not() -> None:
     assert late.pop("began") > run.pop("began")
     assert late == run | {"epochs": 7, "length": 2, "labels": 6, "port": 7002}
     assert type(late["count"]) is numpy.int64
+
+
+def test_strings_and_records_are_restored_but_samples_and_own_paths_are_not(tmp_path: Path) -> None:
+    transfer = Transfer()
+
+    def run(host: str, epoch: int) -> tuple[Any, ...]:
+        (tmp_path / host).mkdir()
+        counters, verdict, best, best_path, names = Counters(), "", (0.0, -1), None, [""]
+        log = scratch = None
+        counters.observe()
+        verdict, best, best_path, names = f"{epoch}/9", (epoch / 10, epoch), f"{tmp_path}/{epoch}.pt", [host]
+        log, scratch = f"{tmp_path}/{host}/{epoch}.txt", f"{tempfile.gettempdir()}/{host}"
+        transfer(counters)
+        return verdict, best, best_path, (host, names, log, scratch)
+
+    first, late = (run(*values) for values in (("a", 7), ("b", 0)))
+    assert late[:3] == first[:3] == ("7/9", (0.7, 7), f"{tmp_path}/7.pt")
+    assert late[3] == ("b", ["b"], f"{tmp_path}/b/0.txt", f"{tempfile.gettempdir()}/b")
 
 
 def test_nothing_is_restored_in_another_statement() -> None:

@@ -34,19 +34,14 @@ def saved_steps(folder: Path) -> int:
 
 
 def interrupt(machine: Start, folder: Path, *options: str, **variables: str) -> None:
-    """Run the script, and kill all its processes when it has two checkpoints after its fourth epoch.
-
-    The older one must not be from the last step before an evaluation, which depends on a string that is not restored."""
+    """Run the script, and kill all its processes when it has a checkpoint after its fourth epoch."""
     shutil.copy(SCRIPT, folder / "train.py")
     run = machine(*SAVING, *options, "train.py", SLOW="42", GO="never", STOP="79", **variables)
     deadline = time.monotonic() + PATIENCE_SECONDS
-    steps = 41
-    for _ in range(2):
-        while (newest := saved_steps(folder)) <= steps:
-            assert run.is_running, run.output
-            assert time.monotonic() < deadline, run.output
-            time.sleep(0.05)
-        steps = newest
+    while saved_steps(folder) < 43 or len(files.files_in(folder / "saved")) < 2:
+        assert run.is_running, run.output
+        assert time.monotonic() < deadline, run.output
+        time.sleep(0.05)
     run.kill()
 
 

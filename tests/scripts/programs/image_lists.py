@@ -68,7 +68,7 @@ def main() -> None:
             step += 1
             print(f"step {step} has {len(x)} samples", flush=True)
             pause(step)
-        # A text is not restored in skipped epochs, so they lack this evaluation and its random number.
+        # This evaluation draws a random number, so the shuffling depends on a text about the weights.
         if epoch < 3 and (score := str(next(model.parameters()))) != best:
             best = score
             with torch.no_grad():

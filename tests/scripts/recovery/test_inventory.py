@@ -19,7 +19,7 @@ import grapevine
 from grapevine.checkpoints.registered import REGISTERED
 from grapevine.checkpoints.snapshot import pack_tree, unpack_tree
 from grapevine.scripts.runtime.loader.position import ShardPosition
-from grapevine.scripts.runtime.recovery import changes, references, variables
+from grapevine.scripts.runtime.recovery import changes, references, user_numbers, variables
 from grapevine.scripts.runtime.recovery.inventory import Inventory, Trained
 from grapevine.scripts.runtime.state.heap import instances_of, referred_instances_of
 from grapevine.sites.core.daemon_connection import ClusterError
@@ -234,6 +234,8 @@ def test_a_dataset_is_not_hashed_again_for_each_state(monkeypatch: pytest.Monkey
         ("kept = set()", "kept.add(out + 1)", "kept", True),
         ("kept = {}", "if is_replay: kept['best'] = out + 1", "kept['best']", False),
         ("bank = torch.zeros(5 << 20)", "bank.data[1] = 1 + out.mean()", "bank", False),
+        ("best = None", "if not is_replay: best = {'model': copy.deepcopy(model.state_dict())}", "best", False),
+        ("best = None", "if not is_replay: best = copy.deepcopy(model)", "best", False),
     ],
 )
 def test_what_is_neither_restored_nor_verified_is_named(
@@ -241,7 +243,7 @@ def test_what_is_neither_restored_nor_verified_is_named(
 ) -> None:
     _, saved = execute(setup, update, "0")
     assert capfd.readouterr().err.count(f"may stop with an error: `{name}`") == is_foreseen
-    with pytest.raises(ClusterError, match="register_state") as error:
+    with pytest.raises(ClusterError, match="instead of None" if "None" in setup else "register_state") as error:
         execute(setup, update, "0", saved)
     assert f"can't restore `{name}" in str(error.value)
     execute(setup, update, "0", saved, accepts_changes=True)
@@ -252,6 +254,29 @@ def test_a_sparse_tensor_that_the_replay_reproduces_is_accepted() -> None:
     script = "", "graph = torch.eye(step).to_sparse()", "out"
     expected, saved = execute(*script)
     assert torch.equal(execute(*script, saved), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("setup", "made"), [("kept = None", "{'sample': out + 1}"), ("", "copy.deepcopy(model.state_dict())")]
+)
+def test_a_replay_may_lack_a_sample_or_a_temporary_copy(setup: str, made: str) -> None:
+    script = setup, f"if not is_replay: kept = {made}", "out"
+    expected, saved = execute(*script)
+    assert torch.equal(execute(*script, saved), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shard", [0, 4])
+@pytest.mark.parametrize("name", ["best", "stopper.best"])
+def test_a_best_model_is_restored_although_the_replay_has_never_validated(
+    name: str, shard: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(user_numbers, "is_user_file", lambda path: path == "<string>")
+    setup = "import types; best, stopper = None, types.SimpleNamespace(best=None)"
+    script = setup, f"if step == 3 and not is_replay: {name} = copy.deepcopy(model.state_dict())", name
+    expected, saved = execute(*script, shard=shard)
+    torch.testing.assert_close(execute(*script, saved, shard=shard), expected)
 
 
 def test_a_changed_script_keeps_its_new_options_and_sizes() -> None:

@@ -42,6 +42,19 @@ def test_a_full_log_warns_and_keeps_small_values(size: int, monkeypatch: pytest.
     assert [found != expected, bool(warnings), bool(reasons)] == [size > 10] * 3
 
 
+@pytest.mark.parametrize("phase", [Phase.EVALUATION, Phase.AFTER_STEP])
+def test_the_text_of_a_tensor_is_replayed(phase: Phase) -> None:
+    def texts(reads: StepReads) -> list[str]:
+        reads.move_to(1)
+        with seen_reads(lambda: reads):
+            return [str(torch.rand(3)), f"{torch.nn.Parameter(torch.rand(2))}"]
+
+    run, late = (StepReads(lambda: phase, pytest.fail) for _ in range(2))
+    expected = texts(run)
+    late.replay(run.state())
+    assert texts(late) == expected
+
+
 def test_arrays_and_lists_of_format_3_are_decoded() -> None:
     assert decode("<f4(1,):AACAPw==", numpy.zeros(1, numpy.float32)).tolist() == [1.0]
     assert decode("|b1(2,):AQA=", [False, False]) == [True, False]

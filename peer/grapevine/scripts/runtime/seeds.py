@@ -126,10 +126,7 @@ class _Entropy:
     """
 
     def __init__(self, lineage: list[int]) -> None:
-        self._lineage = [
-            *lineage,
-            0,
-        ]  # the seed, and for each process from the first to this one the number of its children
+        self._lineage = [*lineage, 0]  # the seed, and the number of children of each process down to this one
         self._counts: defaultdict[str, Iterator[int]] = defaultdict(count)
 
     def enter_child(self) -> None:

@@ -18,7 +18,7 @@ from types import FrameType, FunctionType, ModuleType
 from typing import Final
 
 from grapevine.scripts.runtime.recovery.syntax import assignments, name_of, nodes_of
-from grapevine.scripts.runtime.state.read_keys import module_of
+from grapevine.scripts.runtime.state.read_keys import callers, module_of
 from grapevine.system.user_code import is_user_file
 
 CLOCKS: Final = ("time", "monotonic", "perf_counter")
@@ -53,12 +53,8 @@ def schedules(caller: FrameType) -> bool:
 
 
 def _visible_files(caller: FrameType) -> frozenset[str]:
-    paths = set[str]()
-    frame: FrameType | None = caller
-    while frame is not None:
-        if is_user_file(frame.f_code.co_filename):
-            paths.update([frame.f_code.co_filename], _imported_files(frame))
-        frame = frame.f_back
+    own = (each for each in callers(caller) if is_user_file(each.f_code.co_filename))
+    paths = {path for frame in own for path in (frame.f_code.co_filename, *_imported_files(frame))}
     return frozenset(filter(is_user_file, paths))
 
 

@@ -5,7 +5,9 @@ of the run instead, at the same statement of the same step at which the run has 
 
 from __future__ import annotations
 
+import os
 from collections import deque
+from tempfile import gettempdir
 from typing import Any, Final, NotRequired, TypedDict
 
 from grapevine.scripts.runtime.recovery.user_numbers import UserNumbers, user_frames, user_numbers
@@ -20,7 +22,7 @@ class SavedCounters(TypedDict):
 
     Attributes:
         statement: Identifies the statement that the script was running.
-        values: The numbers and the lists of floats, by their paths.
+        values: The numbers, the strings and the lists of floats, by their paths.
         sizes: For each of them, the tensor dimensions and list lengths that it equals.
         host_specific: Replaces `sizes` in format 3: the paths of the numbers that equal any size.
     """
@@ -32,7 +34,7 @@ class SavedCounters(TypedDict):
 
 
 class Counters:
-    """Saves and restores the script's numeric variables that change during training. Constants, such as options, are left alone."""
+    """Saves and restores the script's numbers and strings that change during training. Constants, such as options, are left alone."""
 
     def __init__(self) -> None:
         self._first_values: dict[str, Any] = {}
@@ -61,7 +63,7 @@ class Counters:
             for path in saved["values"].keys() & numbers.variables.keys():
                 variable, new = numbers.variables[path], saved["values"][path]
                 own = variable.plain()
-                if numbers.is_time(path) or _is_own_size(numbers, path, saved):
+                if numbers.is_time(path) or _is_own_size(numbers, path, saved) or _is_own_path(own, new):
                     continue
                 if path in unfinished and isinstance(own, int | float) and isinstance(new, int | float):
                     self._corrections[path] = new - own
@@ -99,6 +101,12 @@ def _is_own_size(numbers: UserNumbers, path: str, saved: SavedCounters) -> bool:
     if "sizes" not in saved:
         return bool(own) and path in saved["host_specific"]
     return not set(own).isdisjoint(saved["sizes"].get(path, ()))
+
+
+def _is_own_path(own: object, new: object) -> bool:
+    """Return whether a string is a temporary file, or a path in another folder than in the run, such as one with a time stamp."""
+    folder = os.path.dirname(own) if isinstance(own, str) else ""
+    return os.path.isdir(folder) and (folder != os.path.dirname(str(new)) or folder == gettempdir())
 
 
 def _present_statement() -> str:

@@ -6,12 +6,12 @@ values. Any use that it does not know counts as a possible decision."""
 from __future__ import annotations
 
 import ast
-import sys
 from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Final
 
 from grapevine.scripts.runtime.recovery.syntax import name_of, nodes_of
+from grapevine.scripts.runtime.state.read_keys import callers
 from grapevine.system.user_code import is_user_file
 
 #: Functions and methods that only output their arguments or their object.
@@ -31,12 +31,7 @@ Place = tuple[CodeType, int]
 
 def running_places() -> list[Place]:
     """Return where each frame of this thread is."""
-    places = []
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        places.append((frame.f_code, frame.f_lasti))
-        frame = frame.f_back
-    return places
+    return [(frame.f_code, frame.f_lasti) for frame in callers()]
 
 
 def is_exported(caller: FrameType, training: list[Place]) -> bool:
@@ -45,8 +40,7 @@ def is_exported(caller: FrameType, training: list[Place]) -> bool:
     Args:
         training: The result of `running_places` in a recent training step.
     """
-    frame = caller if training else None
-    while frame is not None:
+    for frame in callers(caller) if training else ():
         code = frame.f_code
         # A comprehension or a lambda is a part of its caller's statement.
         if is_user_file(code.co_filename) and (code.co_name == "<module>" or not code.co_name.startswith("<")):
@@ -57,7 +51,6 @@ def is_exported(caller: FrameType, training: list[Place]) -> bool:
                 return False
             if not is_returned:
                 return True
-        frame = frame.f_back
     return False
 
 

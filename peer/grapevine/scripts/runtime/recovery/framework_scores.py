@@ -6,7 +6,6 @@ name, because a framework's other numbers can be process ids or file offsets."""
 from __future__ import annotations
 
 import re
-import sys
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -16,7 +15,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
-from grapevine.scripts.runtime.state.read_keys import module_of
+from grapevine.scripts.runtime.state.read_keys import callers, module_of
 from grapevine.system.user_code import origin_of
 
 #: The search follows this many references, as in `trainer.callback_handler.callbacks[0]`.
@@ -28,13 +27,10 @@ _SKIPPED: Final = (type, ModuleType, FunctionType, Tensor, nn.Module, Dataset, D
 
 
 def framework_frames() -> Iterator[FrameType]:
-    """Yield the running methods of installed packages other than torch and Grapevine, the innermost first."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        is_method = frame.f_code.co_varnames[:1] == ("self",) and origin_of(frame.f_code.co_filename) == "package"
-        if is_method and not module_of(frame).startswith(("torch.", "grapevine.")):
-            yield frame
-        frame = frame.f_back
+    """Return the running methods of installed packages other than torch and Grapevine, the innermost first."""
+    methods = (each for each in callers() if each.f_code.co_varnames[:1] == ("self",))
+    installed = (each for each in methods if origin_of(each.f_code.co_filename) == "package")
+    return (each for each in installed if not module_of(each).startswith(("torch.", "grapevine.")))
 
 
 def framework_scores(trainers: Iterable[object]) -> Iterator[tuple[str, dict[str, Any], str]]:

@@ -44,6 +44,7 @@ from grapevine.scripts.runtime.recovery.shard_variables import ShardVariables
 from grapevine.scripts.runtime.recovery.variables import (
     Variable,
     VariableWriter,
+    assign_copies,
     copies_of_weights,
     describe_containers,
     is_verified,
@@ -74,6 +75,7 @@ ONLY_FINAL: Final = (
 NOT_RESUMABLE: Final = "a resume or a late join may stop with an error: {}"
 
 SavedInventory = Mapping[str, Any]
+_EMPTY: Final = {"variables": "{}", "containers": {}, "data": [], "shard": None, "is_final": False, "tensors": []}
 
 
 class Trained(NamedTuple):
@@ -342,14 +344,7 @@ class Inventory:
         Raises:
             ClusterError: If a tensor in one of the user's variables may be wrong.
         """
-        state = saved or {
-            "variables": "{}",
-            "containers": {},
-            "data": [],
-            "shard": None,
-            "is_final": False,
-            "tensors": [],
-        }
+        state: SavedInventory = saved or _EMPTY
         position = None if self.shard is None else self.shard()
         other = state["shard"] and ShardPosition(*state["shard"])
         is_exact &= saved is not None and not state["is_final"]
@@ -401,6 +396,10 @@ class Inventory:
             own = (each for each in wrong if each.is_users or each.path in entries)
             is_error = is_exact and any(_is_essential(each, trained) for each in own)
             self._report(_listed(wrong), FIX, is_error=is_error)
+        if saved and self.is_replaying and (left := assign_copies(saved, trained.groups(), trained.accelerator())):
+            self._report(
+                _listed(left), "before the loop, assign a copy of the model instead of None", is_error=is_exact
+            )
         return not wrong
 
     def _load(

@@ -107,7 +107,7 @@ def walk(
 
     Args:
         enters: Returns whether to search inside an object.
-        paths: Follow exactly these paths, even if an object has a shorter one.
+        paths: Follow exactly these paths, even if an object has a shorter one, and also to None.
         datasets: Further classes that count as a `Dataset`.
     """
     queue, sets, found = deque(_roots()), deque[Reference](), list[Reference]()
@@ -121,7 +121,7 @@ def walk(
         num_left -= 0 if owner.is_users else len(items)
         for index, (key, value) in enumerate(items):
             kind: Any = type(value)
-            if type(kind).__hash__ is None or is_leaf(kind):
+            if type(kind).__hash__ is None or (is_leaf(kind) and (paths is None or value is not None)):
                 continue
             path = f"{owner.path}/{_text(key, index)}"
             if paths is not None and type(key) is str and path not in paths:  # formats 2 and 3 have file names in paths
@@ -156,9 +156,7 @@ def substitute(new: dict[int, Any], find: Callable[[], list[Reference]]) -> list
     replaced = []  # keeps their ids in use
     for frame in _frames():
         if _are_users(frame.f_globals) and frame.f_code.co_flags & CO_OPTIMIZED:
-            frame.f_locals.update({name: new[id(each)] for name, each in frame.f_locals.items() if id(each) in new})
-            if sys.version_info < (3, 13):
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+            assign_variables(frame, {name: new[id(old)] for name, old in variables_of(frame).items() if id(old) in new})
     for _ in range(MAX_TUPLES + 1):
         owners = {id(each.parent.value): each.parent.value for each in find() if each.parent and id(each.value) in new}
         if not owners:
@@ -250,7 +248,7 @@ def _roots() -> list[Reference]:
         module = str(frame.f_globals.get("__name__"))
         if not (module.startswith(("torch.", "contextlib")) or _is_grapevines(frame)):
             code, is_users = frame.f_code, _are_users(frame.f_globals)
-            inner = _variables_of(frame) | inner
+            inner = variables_of(frame) | inner
             if code.co_name not in COMPREHENSIONS:
                 name = "" if code.co_name == "<module>" else code.co_qualname
                 stack += [
@@ -271,7 +269,14 @@ def _roots() -> list[Reference]:
     return sorted(roots.values(), key=lambda each: (each.path.endswith(":"), not each.is_users))
 
 
-def _variables_of(frame: FrameType) -> dict[str, Any]:
+def assign_variables(frame: FrameType, values: dict[str, Any]) -> None:
+    frame.f_locals.update(values)
+    if sys.version_info < (3, 13):
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+        variables_of(frame)  # empties the copy
+
+
+def variables_of(frame: FrameType) -> dict[str, Any]:
     names = frame.f_locals
     variables = {} if names is frame.f_globals else dict(names)
     # Before Python 3.13, `f_locals` is a copy that would keep this step's batch alive. A fourth reference is the script's `locals()`.
@@ -316,7 +321,7 @@ def _content(owner: Any) -> Iterable[tuple[Any, Any]]:
                 found.append((name, cell.cell_contents))
         return found
     if kind is GeneratorType and (frame := owner.gi_frame) and not owner.gi_running and _are_users(frame.f_globals):
-        return _variables_of(frame).items()
+        return variables_of(frame).items()
     if kind is partial:
         return [("func", owner.func), ("args", owner.args), ("keywords", owner.keywords)]
     return [("__self__", owner.__self__)] if kind is MethodType else ()

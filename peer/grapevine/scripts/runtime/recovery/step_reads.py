@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from collections.abc import Callable
+from itertools import takewhile
 from types import FrameType
 from typing import Any, Final
 
@@ -21,7 +21,7 @@ from grapevine.scripts.runtime.recovery.counters import Counters
 from grapevine.scripts.runtime.recovery.exports import Place, is_exported, running_places
 from grapevine.scripts.runtime.recovery.reads import Read, ReadRecorder
 from grapevine.scripts.runtime.recovery.step_log import StepLog
-from grapevine.scripts.runtime.state.read_keys import module_of, read_key
+from grapevine.scripts.runtime.state.read_keys import callers, module_of, read_key
 from grapevine.scripts.system.torch_internals import untraced
 from grapevine.system.own_process import print_warning
 
@@ -32,7 +32,7 @@ OTHER_BYTES: Final = 8 << 20
 MAX_EXPORTED: Final = 1024
 OTHER_RESULTS: Final = (
     "evaluations in the skipped steps print and log different results than in the run, because {}. The learning rate and the "
-    "numeric variables of your own code are restored from the run; a framework's variables are restored only if their names "
+    "numbers and strings of your own code are restored from the run; a framework's variables are restored only if their names "
     "contain best, patience, bad or wait"
 )
 TOO_MUCH: Final = (
@@ -121,7 +121,8 @@ class StepReads(ReadRecorder):
             return None
         if math.prod(_shape(value)) > MAX_EXPORTED and is_exported(caller, self._training):
             return None
-        self._log = self._evaluations if phase is Phase.EVALUATION and not _is_formatted(caller) else self._others
+        must_match = phase is Phase.EVALUATION and not (isinstance(value, str) or _is_formatted(caller))
+        self._log = self._evaluations if must_match else self._others
         return key
 
     def _lookup(self, read: Read) -> str | None:
@@ -149,24 +150,17 @@ def _may_be_metric(value: Any, phase: Phase, caller: FrameType) -> bool:
     """Return False for the sizes and indices of a batch or inside a model, which must fit the script's own tensors."""
     if isinstance(value, float):
         return True
-    if phase is Phase.BEFORE_STEP or isinstance(value, str):
+    if phase is Phase.BEFORE_STEP:
         return False
-    if phase is Phase.AFTER_STEP and torch.is_grad_enabled() and not isinstance(value, bool):
+    if phase is Phase.AFTER_STEP and torch.is_grad_enabled() and not isinstance(value, bool | str):
         return False
-    frame = caller if isinstance(value, int) or phase is Phase.AFTER_STEP else None
-    while frame is not None and module_of(frame) != nn.Module.__module__:
-        frame = frame.f_back
-    return frame is None
+    may_be_size = isinstance(value, int) or phase is Phase.AFTER_STEP
+    return not (may_be_size and nn.Module.__module__ in map(module_of, callers(caller)))
 
 
 def _is_formatted(caller: FrameType) -> bool:
     """Return whether a frame reads a tensor by formatting it."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and frame is not caller:
-        if frame.f_code.co_name == "__format__":
-            return True
-        frame = frame.f_back
-    return False
+    return any(each.f_code.co_name == "__format__" for each in takewhile(lambda each: each is not caller, callers()))
 
 
 def _shape(value: Any) -> tuple[int, ...]:

@@ -1,16 +1,16 @@
-"""Finds the Python numbers in the user's running functions, their modules and their objects, and overwrites them.
+"""Finds the Python numbers and strings in the user's running functions, their modules and their objects, and overwrites them.
 
 The search looks at arbitrary objects, which other threads may change meanwhile. So it skips whatever raises an exception."""
 
 from __future__ import annotations
 
-import ctypes
 import linecache
 import re
 import sys
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from copy import copy
 from inspect import CO_OPTIMIZED
 from threading import Thread
 from types import FrameType
@@ -22,12 +22,15 @@ from torch.utils.data import DataLoader, Dataset
 
 from grapevine.scripts.runtime.recovery.framework_scores import framework_frames, framework_scores
 from grapevine.scripts.runtime.recovery.number_roles import number_roles
-from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS
+from grapevine.scripts.runtime.recovery.references import assign_variables, variables_of
+from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS, callers
 from grapevine.system.user_code import is_user_file
 
 #: The search does not enter a container of other objects that is longer than this, and visits at most MAX_OBJECTS objects.
 MAX_ITEMS: Final = 64
 MAX_OBJECTS: Final = 2000
+#: A longer string counts as data, and so does one in a list.
+MAX_CHARACTERS: Final = 1000
 _NUMBERS: Final = (int, float, numpy.integer, numpy.floating, numpy.bool_)
 _FIELDS: Final = (*_NUMBERS, str, list, deque, type(None))
 #: Matches `total += ...` and `total = total + ...`, also for an attribute or an item.
@@ -35,7 +38,7 @@ _ADDITION: Final = re.compile(r"""\s*([\w.\["'\]]+)\s*(?:\+=|=\s*\1\s*\+)""")
 
 
 class Variable(NamedTuple):
-    """A script variable, stored at `owner[name]`, whose value is a number, None, or a list of floats."""
+    """A script variable, stored at `owner[name]`, whose value is a number, a string, None, or a list or tuple with floats."""
 
     owner: Any
     name: Any
@@ -43,33 +46,33 @@ class Variable(NamedTuple):
 
     def plain(self) -> Any:
         """Return a copy of the value that JSON can encode, or None if there is none."""
-        if not isinstance(self.value, list | deque):
-            return _plain(self.value)
-        elements = [_plain(each) for each in self.value.copy()]
+        if not isinstance(self.value, list | deque | tuple):
+            return self.value if type(self.value) is str else _plain(self.value)
+        elements = [*map(_plain, copy(self.value))]
         return None if None in elements else elements
 
     def overwrite(self, new: Any) -> None:
         """Set the value. A numpy scalar keeps its type, and a list keeps its length."""
         own = self.value
-        if isinstance(own, list | deque) != isinstance(new, list) or self.plain() == new:
+        if isinstance(own, list | deque | tuple) != isinstance(new, list) or self.plain() == new:
             return
         with suppress(Exception):  # such as a frozen dict
-            if not isinstance(new, list):
-                is_same_kind = isinstance(own, numpy.generic) and type(own.item()) is type(new)
-                self.owner[self.name] = type(own)(new) if is_same_kind else new
+            if not isinstance(own, list | deque):
+                keeps_type = type(own) is tuple or (isinstance(own, numpy.generic) and type(own.item()) is type(new))
+                self.owner[self.name] = type(own)(new) if keeps_type else new
             elif len(own) == len(new):  # otherwise it has one element for each sample
                 own.clear()
                 own.extend(new)
 
 
 class UserNumbers:
-    """The numeric variables that are reachable from the given stack frames.
+    """The variables with numbers and strings that are reachable from the given stack frames.
 
     Attributes:
         variables: All variables that the search has found, by their paths.
     """
 
-    def __init__(self, frames: dict[FrameType, MutableMapping[str, Any]]) -> None:
+    def __init__(self, frames: dict[FrameType, dict[str, Any]]) -> None:
         self.variables: dict[str, Variable] = {}
         # the paths of the first dimension of all tensors and arrays, and of all dimensions of those in a model, by their sizes
         self._sizes = defaultdict[int, list[str]](list)
@@ -129,7 +132,7 @@ class UserNumbers:
                     if issubclass(kind, Tensor | numpy.ndarray):
                         for dim, size in enumerate(value.shape if is_in_model else value.shape[:1]):
                             self._sizes[size].append(f"{path}/{name}/{dim}")
-                    elif value is None or _is_number(kind) or _is_float_list(value):
+                    elif _is_restorable(value, owner):
                         if not isinstance(owner, tuple):
                             self.variables[f"{path}/{name}"] = Variable(owner, name, value)
                     elif id(value) not in seen and (content := _content(value)) is not None:
@@ -142,34 +145,18 @@ class UserNumbers:
 @contextmanager
 def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
     """Search the variables of this thread. With `writes`, they may be overwritten inside the `with` block."""
-    frames: dict[FrameType, MutableMapping[str, Any]] = {}
-    snapshots: list[tuple[FrameType, bool]] = []
-    for frame in [*user_frames(), *framework_frames()][::-1]:
-        is_function = frame.f_code.co_flags & CO_OPTIMIZED
-        names = frame.f_locals if is_function else frame.f_globals
-        if is_function and sys.version_info < (3, 13):
-            # The frame, `names` and the argument refer to the dict. Another reference comes from the script's `locals()`.
-            snapshots.append((frame, sys.getrefcount(names) > 3))
-        frames[frame] = names
-    try:
-        yield UserNumbers(frames)
-    finally:
-        # Before Python 3.13, `f_locals` is a copy. It must be written back, and would keep the batch of this step alive.
-        for frame, is_in_use in snapshots:
-            if writes or frame.f_trace is not None:  # otherwise a trace function would write back the emptied dict
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-            if not is_in_use:
-                for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
-                    frames[frame].pop(name, None)
+    stack = [*user_frames(), *framework_frames()][::-1]
+    before = {frame: variables_of(frame) for frame in stack if frame.f_code.co_flags & CO_OPTIMIZED}
+    frames = {frame: dict(before[frame]) if frame in before else frame.f_globals for frame in stack}
+    yield UserNumbers(frames)
+    for frame, old in before.items() if writes else ():
+        assign_variables(frame, {name: value for name, value in frames[frame].items() if value is not old[name]})
 
 
 def user_frames() -> Iterator[FrameType]:
-    """Yield the frames of the user's code in this thread, the innermost first."""
-    frame: FrameType | None = sys._getframe().f_back
-    while frame is not None:
-        if is_user_file(frame.f_code.co_filename) and frame.f_code.co_name not in COMPREHENSIONS:
-            yield frame
-        frame = frame.f_back
+    """Return the frames of the user's code in this thread, the innermost first."""
+    own = (each for each in callers() if is_user_file(each.f_code.co_filename))
+    return (each for each in own if each.f_code.co_name not in COMPREHENSIONS)
 
 
 def _items(owner: Any) -> list[tuple[str | int, Any]]:
@@ -193,8 +180,12 @@ def _is_number(kind: type) -> bool:
     return kind in (int, float, bool)
 
 
-def _is_float_list(value: Any) -> bool:
-    return type(value) in (list, deque) and len(value) > 0 and issubclass(type(value[-1]), float | numpy.floating)
+def _is_restorable(value: Any, owner: Any) -> bool:
+    if (kind := type(value)) is str:
+        return len(value) <= MAX_CHARACTERS and not isinstance(owner, list)
+    is_record = kind is tuple and len(value) <= MAX_ITEMS and all(map(_is_number, map(type, value)))
+    probes = value if is_record else [value[-1]] if kind in (list, deque) and value else ()
+    return value is None or _is_number(kind) or any(issubclass(type(each), float | numpy.floating) for each in probes)
 
 
 def _file_of(kind: type) -> str:

@@ -13,6 +13,7 @@ Placeholder batches also change the length of a list with one element per sample
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -23,7 +24,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from grapevine.checkpoints.encoding import TensorTable, Unsupported, decode, encode
+from grapevine.checkpoints.encoding import TensorTable, Unsupported, decode, encode, stored
 from grapevine.checkpoints.tensor_values import (
     CHUNK,
     compact,
@@ -35,7 +36,8 @@ from grapevine.checkpoints.tensor_values import (
     spaced,
 )
 from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of
-from grapevine.scripts.runtime.recovery.references import UNNAMED, Reference, elements_of
+from grapevine.scripts.runtime.recovery.references import UNNAMED, Reference, elements_of, follow
+from grapevine.scripts.runtime.recovery.user_numbers import user_numbers
 from grapevine.sites.core.device_copies import overwrite
 
 #: The size limits for one "constant" entry, and for all of them together.
@@ -158,6 +160,27 @@ def copies_of_weights(references: Iterable[Reference], models: Sequence[Sequence
         if elements[0].parent and len(elements) == len(elements_of(elements[0].parent.value))
         if any(shapes <= Counter(each.value.shape for each in elements) for shapes in wanted)
     ]
+
+
+def assign_copies(
+    state: Mapping[str, Any], models: Sequence[Sequence[Tensor]], device: torch.device
+) -> list[Reference]:
+    """Restore the variables that are None here, but hold a copy of the weights in a state. Return those that remain None."""
+    saved = {path: content for path, (kind, content) in json.loads(state["variables"]).items() if kind == "values"}
+    modules, left = {each["path"] for each in state["models"]}, []
+    for path, found in follow([*saved, *modules]).items():
+        if found.value is not None or not (found.parent and found.parent.is_users):
+            continue
+        shapes = Counter(stored(state["tensors"], saved[each]).shape for each in saved if each.startswith(f"{path}/"))
+        if path in modules or any(Counter(each.shape for each in model) <= shapes for model in models if model):
+            with user_numbers(writes=True) as numbers:  # its paths have no class names
+                if path in state["containers"] and (
+                    own := numbers.variables.get(re.sub(r":[^/]*\.", ":", path, count=1))
+                ):
+                    own.owner[own.name] = decode(json.loads(state["containers"][path]), state["tensors"], device)
+                else:
+                    left.append(found)
+    return left
 
 
 # containers

@@ -9,7 +9,9 @@ A key is a checksum of the statement's text and of the names of the calling func
 from __future__ import annotations
 
 import linecache
+import sys
 import tokenize
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from types import FrameType
@@ -29,6 +31,14 @@ COMPREHENSIONS: Final = frozenset(("<listcomp>", "<setcomp>", "<dictcomp>"))
 
 def module_of(frame: FrameType) -> str:
     return frame.f_globals.get("__name__") or ""
+
+
+def callers(frame: FrameType | None = None) -> Iterator[FrameType]:
+    """Yield a frame and those that have called it, the innermost first. By default, yield the callers of the code that iterates."""
+    frame = frame or sys._getframe(1).f_back
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
 
 
 def read_key(method: str, caller: FrameType) -> str | None:
