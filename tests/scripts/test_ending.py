@@ -67,6 +67,9 @@ for epoch in range(int(get("EPOCHS", 12))):
     record = {"best": loss, "misses": 0} if loss < record["best"] else {**record, "misses": record["misses"] + 1}
     if record["misses"] == 3 or torch.allclose(result, torch.zeros(())):
         break
+    if epoch == int(get("TEST_AT", 1)):
+        with torch.no_grad():
+            model(held_out)
 torch.save(model.state_dict(), "model.pt")
 if get("RESET"):
     nn.init.zeros_(model.weight)
@@ -97,6 +100,7 @@ def test_a_resumed_script_decides_as_without_the_interruption(machine: Start, tm
     assert "checkpoint keeps" not in machine(*RESUME, "train.py", STALL="1").finish(77)
     before = saved(tmp_path)
     assert "ended after 4 steps" in machine(*RESUME, "train.py", EPOCHS="2").finish(ExitCode.CONFIG)
+    assert "ran other forward passes" in machine(*RESUME, "train.py", TEST_AT="9").finish(ExitCode.INCOMPLETE)
     assert saved(tmp_path) == before
     output = machine(*RESUME, "train.py", VERBOSE="1").finish()
     assert "loaded the weights from its checkpoint" in output

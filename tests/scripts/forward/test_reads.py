@@ -20,9 +20,10 @@ from grapevine.sites.core.daemon_connection import ClusterError
 RIGHT = torch.arange(1.0, 41.0)
 
 
-def replayed(read: Callable[[Tensor], Any], own: Tensor) -> Any:
+def replayed(read: Callable[[Tensor], Any], own: Tensor, *, has_zeros: bool = True, is_resumed: bool = False) -> Any:
     """Log the reads of the right tensor, and return those of this machine's one."""
-    communicator = Mock(has_zeros=True, failure=None)
+    communicator = Mock(has_zeros=has_zeros, failure=None)
+    communicator.link.view.can_resume = is_resumed
     communicator.lookup_reads = lambda: communicator.record.call_args.args[0]
     seen = TensorReadLog(communicator, lambda: communicator.record.called)
     for tensor in (RIGHT, own):
@@ -54,6 +55,8 @@ def test_a_checksum_decides_about_values_that_the_log_lacks(monkeypatch: pytest.
         assert replayed(read, RIGHT) == RIGHT.tolist()
         with pytest.raises(ClusterError, match="not in the log"):
             replayed(read, RIGHT * (RIGHT != 30))
+        with pytest.raises(ClusterError, match="--resume-changed"):
+            replayed(read, RIGHT + 1, has_zeros=False, is_resumed=True)
 
 
 @pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
@@ -71,7 +74,5 @@ def test_a_read_that_format_2_has_under_an_unknown_key_stops_the_resume() -> Non
     data = join([join([b'{"#1": [1, 0]}', b'{"#1": ["1.0"]}', b"{}"])])
     communicator = Mock(has_zeros=True, failure=None, lookup_reads=lambda: LogEntry((1, 0), "reads", data=data))
     seen = TensorReadLog(communicator, lambda: True)
-    with seen_reads(lambda: seen):
+    with seen_reads(lambda: seen), pytest.raises(ClusterError, match="--resume-changed"):
         torch.zeros(()).item()
-    seen.flush()
-    assert "--resume-changed" in str(communicator.failure)

@@ -1,4 +1,6 @@
-"""Trains with several kinds of moving averages. The checkpoints in format-3 come from this script, run with version 0.3."""
+"""Trains with several kinds of moving averages. The checkpoints in format-3 and format-4 come from this script.
+
+Those of format 4 have its hash, so it must not change."""
 
 # ruff: noqa: T201
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -30,12 +32,13 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> Any:
 
 
 @pytest.mark.parametrize("split", ["calls", "loader"])
-def test_a_checkpoint_of_format_3_continues(split: str, machine: Start, tmp_path: Path, expected: Any) -> None:
+@pytest.mark.parametrize("number", [3, 4])
+def test_an_older_checkpoint_continues(split: str, number: int, machine: Start, tmp_path: Path, expected: Any) -> None:
     shutil.copy(SCRIPT, tmp_path)
-    found = newest_header(shutil.copytree(SCRIPT.parent / "format-3" / split, tmp_path / "saved"))
+    found = newest_header(shutil.copytree(SCRIPT.parent / f"format-{number}" / split, tmp_path / "saved"))
     assert found is not None
-    assert found[0].format == 3
-    resumed = machine(*RUN, "--local", "1", "--split", split, "--resume-changed", SCRIPT.name)
+    assert found[0].format == number
+    resumed = machine(*RUN, "--local", "1", "--split", split, *["--resume-changed"] * (number == 3), SCRIPT.name)
     assert result(resumed) == expected
     assert f"step {found[0].steps}" in resumed.output
 
@@ -53,3 +56,42 @@ def test_a_script_that_exits_in_its_loop_gets_its_state_back(
     resumed = machine(*words)
     assert result(resumed) == expected, resumed.output
     assert "processes 2" in resumed.output
+
+
+#: Each step is the last one before an evaluation.
+WITH_STRINGS = """
+import os, time, torch
+
+torch.manual_seed(0)
+model, loader = torch.nn.Linear(2, 1), torch.utils.data.DataLoader(torch.randn(8, 2), 8)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+last, changes, verdict = "", 0, ""
+for epoch in range(40):
+    for x in loader:
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+        if epoch == 4:
+            verdict = f"{model.bias.detach().untyped_storage().tolist()}"  # no replay reproduces this
+    if (text := str(model.weight)) != last:
+        last, changes = text, changes + 1
+    if "STOP" in os.environ and epoch > 6:
+        print("stop here", flush=True)
+        time.sleep(1)
+print("strings", changes, verdict)
+"""
+
+
+@pytest.mark.parametrize(
+    "options", ["--split loader", pytest.param("--algorithm ring-all-reduce", marks=pytest.mark.nightly)]
+)
+def test_a_resumed_script_has_the_strings_of_the_run(options: str, machine: Start, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(WITH_STRINGS)
+    words = *RUN, "--local", "1", *options.split()
+    stopped = machine(*words, "train.py", STOP="1")
+    stopped.wait_for("stop here")
+    os.kill(stopped.pid, signal.SIGTERM)
+    stopped.finish(128 + signal.SIGTERM)
+    resumed, whole = machine(*words, "train.py"), machine(*words, "--checkpoint", "other", "train.py")
+    assert "skips the steps before it" in resumed.finish()
+    assert resumed.wait_for("^strings .*\n") == whole.wait_for("^strings 40 .*\n")

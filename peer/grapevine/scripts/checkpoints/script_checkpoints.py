@@ -33,7 +33,8 @@ from grapevine.system.exit_codes import ConfigError
 #: the state. Format 1 lacks the log entries for reads, and the variables in the state. In formats 1 and 2, the messages are JSON and
 #: include the whole log. Since format 3, they are only the `SharedValue` messages.
 #: Format 4 has the inventory in its state (scripts/runtime/recovery/inventory.py); earlier ones identify models by their shapes.
-FORMAT: Final = 4
+#: Format 5 adds the path of the default engine's script, and the strings of `--split loader`.
+FORMAT: Final = 5
 MAGIC: Final = b"Grapevine script"
 #: The file with the weights at the end of a script. It has no log, because only `grapevine export` reads it.
 FINAL: Final = "script-final.ckpt"

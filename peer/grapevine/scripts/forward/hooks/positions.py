@@ -9,10 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
+from zlib import crc32
 
-from grapevine.scripts.forward.protocol.messages import (
-    Position,
-)
+from grapevine.scripts.forward.protocol.messages import Position
 
 #: The index at which a forward pass's outputs are logged, after all its nested passes. All-reduces use the indices above it.
 OUTPUTS_INDEX: Final = 1 << 40
@@ -25,11 +24,12 @@ class PositionCounter:
         current: The position of the last event: the number of training forward passes, the number of events since the last of them,
             and one more index per level of nesting.
         num_all_reduces: The number of all-reduces since the last event.
+        path: A checksum of the numbers of events between all training forward passes so far.
     """
 
     def __init__(self) -> None:
         self.current: Position = (0, 0)
-        self.num_all_reduces = 0
+        self.num_all_reduces = self.path = 0
         self._scopes: list[Position] = []  # the position of each running forward pass, plus the index of its last event
 
     @property
@@ -45,6 +45,7 @@ class PositionCounter:
             self.current = (*scope[:-1], scope[-1] + 1)
             self._scopes[-1] = self.current
         elif is_training:
+            self.path = crc32(b"%d " % self.current[1], self.path) if self.current[0] else 0
             self.current = (self.current[0] + 1, 0)
         else:
             self.current = (self.current[0], self.current[1] + 1)

@@ -47,6 +47,10 @@ PREMATURE: Final = (
     "training did not resume: the script ended after {} steps, but its checkpoint has {}. The checkpoint is unchanged; let the "
     "script run more steps or disable its early stopping, and add --resume-changed"
 )
+OTHER_PATH: Final = (
+    "can't resume: the replay ran other forward passes than the run, such as fewer evaluations, so its best score may be wrong. "
+    "If the script decides by the time, read it with grapevine.clock(). To continue anyway, add --resume-changed"
+)
 
 T = TypeVar("T")
 
@@ -270,7 +274,11 @@ class FastForward:
         sources, values = self.describe()
         steps = self._communicator.profiler.steps
         metadata = {"position": position, "is_final": is_final, "steps": steps, "values": values}
-        metadata |= {"first settings": self._first_settings, "has reads": True}
+        metadata |= {
+            "first settings": self._first_settings,
+            "has reads": True,
+            "path": self._communicator.positions.path,
+        }
         try:
             packed = pack_tree(metadata | read_state(self.training, is_final=is_final))
             path = make_file(packed.numel())
@@ -295,6 +303,10 @@ class FastForward:
         if state["position"] < position:
             return
         self.close_progress()
+        path = communicator.positions.path  # checkpoints have it since format 5
+        if communicator.link.view.can_resume and not self.accepts_changes and state.get("path", path) != path:
+            communicator.failure = ClusterError(OTHER_PATH, ExitCode.INCOMPLETE)
+            raise communicator.failure
         self.before_load()
         try:
             self.has_all_weights = restore_state(self.training, state)

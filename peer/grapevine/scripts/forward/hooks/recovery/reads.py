@@ -79,14 +79,13 @@ class TensorReadLog(ReadRecorder):
         self._communicator = communicator
         self._is_replaying = is_replaying
         self._lines: dict[str, LineReads] = {}
-        # "file:line" of the reads whose local values await the checksum test, and whether the script had got zeros
+        # "file:line" of the reads whose local values await the checksum test, and whether a difference is an error
         self._unconfirmed: dict[str, tuple[str, bool]] = {}
         self._unlogged = ""  # "file:line" of the first read that the log lacks, and that is no export
         self._training: list[Place] = []
         self._values: dict[str, list[str]] = {}
         self._bytes_left = CALL_BYTES
         self._logged: tuple[dict[str, LineReads], dict[str, list[str]]] | None = None
-        self._unmatched = ""  # "file:line" of a read that was not found in an entry of format 2
         self._has_warned = False
 
     def see_step(self) -> None:
@@ -183,19 +182,15 @@ class TensorReadLog(ReadRecorder):
         has_zeros = self._communicator.has_zeros
         if not is_known and own.num_reads <= logged.num_reads:
             if self._may_decide(read):
-                self._unconfirmed[read.key] = read.location, has_zeros
+                self._unconfirmed[read.key] = read.location, has_zeros or self._communicator.link.view.can_resume
         elif not is_known and has_zeros:
-            # The other peers did not read this value, so none of their decisions depended on it.
-            may_decide = self._may_decide(read)
-            self._report_missing(read.location, is_error=may_decide and not self.is_logged)
-            if may_decide and are_legacy(lines):
-                self._unmatched = read.location
-        if own.num_reads == logged.num_reads and read.key in self._unconfirmed:
-            location, had_zeros = self._unconfirmed.pop(read.key)
-            if own != logged:
-                self._report_missing(location, is_error=had_zeros)
+            # No decision of the run depended on this value, unless an old log lacks the read, or has another key for it.
+            is_old = not self.is_logged or are_legacy(lines)
+            self._report_missing(read.location, is_error=is_old and self._may_decide(read))
+        if own.num_reads == logged.num_reads and (problem := self._unconfirmed.pop(read.key, None)) and own != logged:
+            self._report_missing(*problem)
 
-    def _report_missing(self, location: str, *, is_error: bool) -> None:
+    def _report_missing(self, location: str, is_error: bool) -> None:
         """Report a value that may be wrong, with an error or with one warning."""
         communicator = self._communicator
         message = UNKNOWN.format(location)
@@ -209,12 +204,7 @@ class TensorReadLog(ReadRecorder):
     def flush(self) -> None:
         """Write the pending reads to the log, and report unconfirmed values. Called before each event and at the end of the script."""
         while self._unconfirmed:
-            _, (location, had_zeros) = self._unconfirmed.popitem()
-            self._report_missing(location, is_error=had_zeros)
-        if self._unmatched and self._logged is not None and self._logged[0].keys() - self._lines.keys():
-            # Another version of Python may have logged the read with that key.
-            self._report_missing(self._unmatched, is_error=True)
-        self._unmatched = ""
+            self._report_missing(*self._unconfirmed.popitem()[1])
         if self._values:
             first = {
                 key: [text if len(text) <= SHORT else _checksum(text) for text in texts[:FEW]]
