@@ -17,11 +17,7 @@ from grapevine.checkpoints.snapshot import Tree, pack_tree
 from grapevine.scripts.channel.engines import DEFAULT_ENGINE_OFFSET, ENGINE_ENCODING, Export, Exported
 from grapevine.scripts.channel.shared_batches import CheckpointState, GradientReduced, PeerIdle, SharedVectorFile, Start
 from grapevine.sites.channel.connection import Message, receive
-from grapevine.sites.channel.messages import (
-    DaemonFailed,
-    Joined,
-    StateWritten,
-)
+from grapevine.sites.channel.messages import DaemonFailed, Joined, StateWritten
 from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection, connect, write_packed
 from grapevine.system.own_process import print_notice
 

@@ -86,10 +86,7 @@ GROUPS: Final = (
     Group(
         EVERY,
         "[a process group of size 1](../scripts/own-script.md#scripts-for-torchrun), and to notice FSDP",
-        Targets(
-            DistributedDataParallel,
-            f"__init__ __setstate__ forward register_comm_hook {REGISTER_BUILTIN_HOOK}",
-        ),
+        Targets(DistributedDataParallel, f"__init__ __setstate__ forward register_comm_hook {REGISTER_BUILTIN_HOOK}"),
         Targets(DistributedDataParallel, "__call__", are_values=True),
         # Some builds lack torch.distributed.
         Targets("torch.distributed:Reducer", getattr(torch_internals, "START_REDUCER", "")),
@@ -140,10 +137,7 @@ GROUPS: Final = (
         Targets("sqlite3", "connect"),
         Targets("sqlite3.dbapi2", "connect"),
         Targets("os", "open stat lstat access chmod utime listxattr truncate"),
-        Targets(
-            "os",
-            "link readlink symlink chdir getcwd mkdir rmdir rename replace remove unlink",
-        ),
+        Targets("os", "link readlink symlink chdir getcwd mkdir rmdir rename replace remove unlink"),
     ),
     Group(
         EVERY,

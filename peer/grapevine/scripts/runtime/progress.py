@@ -17,10 +17,7 @@ from typing import Any, Final
 
 from torch.optim.optimizer import Optimizer
 
-from grapevine.scripts.runtime.global_hooks import (
-    AFTER_STEP,
-    hooked,
-)
+from grapevine.scripts.runtime.global_hooks import AFTER_STEP, hooked
 from grapevine.scripts.runtime.state.heap import referrers_of
 from grapevine.sites.channel.messages import ProgressReport
 from grapevine.sites.core.device_names import devices_text

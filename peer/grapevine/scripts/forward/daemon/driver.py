@@ -24,12 +24,7 @@ from grapevine.scripts.forward.daemon.plan_events import PlanEvents
 from grapevine.scripts.forward.daemon.sums import CallReducer
 from grapevine.scripts.forward.protocol.actions import Action, DownloadState, ReplyToScript, StartAllReduce, StateSaved
 from grapevine.scripts.forward.protocol.encoding import Message, decode, encode
-from grapevine.scripts.forward.protocol.local_messages import (
-    DaemonReply,
-    ScriptRequest,
-    ScriptTotals,
-    StreamProgress,
-)
+from grapevine.scripts.forward.protocol.local_messages import DaemonReply, ScriptRequest, ScriptTotals, StreamProgress
 from grapevine.scripts.forward.protocol.member import Member
 from grapevine.scripts.forward.protocol.messages import NewEntry, Probe, ProbeRequest, ShardReport
 from grapevine.scripts.system.run_queue import waited_seconds

@@ -14,12 +14,7 @@ from torch import Tensor
 from grapevine.channel.shared_memory import make_file, map_vector
 from grapevine.scripts.forward.hooks.positions import OUTPUTS_INDEX
 from grapevine.scripts.forward.protocol.encoding import Message, decode, encode
-from grapevine.scripts.forward.protocol.local_messages import (
-    FAILED,
-    DaemonReply,
-    ScriptRequest,
-    StreamProgress,
-)
+from grapevine.scripts.forward.protocol.local_messages import FAILED, DaemonReply, ScriptRequest, StreamProgress
 from grapevine.scripts.forward.protocol.messages import LogEntry, NewEntry, Notice, Position, ShardReport, join, split
 from grapevine.scripts.runtime import local_time
 from grapevine.system.own_process import print_notice

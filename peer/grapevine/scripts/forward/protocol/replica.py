@@ -5,14 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from grapevine.scripts.forward.protocol.log import ReplicatedLog
-from grapevine.scripts.forward.protocol.messages import (
-    FetchedEntries,
-    FetchEntries,
-    PeerStatus,
-    Position,
-    join,
-    split,
-)
+from grapevine.scripts.forward.protocol.messages import FetchedEntries, FetchEntries, PeerStatus, Position, join, split
 from grapevine.scripts.forward.protocol.records import key_of, parse_record, position_of, take_batch
 
 

@@ -7,12 +7,7 @@ from collections import Counter
 from typing import Final
 
 from grapevine.allreduce.contribution import Contribution, optimizer_of
-from grapevine.scripts.channel.shared_batches import (
-    Ready,
-    Restore,
-    Start,
-    TrainingEnded,
-)
+from grapevine.scripts.channel.shared_batches import Ready, Restore, Start, TrainingEnded
 from grapevine.scripts.loader.hooks.catch_up import CatchUp
 from grapevine.scripts.loader.hooks.loop_status import LoopStatus
 from grapevine.scripts.loader.hooks.shard_control import ShardControl

@@ -6,9 +6,7 @@ import torch
 
 from grapevine.balancing.pace import SpeedupMeter
 from grapevine.balancing.shards import ShardAssignment
-from grapevine.scripts.channel.shared_batches import (
-    GradientReduced,
-)
+from grapevine.scripts.channel.shared_batches import GradientReduced
 from grapevine.scripts.runtime.engine_connection import EngineConnection
 from grapevine.scripts.runtime.loader.batches import Batches
 from grapevine.system.own_process import print_notice

@@ -11,11 +11,7 @@ from grapevine.allreduce.contribution import SKIPPED, AllReduceResult, Contribut
 from grapevine.balancing.pace import SpeedupMeter
 from grapevine.channel.shared_memory import remove_file
 from grapevine.checkpoints.snapshot import BadSnapshot, digest_tree, pack_tree, unpack_tree
-from grapevine.scripts.channel.shared_batches import (
-    Restore,
-    StillSkipping,
-    StopSkipping,
-)
+from grapevine.scripts.channel.shared_batches import Restore, StillSkipping, StopSkipping
 from grapevine.scripts.loader.hooks.catch_up import CatchUp
 from grapevine.scripts.loader.hooks.checkpoints import CheckpointSender
 from grapevine.scripts.loader.hooks.loop_status import LoopStatus

@@ -19,11 +19,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer
 
-from grapevine.scripts.runtime.global_hooks import (
-    AFTER_STEP,
-    BEFORE_STEP,
-    hooked,
-)
+from grapevine.scripts.runtime.global_hooks import AFTER_STEP, BEFORE_STEP, hooked
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.randomness.global_generators import GlobalGenerators, comparable
 from grapevine.scripts.runtime.state.heap import referred_instances_of

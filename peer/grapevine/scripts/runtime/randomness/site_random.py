@@ -27,10 +27,7 @@ from torch.optim.optimizer import Optimizer
 
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.checkpoints.site_seed import lacks_seeds, seed_file
-from grapevine.scripts.runtime.global_hooks import (
-    BEFORE_STEP,
-    hooked,
-)
+from grapevine.scripts.runtime.global_hooks import BEFORE_STEP, hooked
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.randomness.global_generators import FRESH, REPEATABLE, GlobalGenerators
 from grapevine.scripts.runtime.randomness.noise_warning import NoiseWarning

@@ -16,10 +16,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from grapevine.scripts.runtime.state.heap import all_modules
 from grapevine.sites.core.checksums import checksum, has_checksum, plain_vector
 from grapevine.sites.core.optimizers import StateError
-from grapevine.system.torch_internals import (
-    own_buffers,
-    own_parameters,
-)
+from grapevine.system.torch_internals import own_buffers, own_parameters
 
 #: Smaller tensors are always sent.
 MIN_BYTES: Final = 1 << 14

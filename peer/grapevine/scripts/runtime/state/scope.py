@@ -16,11 +16,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from grapevine.scripts.runtime.global_hooks import (
-    BEFORE_STEP,
-    NEW_PARAMETER,
-    hooked,
-)
+from grapevine.scripts.runtime.global_hooks import BEFORE_STEP, NEW_PARAMETER, hooked
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.state.heap import all_modules, instances_of, outermost_modules
 from grapevine.sites.core.checksums import checksum, has_checksum

@@ -25,11 +25,7 @@ from torch.utils.hooks import RemovableHandle
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution, Reducer
 from grapevine.scripts.runtime.devices.timing import CopyTime
-from grapevine.scripts.runtime.global_hooks import (
-    AFTER_STEP,
-    BEFORE_STEP,
-    hooked,
-)
+from grapevine.scripts.runtime.global_hooks import AFTER_STEP, BEFORE_STEP, hooked
 from grapevine.scripts.runtime.patching import Method, before_clipping, patched
 from grapevine.scripts.runtime.recovery.inventory import Trained
 from grapevine.scripts.runtime.state.model_buffers import ModelBuffers

@@ -57,13 +57,7 @@ SAME: Final = -2
 def describe(tensor: Tensor, *, is_eager: bool, dim: int = SAME, weight: float = 1.0) -> PackedResult:
     """Return a tensor as a `PackedResult`, which includes its values only if `is_eager` is set."""
     return PackedResult(
-        tensor.dtype,
-        tuple(tensor.shape),
-        tensor.requires_grad,
-        dim,
-        weight,
-        is_eager,
-        tensor if is_eager else None,
+        tensor.dtype, tuple(tensor.shape), tensor.requires_grad, dim, weight, is_eager, tensor if is_eager else None
     )
 
 

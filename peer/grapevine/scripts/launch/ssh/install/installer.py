@@ -27,14 +27,7 @@ from typing import Final
 
 from grapevine.scripts.launch.ssh.install.link import Link, disk_failure
 from grapevine.scripts.launch.ssh.install.pip_runs import Failure, Pip, name_of, site_of
-from grapevine.scripts.launch.ssh.messages import (
-    GREETING,
-    SILENT_SECONDS,
-    Failed,
-    Install,
-    Installed,
-    Progress,
-)
+from grapevine.scripts.launch.ssh.messages import GREETING, SILENT_SECONDS, Failed, Install, Installed, Progress
 from grapevine.scripts.launch.ssh.transfer import stamp
 from grapevine.system.version import __version__
 

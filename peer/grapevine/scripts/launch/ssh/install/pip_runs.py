@@ -16,10 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from grapevine.scripts.launch.ssh.install.link import Link
-from grapevine.scripts.launch.ssh.messages import (
-    Output,
-    Progress,
-)
+from grapevine.scripts.launch.ssh.messages import Output, Progress
 
 #: The name with which a host requests the launcher's pip.
 PIP: Final = "pip.whl"
