@@ -100,7 +100,7 @@ def test_a_cycled_loader_resumes_with_the_batches_of_its_checkpoint(
     common = "--algorithm dpsgd --closing barrier --checkpoint saved"
     first = run_local(machine, tmp_path, 2, f"{common} {options}", f"30 {repeat}", "train.py")
     assert printed("error", first[0]) > 0.2
-    outputs = run_local(machine, tmp_path, 2, common, f"100 {repeat}", "train.py")
+    outputs = run_local(machine, tmp_path, 2, f"{common} --resume-changed", f"100 {repeat}", "train.py")
     check_same_model(outputs, error=0.05)
     for output in outputs:
         assert "the run is at step 30" in output
