@@ -75,7 +75,14 @@ ONLY_FINAL: Final = (
 NOT_RESUMABLE: Final = "a resume or a late join may stop with an error: {}"
 
 SavedInventory = Mapping[str, Any]
-_EMPTY: Final = {"variables": "{}", "containers": {}, "data": [], "shard": None, "is_final": False, "tensors": []}
+_EMPTY: Final[SavedInventory] = {
+    "variables": "{}",
+    "containers": {},
+    "data": [],
+    "shard": None,
+    "is_final": False,
+    "tensors": [],
+}
 
 
 class Trained(NamedTuple):
@@ -344,7 +351,7 @@ class Inventory:
         Raises:
             ClusterError: If a tensor in one of the user's variables may be wrong.
         """
-        state: SavedInventory = saved or _EMPTY
+        state = saved or _EMPTY
         position = None if self.shard is None else self.shard()
         other = state["shard"] and ShardPosition(*state["shard"])
         is_exact &= saved is not None and not state["is_final"]
