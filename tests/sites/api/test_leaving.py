@@ -71,6 +71,18 @@ def test_early_stopping_ends_the_run(engine: str, group: StartGroup) -> None:
     assert torch.equal(first[2], second[2])
 
 
+@nightly
+@pytest.mark.parametrize("engine", ["dpsgd", "ring", "private"])
+def test_a_site_that_has_left_can_return(engine: str, group: StartGroup) -> None:
+    address, options = free_address(), ENGINES[engine]
+    leaver, other = (group(0, _site, number, address, options, [3.0, 2.0]) for number in range(2))
+    assert not leaver.results()[0][0]
+    (back,) = group(0, _site, 0, address, options, [3.0, 2.0, 1.0, 1.5]).results()
+
+    assert back[0]
+    assert torch.equal(back[2], other.results()[0][2])
+
+
 def _scheduled_site(address: str, total: int) -> str | int:
     optimizer = torch.optim.SGD((model := network()).parameters(), 0.02)
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total)

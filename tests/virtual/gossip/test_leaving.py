@@ -54,3 +54,15 @@ def test_a_straggler_with_a_longer_loop_skips_only_the_steps_of_the_shorter_one(
     assert {*range(21, 30)} <= slow.samples.keys()
     assert 19 not in slow.samples
     assert slow.weights[CLOCK] - fast.weights[CLOCK] > 0.6 * (clock_after(30) - clock_after(21))
+
+
+@pytest.mark.parametrize("engine", [pytest.param("graph", marks=pytest.mark.nightly), "ring"])
+def test_a_restarted_script_does_not_return_to_the_mean_of_one_that_has_left(engine: str) -> None:
+    faults = Fault("break", 2, 2), Fault("kill", 0, 14, 5.0)
+    options = {**ENGINES[engine], "whole_batches": True}
+    result = simulate(Plan(PROBLEM, options, faults, steps=20, slowness=dict.fromkeys(range(3), 32.0)))
+    left = result.finished.pop(2).left
+    assert left is not None
+    assert left.difference == "left"
+    assert not any(each.reply.has_drifted for each in result.scripts)
+    assert common_model(result, range(2))[CLOCK] > 0.7 * clock_after(20)

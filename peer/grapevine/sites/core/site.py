@@ -64,6 +64,7 @@ SLOW_SITE: Final = "waiting for the other peers; a site may be validating, resta
 ONE_RATE: Final = (
     "the learning-rate schedulers of the sites disagree; all use the highest rate, whatever the script prints"
 )
+LONGER: Final = "this loop is longer than those that have finished, so it trains again"
 LARGEST_RATE: Final = "this site uses the learning rate of the largest site, whatever the script prints"
 
 
@@ -284,6 +285,8 @@ class Site:
         return loop.complete(report._replace(rates=rates, base_rates=tuple(self._base_rates.values())))
 
     def _load(self, reply: MixedModel) -> None:
+        if self.reply.is_over and not reply.is_over and self._loop.steps > reply.averaged.began:
+            self.say_once(LONGER)
         self.reply = reply
         with self._model.copies.in_training_mode():  # a loaded state belongs to that mode too
             self._loop.load(reply, self._model.write if reply.has_model else lambda: None)

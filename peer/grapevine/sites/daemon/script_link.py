@@ -142,7 +142,8 @@ class ScriptLink:
 
     @property
     def _is_over(self) -> bool:
-        return self.progress.mean > self._num_left
+        """Whether the others have ended the script's loop. The mean of shorter loops never replaces a newer state that it has copied."""
+        return self.progress.mean > self._num_left and not self._goes_beyond_mean(self._trainer.steps)
 
     async def catch_up(self) -> None:
         """Copy the state of another peer if this one has fallen too far behind. Call this between two rounds."""
@@ -245,8 +246,10 @@ class ScriptLink:
 
     async def _reply(self, report: StepsReport) -> MixedModel:
         self.last = report
-        if self._is_over and self._goes_beyond_mean():
+        if self._is_over and self._goes_beyond_mean(report.steps):
             await self._stop_skipping()
+        elif self.progress.mean > self._num_left and self._goes_beyond_mean(report.steps):
+            self._pass_mean()
         reply, others = await self._answer(report), other_loops(self._peer.control)
         if (moments := self._trainer.moments) is not None:
             reply = reply._replace(has_second_moments=moments.end_request())
@@ -391,16 +394,18 @@ class ScriptLink:
             self._publish()
             while self.progress.mean < self._num_left:
                 await self._changed.next()
-            is_late = self._goes_beyond_mean() or (self.progress.is_open and self._reason is Reason.FOR_ALL)
+            is_late = self._goes_beyond_mean(self.last.steps) or (
+                self.progress.is_open and self._reason is Reason.FOR_ALL
+            )
         self._taken = self.progress.mean
         await self._peer.runner.off_loop(partial(self._trainer.give, self.end.means.mean))
         self._trainer.steps = max(self._trainer.steps, self.progress.began)
         return MixedModel(0, True, self.share, self._trainer.steps, averaged=self.end.averaged)
 
-    def _goes_beyond_mean(self) -> bool:
-        """Return whether the last mean was for shorter loops. A script that has taken it counts its steps from there."""
+    def _goes_beyond_mean(self, steps: int) -> bool:
+        """Return whether the last mean was for loops with fewer steps. A script that has taken it counts its steps from there."""
         own = self.progress
-        return own.is_open and own.mean > self._taken and self.last.steps > own.began
+        return own.is_open and own.mean > self._taken and steps > own.began
 
     def _pass_mean(self) -> None:
         """Let the script train on as the next loop, which the next mean concludes."""
@@ -536,9 +541,10 @@ class ScriptLink:
         )
         if now != before:
             control.coordination.publish_loop(now, asyncio.get_running_loop().time())
-        may_skip = not (now.ranks or self._is_site or self._peer.config.closing == "barrier")
-        if "mean" in changes and now.is_open and not self.has_ended and (self._goes_beyond_mean() or not may_skip):
-            self._pass_mean()
+        if "mean" in changes and now.is_open and not self.has_ended:
+            may_skip = not (now.ranks or self._is_site or self._peer.config.closing == "barrier")
+            if self._goes_beyond_mean(self.last.steps) or not may_skip:
+                self._pass_mean()
         self.see_records()
         self._changed.set()
 
