@@ -116,8 +116,8 @@ with grapevine.join(model, optimizer, sys.argv[1], config="run.toml", budget=1.0
 
 
 @pytest.mark.nightly
-def test_a_loop_that_waits_for_a_loss_which_the_mean_lacks_continues_alone(machine: Start, tmp_path: Path) -> None:
-    """Process 1 ends after one epoch. Process 0 can't reach its loss within the 3 s that it gets then."""
+def test_a_script_with_fewer_epochs_does_not_end_a_loop_that_waits_for_a_loss(machine: Start, tmp_path: Path) -> None:
+    """Process 1 ends after one epoch."""
     lines = """
 optimizer, epoch = torch.optim.SGD(model.parameters(), 0.0001), 0
 while (model(x) - x.sum(1, keepdim=True)).square().mean() > 0.1 and not (epoch and sys.argv[1] == "site=1"):
@@ -127,8 +127,28 @@ while (model(x) - x.sum(1, keepdim=True)).square().mean() > 0.1 and not (epoch a
 """
     (tmp_path / "habit.py").write_text(BEGIN + lines + END)
     output, _ = run_local(machine, tmp_path, 2, "--algorithm dpsgd", script="habit.py")
-    assert "keeps running even with their averaged model" in output
+    assert "without the cluster" not in output
     assert printed("error", output) < 0.02
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+def test_a_straggler_trains_on_after_the_time_limit_of_a_faster_script(
+    algorithm: str, machine: Start, tmp_path: Path
+) -> None:
+    lines = """
+optimizer, is_slow = torch.optim.SGD(model.parameters(), 0.01), sys.argv[1] == "site=0"
+for step in range(400 if is_slow else 40):
+    time.sleep(1.0 if is_slow and 3 <= step < 15 else 0.01)
+    optimizer.zero_grad()
+    (model(x) - x.sum(1, keepdim=True)).square().mean().backward()
+    optimizer.step()
+"""
+    (tmp_path / "habit.py").write_text(BEGIN + lines + END)
+    slow, fast = run_local(machine, tmp_path, 2, f"--algorithm {algorithm}", script="habit.py")
+    assert "so it trains again" in slow
+    assert "different models" not in slow
+    assert printed("error", slow) < printed("error", fast) / 2
 
 
 @pytest.mark.parametrize(
