@@ -16,6 +16,10 @@ def for_trainer(address: str | Sequence[str], **options: Any) -> Any:
     `logging_steps`, and the page shows the metrics of each evaluation. Each site reads all data in an epoch, from a start of its own.
     `num_train_epochs` stands for the steps that this site alone would need.
 
+    All sites end with the same weights. With `load_best_model_at_end`, these are the best ones of any site. Weights that a callback loads
+    at the end, such as an EMA, are averaged. A stop in `on_evaluate`, as by `EarlyStoppingCallback`, ends the run for all sites. After any
+    other stop, the others train on.
+
     Args:
         address: `HOST:PORT` to open a run, or an invitation to join one. See `grapevine.Gossip`.
         **options: The keyword arguments of `grapevine.Gossip`, except `scheduler` and `step`.
@@ -35,6 +39,10 @@ def for_lightning(address: str | Sequence[str], **options: Any) -> Any:
     other checkpoints do not wait for one. It stops when the run has reached its number of steps. The web page shows what the module logs
     in a validation. Each site reads all data in an epoch, from a start of its own. `max_epochs` stands for the steps that this site alone
     would need.
+
+    All sites end with the same weights, also with `WeightAveraging`, `StochasticWeightAveraging` or an EMA that is loaded at the end.
+    `best_model_path` has the best model of any site. A stop after a validation, as by `EarlyStopping`, ends the run for all sites. After
+    `max_time` or any other stop, the others train on.
 
     Args:
         address: `HOST:PORT` to open a run, or an invitation to join one. See `grapevine.Gossip`.

@@ -155,6 +155,7 @@ def _swaps(order: int) -> list[list[str]]:
     def note(text: str, is_due: Any = lambda *_: True) -> Any:
         return lambda *arguments, **_: site.gossip.events.append(text) if is_due(*arguments) else None
 
+    site: Any
     hooks = {"on_epoch_end": note("in"), "on_step_begin": note("out", lambda *_: "in" in site.gossip.events[-1:])}
     _train([_callback(transformers.TrainerCallback, **hooks), site := for_trainer("")][::order])
     of_trainer = site.gossip.events[:4]

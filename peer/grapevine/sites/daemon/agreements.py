@@ -167,4 +167,7 @@ class Agreements:
         own = self._own.loop
         awaited = (each for each in self._others().values() if each.loop.ranks or not own.ranks)
         awaited = (each for each in awaited if not (trains_on(each.loop, own) or each.loop.has_left_before(own.mean)))
-        return all(each.offer.key >= self._offer.key or each.loop.has_finished for each in awaited)
+        awaited = (
+            each for each in awaited if not (each.loop.has_finished or each.loop.has_left_before(self._offer.loop))
+        )
+        return all(each.offer.key >= self._offer.key for each in awaited)
