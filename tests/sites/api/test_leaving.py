@@ -32,10 +32,12 @@ def _site(number: int, address: str, options: dict[str, Any], losses: list[float
     """The first site validates in each step, and breaks after the last of `losses`. The second one ends when it has exited."""
     optimizer = torch.optim.SGD((model := network()).parameters(), 0.02)
     num_alone = 0
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     with Gossip(model, optimizer, address, peers=2, metrics_port=-1, **options) as gossip:
         for count, step in enumerate(gossip.steps(TOTAL if number else 20)):
             train_on(model, optimizer, random_rows(gossip.seed, step))
             time.sleep(0.02)
+            Path(f"stepped-{os.getpid()}").touch()
             if not number:
                 with gossip.mean():
                     gossip.log_metrics(loss=losses[count])
@@ -135,3 +137,16 @@ def test_a_signal_writes_a_checkpoint_of_the_last_step(engine: str, ranks: int, 
 
     assert {each.exitcode for each in stopped.processes} == {-sign if sign == signal.SIGTERM else 1}, stopped.output
     assert group(ranks, _stopped_site, *arguments).results()[0] == (8, True)
+
+
+@nightly
+def test_a_signal_at_a_private_site_is_no_failure_of_the_others(group: StartGroup, tmp_path: Path) -> None:
+    other = group(0, _site, 1, address := free_address(), ENGINES["private"], [])
+    stopped = group(0, _site, 1, address, ENGINES["private"], [])
+    stopped.wait_until((tmp_path / f"stepped-{stopped.processes[0].pid}").exists)
+    stopped.processes[0].terminate()
+    stopped.wait_until(lambda: stopped.processes[0].exitcode == -signal.SIGTERM)
+    (tmp_path / "gone").touch()
+
+    assert other.results()[0][:2] == (True, 10)
+    assert not any(each in other.output for each in ("lost", "exit code"))
