@@ -14,8 +14,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from grapevine.balancing.shards import WHOLE, ShardRange
-from grapevine.scripts.runtime.loader import random_order
 from grapevine.scripts.runtime.loader.batches import Batches
+from grapevine.training.data import own_order
 from tests.scripts.loader.loops import SAMPLERS, SAMPLES, Loaders, Stream, numbers
 
 
@@ -86,7 +86,7 @@ def test_zipped_loaders_stay_aligned_although_one_reads_ahead() -> None:
 
 
 def test_an_endless_sampler_is_rotated_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(random_order, "MAX_ROTATED", 3)
+    monkeypatch.setattr(own_order, "MAX_ROTATED", 3)
     with peer(1) as batches:
         found = train(batches, islice(DataLoader(SAMPLES, 1, sampler=count()), 10))
     assert [*chain(*found)] == [0, 1, 4, 5, 2, 3, 8, 9, 6, 7]

@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from grapevine.training.data.dealing import Deal
+from grapevine.training.data.own_order import start_of
 
 #: An epoch with more samples is not held in memory, but dealt like a stream.
 MAX_LISTED: Final = 1 << 24
@@ -41,9 +42,8 @@ class Share:
             self._num_sites.fill_(num_sites)
 
     def start(self, length: int) -> int:
-        """Return where this site enters an order: at 0, 1/2, 1/4, 3/4, 1/8 and so on. A new site halves a gap, and moves no other one."""
-        bits = f"{self.site:b}"
-        return int(bits[::-1], 2) * length >> len(bits)
+        """Return where this site enters an order of this length."""
+        return int(start_of(self.site) * length)
 
     def mask(self, window: int, turn: int, num_sites: int) -> Any:
         """Return which places [WINDOW] of a stream this site reads in a turn. In `num_sites` turns, it reads each one once."""

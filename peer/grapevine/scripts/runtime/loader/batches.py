@@ -4,7 +4,7 @@ All peers draw the same random order (random_order.py), and each takes a differe
 as a single machine would. A loader is sharded only after an optimizer has stepped on its batches. Until then, and in evaluations, each peer
 reads full batches, which is always correct. Batches that another thread reads are never sharded.
 
-With whole batches, each peer reads all batches of that order instead, from a start of its own (`rotate`, and streams.py).
+With whole batches, each peer reads all batches of that order instead, from a start of its own (training/data/own_order.py).
 
 A peer that is behind gets placeholders (placeholders.py) until its loaders reach the position of the others (position.py).
 """
@@ -42,7 +42,7 @@ from grapevine.scripts.runtime.loader.passes import (
 )
 from grapevine.scripts.runtime.loader.placeholders import is_cycled, placeholder_batches, request_placeholder
 from grapevine.scripts.runtime.loader.position import DataPosition, PassPosition, Phase, ShardPosition, has_used
-from grapevine.scripts.runtime.loader.random_order import OrderState, StepRandom, has_drawn, rotate, start_of
+from grapevine.scripts.runtime.loader.random_order import OrderState, StepRandom, has_drawn
 from grapevine.scripts.runtime.loader.step_samples import StepSamples
 from grapevine.scripts.runtime.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.scripts.runtime.patching import Method, patched
@@ -55,6 +55,7 @@ from grapevine.scripts.system.torch_internals import (
     collates,
     dataset_of,
 )
+from grapevine.training.data.own_order import rotated, start_of
 
 T = TypeVar("T")
 
@@ -575,7 +576,7 @@ class Batches:
                 return next_index(iterator)
             if not (current.is_rotated or current.is_stream) and (place := self._place_in(current)):
                 current.is_rotated = True
-                rotate(iterator, start_of(place))
+                setattr(iterator, SAMPLER_ITERATOR, rotated(getattr(iterator, SAMPLER_ITERATOR), place))
             draw = partial(next_index, iterator)
             if current.is_stream:
                 return self._request_stream(current, len(current.draw(draw) or ()))

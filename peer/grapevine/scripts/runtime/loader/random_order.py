@@ -7,12 +7,10 @@ numbers of its own. They replace those of the script only while a sampler or a s
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Sequence, Sized
-from copy import copy
+from collections.abc import Callable, Iterator, Sequence
 from inspect import getgeneratorlocals
-from itertools import chain, islice
 from types import GeneratorType
-from typing import Any, Final
+from typing import Any
 from zlib import crc32
 
 import numpy
@@ -21,11 +19,9 @@ from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
 
-from grapevine.scripts.system.torch_internals import SAMPLER_ITERATOR, index_sampler
+from grapevine.scripts.system.torch_internals import index_sampler
 from grapevine.training.devices import generator_state, restore_generator, seed_accelerator
 
-#: `rotate` holds the indices of this many samples. A longer epoch is rotated piece by piece.
-MAX_ROTATED: Final = 1 << 20
 #: The samplers of these packages use only the random numbers of torch, and draw all of them before their first batch.
 KNOWN_PACKAGES = {"torch", "accelerate", "transformers"}
 #: The iterators over a list, a tuple and a range.
@@ -211,23 +207,3 @@ def has_drawn(indices: Iterator[Any]) -> bool:
     if isinstance(indices, GeneratorType) and indices.gi_code is BatchSampler.__iter__.__code__:
         indices = getgeneratorlocals(indices).get("sampler_iter", indices)
     return type(indices) in FINISHED
-
-
-def start_of(peer: int) -> float:
-    """Return where a peer enters an order: at 0, 1/2, 1/4, 3/4, 1/8 and so on. A new peer halves a gap, and moves no other one."""
-    return int(f"{peer:b}"[::-1], 2) / (1 << peer.bit_length())
-
-
-def rotate(iterator: Any, start: float) -> None:
-    """Let a loader begin at the fraction `start` of its remaining batches, with any sampler. A short last batch stays the last one."""
-
-    def rotated(batches: Iterator[Any]) -> Iterator[Any]:
-        for first in batches:
-            size = len(first) if isinstance(first, Sized) else 1
-            found = [first, *islice(batches, MAX_ROTATED // max(size, 1))]
-            count = len(found) - (isinstance(found[-1], Sized) and len(found[-1]) < size)
-            middle = int(start * count)
-            yield from chain(found[middle:count], found[:middle], found[count:])
-
-    # A sampler may reuse its list.
-    setattr(iterator, SAMPLER_ITERATOR, rotated(map(copy, getattr(iterator, SAMPLER_ITERATOR))))

@@ -2,17 +2,16 @@
 
 The samples are read where the dataset is: in this process, or in the worker processes of a DataLoader. Each request for a batch contains
 what a worker must know. So this also works if a worker is a new process (`spawn`, `forkserver`).
-
-With whole batches, a peer reads every n-th batch instead, and then reads the stream again for the others (`_in_turns`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from copy import copy
-from itertools import count
-from typing import Any, Final, NamedTuple
+from functools import partial
+from itertools import repeat
+from typing import Any, NamedTuple
 
 from torch.utils.data import DataLoader, get_worker_info
 
@@ -21,12 +20,8 @@ from grapevine.scripts.runtime.loader.placeholders import placeholder_batches
 from grapevine.scripts.runtime.loader.random_order import CommonRandom
 from grapevine.scripts.runtime.patching import Method, patched, unpatched
 from grapevine.scripts.system.torch_internals import StreamFetcher
+from grapevine.training.data.own_order import holds_iterator, in_turns
 
-#: A peer reads a stream at most this often in one epoch.
-MAX_TURNS: Final = 16
-ONE_SHOT: Final = (
-    "this IterableDataset can be read only once, so the peers can't read it in different orders; add --split loader"
-)
 #: Keeps the patches of a worker process until it ends.
 _patches = ExitStack()
 
@@ -94,8 +89,7 @@ def _start(make: Method) -> Method:
     def new(fetcher: Any, dataset: Any, *args: Any) -> None:
         make(fetcher, _Later(dataset), *args)
         fetcher.dataset = dataset
-        fetcher.random = fetcher.turns = None
-        fetcher.num_read = 0
+        fetcher.random, fetcher.turns, fetcher.num_read = None, None, 0
 
     return new
 
@@ -104,8 +98,9 @@ def _fetch(read: Method) -> Method:
     def new(fetcher: Any, request: Any) -> Any:
         if not isinstance(request, StreamRequest):
             return read(fetcher, request)
-        if request.place and fetcher.turns is None and not _holds_iterator(fetcher.dataset):
-            fetcher.turns = _in_turns(read, copy(fetcher), request)
+        if request.place and fetcher.turns is None and not holds_iterator(fetcher.dataset):
+            size = len(request) * fetcher.auto_collation
+            fetcher.turns = in_turns(_readings(read, copy(fetcher), request), request.place, fetcher.num_read, size)
         samples = next(fetcher.turns) if fetcher.turns else _samples(read, fetcher, request)
         return _answer(request, samples, fetcher.collate_fn, fetcher.auto_collation)
 
@@ -126,29 +121,11 @@ def _samples(read: Method, fetcher: Any, request: StreamRequest) -> Any:
         fetcher.collate_fn = collate
 
 
-def _holds_iterator(dataset: Any) -> bool:
-    """Return whether a stream depends on an open file or a generator, so that a second reading may find it exhausted."""
-    return any(isinstance(each, Iterator) for each in (dataset, *getattr(dataset, "__dict__", {}).values()))
-
-
-def _in_turns(read: Method, fetcher: Any, request: StreamRequest) -> Iterator[Any]:
-    """Yield each remaining batch of a stream once. An endless stream gives peer 1 every second batch, and peers 2 and 3 every fourth."""
-    num_turns, first, short = min(1 << request.place.bit_length(), MAX_TURNS), fetcher.num_read, []
-    for turn in range(num_turns):
-        with suppress(StopIteration):
-            for index in count(fetcher.num_read):
-                samples = _samples(read, fetcher, request)
-                if index >= first and index % num_turns == (request.place + turn) % num_turns:
-                    if fetcher.auto_collation and len(samples) < len(request):
-                        short.append(samples)
-                    else:
-                        yield samples
-        if not index and turn:
-            raise RuntimeError(ONE_SHOT)
-        if index <= first:
-            break
+def _readings(read: Method, fetcher: Any, request: StreamRequest) -> Iterator[Iterator[Any]]:
+    """Yield the remaining batches of a stream, and then all of them again and again."""
+    while True:
+        yield map(partial(_samples, read, fetcher), repeat(request))
         fetcher = type(fetcher)(fetcher.dataset, fetcher.auto_collation, fetcher.collate_fn, fetcher.drop_last)
-    yield from short
 
 
 def _return(samples: Any) -> Any:
