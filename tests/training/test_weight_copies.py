@@ -144,7 +144,7 @@ def test_a_loaded_state_does_not_bring_back_older_weights(make: Any, state_steps
     site.optimizer.load_state_dict(source.optimizer.state_dict())
     site.copies.adopt(state_steps, 100)
 
-    (copies,) = site.copies.results().values()
+    (copies,) = site.copies.by_role().values()
     assert torch.equal(site.weights, newer)
     assert torch.equal(parameters_to_vector(each.tensor for each in copies), newer) != is_kept
 
@@ -169,6 +169,19 @@ class OtherLBFGS(torch.optim.LBFGS):
     pass
 
 
+class Restoring(Plain):
+    """Takes its gradient at other weights, as SAM does."""
+
+    def step(self, closure: Any = None) -> Any:
+        kept = [each.detach().clone() for each in self.parameters]
+        for each in self.parameters:
+            each.detach().mul_(1.01)
+        closure()
+        for each, values in zip(self.parameters, kept, strict=True):
+            each.detach().copy_(values)
+        super().step()
+
+
 class OtherAdam(torch.optim.Adam):
     def __init__(self, parameters: Any) -> None:
         super().__init__([each.detach().zero_() if each.dim() == 1 else each for each in parameters], 0.1)
@@ -184,16 +197,17 @@ HEALTHY: dict[str, Callable[..., Any]] = {
     "high rate": partial(Plain, lr=1.0),
     "lookahead": Lookahead,
     "adam": OtherAdam,
+    "sam": Restoring,
     "lbfgs": partial(OtherLBFGS, lr=0.1, max_iter=3),
     "line search": partial(OtherLBFGS, max_iter=2, line_search_fn="strong_wolfe"),
 }
 
 
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("name", HEALTHY)
 def test_unusual_optimizers_are_not_stopped(name: str, dtype: torch.dtype) -> None:
     sites = _train(HEALTHY[name], dtype, steps=18)
-    assert [*sites[0].copies.results()] == ["state.slow"] * (name == "lookahead")
+    assert [*sites[0].copies.by_role()] == ["state.slow"] * (name == "lookahead")
 
 
 @pytest.mark.parametrize("make", [Plain, Kahan, Master, Lookahead, ScheduleFree, WithAverage])

@@ -15,10 +15,13 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from grapevine import ClusterError, Gossip, register_state
 from grapevine.checkpoints.registered import Registry
+from grapevine.checkpoints.state_files import StateWriter
 from grapevine.launch.addresses import free_address, is_used
+from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica
 from grapevine.sites.api.weight_averages import WeightAverages
+from grapevine.sites.core.transfers import Transfers
 from tests.sites.api.groups import StartGroup, X, Y, flat, loss_of, network, rank, train_on, whole, wrapped
 from tests.training.copying_optimizers import Master, ScheduleFree
 
@@ -99,6 +102,18 @@ def test_a_new_average_begins_at_the_weights_of_the_run() -> None:
     averages.follow_join()
     assert torch.equal(flat(new), flat(model))
     assert torch.equal(flat(loaded), flat(network(seed=2)))
+
+
+def test_a_saved_state_has_the_master_weights_in_an_attribute() -> None:
+    def make() -> tuple[Master, OptimizerStates]:
+        optimizer = Master((model := network().bfloat16()).parameters(), "list")
+        (replica := Replica(model, [optimizer])).copies.search()
+        return optimizer, OptimizerStates(replica, Ranks(), Transfers())
+
+    (source, saved), (target, states) = make(), make()
+    source.find(1).add_(1e-5)
+    states.load(str((writer := StateWriter()).write(saved.read(writer), int)))
+    assert torch.equal(target.find(1), source.find(1))
 
 
 def _rows(number: int, seed: int) -> Tensor:

@@ -188,7 +188,7 @@ class Leader:
         return message._replace(footprint=own._replace(device_bytes=whole.device_bytes * (share >= 1)))
 
     def _untrained(self) -> Untrained:
-        return self._replica.untrained(self._model.tensors(), has_own_data=self._request.has_own_data)
+        return self._replica.untrained(self._model.covered(), has_own_data=self._request.has_own_data)
 
     def update_facts(self, **changes: Any) -> None:
         """The next report carries them. This needs no other rank."""

@@ -28,9 +28,12 @@ from grapevine.sites.core.saved_state import (
 from grapevine.sites.core.step_settings import numbers
 from grapevine.sites.core.transfers import Transfers, as_real
 from grapevine.system.own_process import print_warning
+from grapevine.training.step.copy_search import Copy
 
 #: The entries of torch's optimizers that are single numbers for a parameter of any shape. They may be on the host.
 COUNTERS: Final = ("step", "mu_product", "eta", "mu")
+#: The key of the copies of the weights that optimizers keep outside their `state`, by role. Most states lack it.
+COPIES: Final = "copies"
 
 
 class _Shaped(NamedTuple):
@@ -44,7 +47,7 @@ class OptimizerStates:
 
     def __init__(self, replica: Replica, ranks: Ranks, transfers: Transfers) -> None:
         self._parameters, self._optimizers = replica.parameters, replica.optimizers
-        self._ranks, self._transfers = ranks, transfers
+        self._ranks, self._transfers, self._copies = ranks, transfers, replica.copies
         self._unowned: dict[
             Tensor, ParameterState
         ] = {}  # of the parameters that the script has yet to add to an optimizer
@@ -73,7 +76,24 @@ class OptimizerStates:
             {key: self._saved(value, parameter, writer) for key, value in optimizer.state.get(parameter, {}).items()}
             for parameter, optimizer in zip(self._parameters, self._owners, strict=True)
         ]
-        return {IN_VECTOR_ORDER: states, "classes": self._classes, "groups": [*map(_counters, self._optimizers)]}
+        found = {IN_VECTOR_ORDER: states, "classes": self._classes, "groups": [*map(_counters, self._optimizers)]}
+        outside = self._outside_states().items()
+        copies = {
+            role: [self._saved(tensor, parameter, writer) for parameter, tensor in each] for role, each in outside
+        }
+        return {**found, COPIES: copies} if copies else found
+
+    def _outside_states(self) -> dict[str, list[Copy]]:
+        return {role: each for role, each in self._copies.by_role().items() if not role.startswith("state.")}
+
+    def _saved_copies(self, saved: Mapping[str, Sequence[Tensor]]) -> list[Pair]:
+        """Pair the saved copies with this site's, if it has the same ones."""
+        return [
+            Pair(as_real(values), copy.tensor)
+            for role, copies in self._outside_states().items()
+            if [each.shape for each in saved.get(role, ())] == [each.tensor.shape for each in copies]
+            for values, copy in zip(without_nan(saved[role]), copies, strict=True)
+        ]
 
     def _saved(self, value: Any, parameter: Tensor, writer: StateWriter) -> Tree:
         if is_sharded(value) and is_plain(local_of(value)) and value.shape == parameter.shape:
@@ -103,6 +123,7 @@ class OptimizerStates:
             states = [*states_by_parameter(state, self._parameters).values()]
             outlines = [*map(_outline, states, self._parameters)]
             groups = without_nan([[dict(group) for group in each] for each in state.get("groups", [])])
+            copies = self._saved_copies(state.get(COPIES, {}))
         except (StateError, LookupError, TypeError, AttributeError, ValueError) as error:
             print_warning(NOT_RESTORED.format(error))
             return
@@ -115,7 +136,7 @@ class OptimizerStates:
             for key, value in outline.items()
             if isinstance(value, _Shaped)
         ]
-        self._transfers.from_host(pairs)
+        self._transfers.from_host(pairs + copies)
         self._ranks.everywhere(self._set_aside)
 
     @torch.no_grad()

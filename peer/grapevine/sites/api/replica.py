@@ -127,7 +127,7 @@ class Replica:
             found[name], found[name, "grad"] = parameter, parameter.grad
             for number, optimizer in enumerate(self.optimizers):
                 found |= {(name, number, key): value for key, value in optimizer.state.get(parameter, {}).items()}
-        for role, copies in self.copies.results().items():
+        for role, copies in self.copies.by_role().items():
             found |= {(role, "copy", number): each.tensor for number, each in enumerate(copies)}
         return {key: value for key, value in found.items() if isinstance(value, Tensor)} | self.further
 
@@ -148,7 +148,6 @@ class Replica:
         return ModelVector(self.parameters, buffers, weights, transfers, self.copies)
 
     def untrained(self, mixed: Sequence[Tensor], *, has_own_data: bool) -> Untrained:
-        mixed = [*mixed, *(each.parameter for each in self.copies.stand_ins)]
         return untrained_in(
             self._modules(), mixed, lambda each: has_checksum(local_of(each)), has_own_data=has_own_data
         )
@@ -208,6 +207,8 @@ class Replica:
 
     def check_gradients(self, ranks: Ranks, optimizer: Optimizer) -> None:
         """Raise ClusterError if the replicas are not synchronized. Only the steps of rank 0 would count then."""
+        if problem := self.copies.check_stand_ins():
+            raise refusal(problem)
         if ranks.size == 1:
             return
         copies = copies_among((each.grad for each in parameters_of(optimizer)), ranks.rank, ranks.size)
@@ -219,7 +220,7 @@ class Replica:
         if is_finite and not (are_alike and distance <= TOLERANCE * math.hypot(*chain(*first.values()))):
             raise refusal(f"the ranks of this site have different gradients, so they do not train one model; {FIX}")
 
-    def check_stand_ins(self, optimizer: Optimizer) -> None:
+    def require_gradients(self, optimizer: Optimizer) -> None:
         """Raise ClusterError if the ring would miss the gradients, because the optimizer's copies of the parameters get them later."""
         if self._stand_ins and all(each.grad is None for each in parameters_of(optimizer)):
             raise refusal(

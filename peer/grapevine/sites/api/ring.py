@@ -133,7 +133,7 @@ class Ring:
                 self._leader.facts = self._leader.facts._replace(batch_size=self._leader.facts.batch_size or size)
         for each in sorted(self._unchecked if number == ALL else self._unchecked & {number}):
             self._unchecked.remove(each)
-            self._replica.check_stand_ins(self._replica.optimizers[each])
+            self._replica.require_gradients(self._replica.optimizers[each])
             self._replica.check_gradients(self._ranks, self._replica.optimizers[each])
 
     def _drop_gradients(self, number: int, *, has_scaler: bool) -> None:

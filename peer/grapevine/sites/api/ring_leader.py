@@ -33,7 +33,7 @@ from grapevine.gossip.core.descent import descent_of
 from grapevine.members.loop_progress import Reason
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.leader import NO_STEP, Leader, SiteParts
-from grapevine.sites.api.optimizer_states import OptimizerStates
+from grapevine.sites.api.optimizer_states import COPIES, OptimizerStates
 from grapevine.sites.api.replica import refusal
 from grapevine.sites.api.ring_ranks import RingRanks, fused_scale
 from grapevine.sites.channel.gossip import (
@@ -377,7 +377,7 @@ class RingLeader(Leader):
     def _state_to_save(self, writer: StateWriter) -> Tree:
         """Return the state after `_applied`. Sites with private data send each other only the `moments`."""
         own = {**(or_none(lambda: self._states.read(writer)) or {}), STEPPED: sorted(self._stepped)}
-        common = [IN_VECTOR_ORDER, "classes", "groups", STEPPED] if self._request.has_own_data else []
+        common = [IN_VECTOR_ORDER, "classes", "groups", COPIES, STEPPED] if self._request.has_own_data else []
         parts = {"moments": {name: own.pop(name) for name in common if name in own}, "own": own}
         packed = {name: or_none(partial(writer.packed, each)) if each else None for name, each in parts.items()}
         tensors = [*map(as_real, self._model.parameters), self._slots.common_buffers]

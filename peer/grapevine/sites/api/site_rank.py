@@ -72,6 +72,7 @@ class SiteRank:
         replica = self.replica = Replica(model, optimizers, unfreezes)
         replica.check_layout(ranks)
         replica.copies.connect(ranks)
+        cleanup.callback(replica.copies.release)
         states = self.states = SiteState(replica, ranks)
         cleanup.callback(states.close)
         self.averages = WeightAverages(replica, ranks)

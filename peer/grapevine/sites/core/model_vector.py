@@ -235,6 +235,10 @@ class ModelVector:
     def tensors(self) -> list[Tensor]:
         return [*self.parameters, *(each.tensor for each in self._buffers if each.tensor is not None)]
 
+    def covered(self) -> list[Tensor]:
+        """Return all tensors that `write` changes, also the parameters for which the optimizers train copies."""
+        return [*self.tensors(), *(each.parameter for each in self.copies.stand_ins)]
+
     def _pairs(self, vector: Tensor) -> list[Pair]:
         return [*map(Pair, vector.split_with_sizes(self.message.sizes), self.tensors())]
 

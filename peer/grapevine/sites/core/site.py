@@ -196,7 +196,8 @@ class Site:
         with self._model.copies.in_training_mode():
             self.report(leaves=True, **fields)
             if self.reply.has_model and not self.reply.averaged.has_longer:
-                stages = {stage_of(COPIES, role): each for role, each in self._model.copies.results().items()}
+                found = self._model.copies.by_role(has_masters=False)  # master weights round to the final model already
+                stages = {stage_of(COPIES, role): each for role, each in found.items()}
                 for stage in sorted(stages):
                     self.average(stage, stages[stage])
 

@@ -6,7 +6,6 @@ remainder of Kahan summation is no copy, and stays valid. The optimizers of torc
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -18,14 +17,12 @@ from torch import Tensor
 
 from grapevine.training.step.copy_gains import AVERAGE, gain, has_modes, is_evaluating, slope, try_eval
 from grapevine.training.step.copy_search import Copy, Likeness, have_other_gradients, likeness, parameters_in, roles_in
-from grapevine.training.step.step_probe import StepProbe, is_taken_back
+from grapevine.training.step.step_probe import StepGuard
 
 T = TypeVar("T")
 
 #: The optimizers in these modules add no noise, and their steps begin at the parameters.
 KNOWN_MODULES: Final = ("torch.optim.", "transformers.optimization")
-#: These steps of an optimizer are probed. A probe that is taken back is repeated in the next step.
-PROBED: Final = (2, 16)
 #: A loaded state is recent if it has this fraction of the model's steps.
 RECENT: Final = 0.95
 TAKES_BACK: Final = (
@@ -65,20 +62,10 @@ class _OneProcess:
 
 @dataclass(slots=True)
 class _Watched:
-    """What is known about one optimizer.
-
-    Attributes:
-        slopes: The roles that are copies, each with its `slope`.
-        probes: The earliest steps of its remaining probes.
-        is_suspect: Whether its last probe was taken back.
-        is_repeated: Whether its last step had several gradients.
-    """
+    """What is known about one optimizer. `slopes` has the roles that are copies, each with its `slope`."""
 
     slopes: dict[str, float] = field(default_factory=dict)
     num_steps: int = 0
-    probes: Sequence[int] = PROBED
-    is_suspect: bool = False
-    is_repeated: bool = False
 
 
 class _Follower(NamedTuple):
@@ -92,7 +79,7 @@ class _Follower(NamedTuple):
 
 
 class WeightCopies:
-    """The copies in some optimizers. All processes of a group call `before_step` and `after_step`, and the first one the other methods.
+    """The copies in some optimizers. All processes of a group call the methods for steps, and the first one the others.
 
     Args:
         stand_ins: The parameters of the model for which the optimizers train a copy instead. They get the values of these copies.
@@ -112,7 +99,7 @@ class WeightCopies:
         self._kept: list[tuple[Tensor, Tensor]] = []
         self._evaluating: list[Any] = []
         self._step: tuple[Any, bool] | None = None
-        self._probe: StepProbe | None = None
+        self._guard = StepGuard(self._tensors_of, lambda counts: self._group.all_gather(counts))
         self._unchecked = [*stand_ins]
 
     def connect(self, group: Group) -> None:
@@ -153,18 +140,19 @@ class WeightCopies:
     def _are_found(self) -> bool:
         return bool(self.stand_ins) or any(each.slopes for each in self._watched.values())
 
-    def results(self) -> dict[str, list[Copy]]:
-        """Return by role the copies that can become the model after the training: all but master weights. This needs no other process."""
+    def by_role(self, *, has_masters: bool = True) -> dict[str, list[Copy]]:
+        """Return the copies that have the layout of their parameters, unlike a plain shard. This needs no other process."""
         found: dict[str, list[Copy]] = {}
         for optimizer, role, (parameter, tensor) in self._copies():
             is_master = tensor.itemsize > parameter.itemsize and not (has_modes(optimizer) or AVERAGE.search(role))
-            if type(tensor.data) is type(parameter.data) and not is_master:  # otherwise it may be a plain shard
+            if type(tensor.data) is type(parameter.data) and (has_masters or not is_master):
                 found.setdefault(role, []).append(Copy(parameter, tensor))
         return found
 
     def release(self) -> None:
         """Leave the optimizers alone from now on, because their training has ended."""
         self._watched.clear()
+        self._guard.close()
 
     def _copies(self) -> Iterator[tuple[Any, str, Copy]]:
         """Look the copies up again, because an optimizer may replace its tensors in any step."""
@@ -291,26 +279,23 @@ class WeightCopies:
         Args:
             is_mixed: Whether the run mixes models, so that a step must not take that back.
         """
-        if self._unchecked and self._are_confused():
-            return OTHER_ORDER
         is_repeated = self._step is not None  # the optimizer calls its closure again, or a GradScaler has skipped it
-        self._end_probe()
         self._step = optimizer, is_mixed
-        if _is_known(optimizer):
-            return ""
-        watched = self._watched.setdefault(optimizer, _Watched())
-        is_due = watched.is_suspect or watched.num_steps + 1 >= min(watched.probes, default=math.inf)
-        was_repeated, watched.is_repeated = watched.is_repeated, is_repeated
-        if is_mixed and is_due and not (is_repeated or was_repeated):  # a line search would keep the probe's change
-            watched.probes = watched.probes[not watched.is_suspect :]
-            self._probe = StepProbe(parameters_in(optimizer), self._tensors_of, watched.num_steps)
-        return ""
+        if is_repeated:
+            self._guard.cancel()
+        if not _is_known(optimizer):
+            watched = self._watched.setdefault(optimizer, _Watched())
+            if is_mixed:
+                self._guard.before_step(optimizer, watched.num_steps, is_repeated=is_repeated)
+        return self.check_stand_ins()
 
-    def _are_confused(self) -> bool:
-        """Check the stand-ins by their first gradients."""
+    def check_stand_ins(self) -> str:
+        """Return a problem if their first gradients are not those of their parameters. Call this before an all-reduce replaces them."""
+        if not self._unchecked:
+            return ""
         gradients, self._unchecked = [(each.grad, other.grad) for each, other in self._unchecked], []
         found = (Copy(a, b) for a, b in gradients if a is not None and b is not None and not a.is_sparse)
-        return any(self._group.all_gather(have_other_gradients(map(self._plain, found))))
+        return OTHER_ORDER if any(self._group.all_gather(have_other_gradients(map(self._plain, found)))) else ""
 
     def _tensors_of(self, parameter: Tensor) -> list[Tensor]:
         copies = (each.tensor for each in self._followers() if each.parameter is parameter and each.gain)
@@ -319,25 +304,17 @@ class WeightCopies:
     def after_step(self) -> str:
         """Return why the optimizer of `before_step` can't take part in the run, or ""."""
         if self._step is None:
+            self._guard.cancel()
             return ""
         (optimizer, is_mixed), self._step = self._step, None
         if (watched := self._watched.get(optimizer)) is None:
             is_wrapped = is_mixed and "z" in next(iter(optimizer.state.values()), ())
             return SWAPS.format(type(optimizer).__name__) if is_wrapped else ""
         watched.num_steps += 1
-        was_suspect, watched.is_suspect = watched.is_suspect, self._end_probe()
+        takes_back = is_mixed and self._guard.after_step(optimizer)
         if watched.num_steps.bit_count() == 1:  # some optimizers create their copies late
             self._search(optimizer, tries_eval=is_mixed)
-        return TAKES_BACK.format(type(optimizer).__name__) if was_suspect and watched.is_suspect else ""
-
-    def _end_probe(self) -> bool:
-        """Return whether the optimizer has taken back a probe."""
-        probe, self._probe = self._probe, None
-        if probe is not None and is_taken_back(self._group.all_gather(probe.count())):
-            return True
-        if probe is not None:
-            probe.remove()
-        return False
+        return TAKES_BACK.format(type(optimizer).__name__) if takes_back else ""
 
 
 def _is_known(optimizer: Any) -> bool:

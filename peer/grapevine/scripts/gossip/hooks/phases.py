@@ -81,7 +81,7 @@ class Phases:
             print_notice(
                 f"the script trains other parameters now; phase {self.number} mixes {len(model.vector):,} values"
             )
-        message = self._frozen_weights.describe(message, self.frozen.find(model.tensors()))
+        message = self._frozen_weights.describe(message, self.frozen.find(model.covered()))
         self._daemon.send(message._replace(freeze_batch_norm=self._request.freeze_batch_norm))
         joined = self._daemon.join() if self.number == 1 else self._daemon.join_again()
         if joined.has_other_buffers:
@@ -118,7 +118,7 @@ class Phases:
 
     def end_loop(self, model: ScriptVector) -> None:
         """Record the untrained weights. At the end of the script, they may no longer exist."""
-        self._untrained, self.planned = self._frozen_weights.checksum(self.frozen.find(model.tensors())), 0
+        self._untrained, self.planned = self._frozen_weights.checksum(self.frozen.find(model.covered())), 0
 
     def end_phase(self, save: Callable[[], object]) -> None:
         """Wait until the other scripts have reached their next phase too. If all have ended instead, the loop continues alone."""
