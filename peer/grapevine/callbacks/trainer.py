@@ -6,6 +6,7 @@ import inspect
 import os
 from typing import Any, Final
 
+from accelerate.utils import save_fsdp_model
 from transformers import DefaultFlowCallback, Trainer, TrainerCallback
 
 from grapevine.callbacks.framework_site import BEST_NAME, FrameworkSite, Stage
@@ -129,6 +130,9 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
             state.best_model_checkpoint = os.path.join(args.output_dir, BEST_NAME)
             state.best_metric, state.best_global_step = agreed.score, None
             trainer.save_model(state.best_model_checkpoint, _internal_call=True)  # without a push to the Hub
+            if trainer.is_fsdp_enabled:  # with a sharded state dict, that has saved nothing
+                accelerator, folder = trainer.accelerator, state.best_model_checkpoint
+                save_fsdp_model(accelerator.state.fsdp_plugin, accelerator, trainer.model, folder, adapter_only=True)
 
 
 class _Twin(TrainerCallback):  # type: ignore[misc]
