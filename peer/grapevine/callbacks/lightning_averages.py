@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from grapevine.callbacks.lightning_schedules import TrainerAt
 from grapevine.sites.api.agreement import Agreement
 
 #: After a jump, an average gets at most this many updates, because each one takes a pass over the model.
@@ -20,16 +21,6 @@ MAX_UPDATES: Final = 4
 def _callbacks_of(trainer: Any, name: str) -> list[Any]:
     """Return the callbacks of a class. Lightning has two packages, and the older versions lack some classes."""
     return [each for each in trainer.callbacks if any(base.__name__ == name for base in type(each).__mro__)]
-
-
-class _Ahead:
-    """A Trainer whose counters are those of the run."""
-
-    def __init__(self, trainer: Any, **counters: int) -> None:
-        vars(self).update(counters, _trainer=trainer)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._trainer, name)
 
 
 class LightningAverages:
@@ -61,7 +52,7 @@ class LightningAverages:
         for each in self._moving if step * per_step > trainer.global_step else ():
             counts = range(each._latest_update_step + per_step, step * per_step + 1, per_step)
             for count in [count for count in counts if each.should_update(step_idx=count - 1)][-MAX_UPDATES:]:
-                each.on_train_batch_end(_Ahead(trainer, global_step=count), self._module, *arguments)
+                each.on_train_batch_end(TrainerAt(trainer, global_step=count), self._module, *arguments)
             each._latest_update_step = max(each._latest_update_step, step * per_step)
 
     def follow_epochs(self, step: int) -> None:
@@ -74,12 +65,12 @@ class LightningAverages:
             self._end_epoch(epoch - 1)
             for each in self._swa:
                 if epoch <= each.swa_end:
-                    each.on_train_epoch_start(_Ahead(trainer, current_epoch=epoch), self._module)
+                    each.on_train_epoch_start(TrainerAt(trainer, current_epoch=epoch), self._module)
         self._epoch = max(self._epoch, last)
 
     def _end_epoch(self, epoch: int) -> None:
         for each in self._moving:
-            each.on_train_epoch_end(_Ahead(self._trainer, current_epoch=epoch), self._module)
+            each.on_train_epoch_end(TrainerAt(self._trainer, current_epoch=epoch), self._module)
 
     def end_last_epoch(self) -> None:
         """End the epoch in which the run has finished. SWA loads its average only after the Trainer's last epoch."""

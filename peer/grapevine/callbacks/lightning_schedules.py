@@ -98,7 +98,9 @@ class LightningSchedules:
         self._follow_swaps(gossip)
         while self._finetuning and self._next_epoch * self._epoch <= gossip.step < gossip.total:
             for each in self._finetuning:
-                type(each).on_train_epoch_start(each, _InEpoch(trainer, self._next_epoch), trainer.lightning_module)
+                type(each).on_train_epoch_start(
+                    each, TrainerAt(trainer, current_epoch=self._next_epoch), trainer.lightning_module
+                )
             self._next_epoch += 1
         gossip.begin_iteration()
 
@@ -146,11 +148,11 @@ class _Limit:
         return self._num_steps + math.ceil(max(self._limit - self._used, 0) * (cycle or num_steps) / (amount or 1))
 
 
-class _InEpoch:
-    """A `Trainer` with another epoch."""
+class TrainerAt:
+    """A `Trainer` with the step or the epoch of the run."""
 
-    def __init__(self, trainer: Any, epoch: int) -> None:
-        self._trainer, self.current_epoch = trainer, epoch
+    def __init__(self, trainer: Any, **counters: int) -> None:
+        vars(self).update(counters, _trainer=trainer)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._trainer, name)

@@ -51,7 +51,7 @@ class _Gossip:
         self.hook = optimizer.register_step_post_hook(self._count)
 
     def __getattr__(self, name: str) -> Any:
-        return lambda *_, **__: None
+        return MagicMock(return_value=None)
 
     def __enter__(self) -> _Gossip:
         return self

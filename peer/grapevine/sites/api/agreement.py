@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from torch import Tensor
 
@@ -16,8 +16,14 @@ from grapevine.sites.api.replica import WRAPPERS
 from grapevine.sites.api.site_rank import SiteRank
 from grapevine.sites.channel.gossip import Agreed
 from grapevine.sites.core.agreement import agree
+from grapevine.system.own_process import print_warning
 
 T = TypeVar("T")
+
+INCOMPLETE: Final = (
+    "the state_dict of this site's best checkpoint lacks trained weights, so it does not count for the best model of all sites; "
+    "keep the names of the weights in on_save_checkpoint"
+)
 
 
 class Best(NamedTuple):
@@ -104,6 +110,7 @@ class Agreement:
         values = {id(each): saved[key] for name, each in named if (key := WRAPPERS.sub("", f".{name}")) in saved}
         found = [each for each in model.tensors() if id(each) in values and values[id(each)].shape == each.shape]
         if not {id(each) for each in model.parameters if each.requires_grad} <= {*map(id, found)}:
+            print_warning(INCOMPLETE)
             return False
         for each in found:
             model.transfers.load(each, values[id(each)])
