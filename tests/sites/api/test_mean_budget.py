@@ -79,8 +79,8 @@ class _Gossip:
     def end_training(self, reason: str) -> None:
         self.weight.fill_(-self.step)
 
-    def agreement(self) -> None:
-        return None
+    def __getattr__(self, name: str) -> Any:
+        return MagicMock(return_value=None)
 
     def close(self) -> None:
         assert self.weight == -self.step
