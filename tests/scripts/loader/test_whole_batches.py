@@ -99,7 +99,7 @@ def test_peers_read_other_parts_of_an_endless_stream() -> None:
 
 
 def test_a_stream_that_can_be_read_only_once_never_gives_a_short_epoch() -> None:
-    stream, hidden = Repeatable(lambda: stream.rest), iter(range(20))  # type: ignore[attr-defined,has-type]
+    stream, hidden = Repeatable(lambda: stream.rest), iter(range(20))  # type: ignore[attr-defined]
     stream.rest = iter(range(20))  # type: ignore[attr-defined]
     with peer(1) as batches:
         assert [*chain(*train(batches, DataLoader(stream, 2)))] == [*range(20)]
