@@ -78,13 +78,14 @@ def _gan(
     return flat(model), [float(next(iter(each.state.values()))["step"]) for each in optimizers], count
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("seconds", "order", "phases", "options"),
     [
         (0.05, [0, 1], (None, None), {}),
-        pytest.param(0.05, [1, 0], (None, None), {"compress": True}, marks=pytest.mark.nightly),
-        pytest.param(0.01, [1, 0], (0, 2), {"closing": "barrier"}, marks=pytest.mark.nightly),
-        pytest.param(0.01, [0, 1], (0, 2), {"partition": "own"}, marks=pytest.mark.nightly),
+        (0.05, [1, 0], (None, None), {"compress": True}),
+        (0.01, [1, 0], (0, 2), {"closing": "barrier"}),
+        (0.01, [0, 1], (0, 2), {"partition": "own"}),
     ],
     ids=["slow", "generator first", "other phases", "private"],
 )
@@ -124,6 +125,25 @@ def test_sites_unfreeze_a_backbone_at_different_steps(options: dict[str, Any], g
     ranks = [each for site in sites for each in site.results()]
     assert all(has_changed and torch.equal(weights, ranks[0][0]) for weights, has_changed in ranks)
     assert "differed" not in "".join(site.output for site in sites)
+
+
+def _restarted(address: str) -> list[float]:
+    """Resume a run after its backbone was unfrozen. Return the number of updates in the state of each parameter."""
+    for total in (10, 12):
+        backbone, _, head = (model := network()).children()
+        optimizer, options = Adam(head.parameters()), TWO | {"min_peers": 1, "checkpoint": "saved"}
+        backbone.requires_grad_(False)
+        with Gossip(model, optimizer, address, **options) as gossip:
+            for step in gossip.steps(total):
+                if step >= 4 and not backbone.weight.requires_grad:
+                    optimizer.add_param_group({"params": backbone.requires_grad_().parameters()})
+                train_on(model, optimizer, random_rows(0, step))
+    return [float(optimizer.state[each]["step"]) for each in model.parameters()]
+
+
+@pytest.mark.nightly
+def test_an_unfrozen_backbone_resumes_with_its_state(group: StartGroup) -> None:
+    assert group(0, _restarted, free_address()).results() == [[8, 8, 12, 12]]
 
 
 def _refusal(address: str) -> str:

@@ -60,7 +60,7 @@ T = TypeVar("T")
 PROGRESS_SECONDS: Final = 1.0
 OTHER_RATES: Final = (
     "the sites have different learning rates at the same step, which pulls the model towards one of them; give all sites "
-    "the same schedule and number of steps, and pass the scheduler to grapevine.Gossip"
+    "the same schedule and number of steps, and change the rate only by a scheduler of torch.optim.lr_scheduler"
 )
 OLDER_RUN: Final = (
     "the run began without this site and is at step {}, so its weights replace those of step {} that this site has loaded. To "
