@@ -177,7 +177,7 @@ def _mistakes(address: str) -> list[str]:
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 10)
         try:
             with Gossip(
-                model, optimizer, address, scheduler=scheduler, peers=2, min_peers=1, metrics_port=-1
+                model, optimizer, address, scheduler=scheduler, unfreezes=[], peers=2, min_peers=1, metrics_port=-1
             ) as gossip:
                 gossip.set_total(3)
                 mistake(gossip)
