@@ -128,8 +128,8 @@ def test_a_backbone_is_unfrozen_in_the_epoch_of_the_run(pace: int, first: int) -
     from lightning.pytorch.callbacks import BackboneFinetuning
 
     alone, site = (
-        _fit(lambda module: SGD(module.head.parameters()), *each, [BackboneFinetuning(2)], max_epochs=5)
-        for each in ((None, 0), (pace, first))
+        _fit(lambda module: SGD(module.head.parameters()), each, step, [BackboneFinetuning(2)], max_epochs=5)
+        for each, step in ((None, 0), (pace, first))
     )
     assert [len(alone[2 * BATCHES + each]) for each in (-1, 0)] == [1, 2]
     _check_rates(site, alone, pace)

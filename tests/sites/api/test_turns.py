@@ -111,7 +111,8 @@ def _finetuned(address: str, layout: str, unfrozen_at: int, options: dict[str, A
     optimizer = Adam((model if options == RING else head).parameters(), 0.01)
     with Gossip(model, optimizer, address, closing="barrier", **TWO | options) as gossip:
         for step in gossip.steps(30):
-            if step == unfrozen_at and backbone.requires_grad_() and options != RING:
+            backbone.requires_grad_(step >= unfrozen_at)
+            if step == unfrozen_at and options != RING:
                 optimizer.add_param_group({"params": backbone.parameters()})
             train_on(model, optimizer, random_rows(gossip.seed + rank(), step))
     return flat(model), not torch.allclose(flat(backbone), before, atol=0.01)
