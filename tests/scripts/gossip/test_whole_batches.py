@@ -27,7 +27,7 @@ from torch.nn.functional import cross_entropy
 torch.manual_seed(0)
 data, weight = torch.randn(44, 4), torch.nn.Parameter(torch.zeros(()))
 optimizer, is_slow = torch.optim.SGD([weight], 0.01), "site=1" in sys.argv
-for epoch in range(4):
+for epoch in range(20):
     total = 0.0
     for x in torch.utils.data.DataLoader(data, 8):
         before = weight.item()
@@ -67,7 +67,7 @@ print("error", (model.weight - 1).square().mean().item())
     "options",
     [
         "--algorithm dpsgd",
-        pytest.param("--local-steps 4", marks=NIGHTLY),
+        pytest.param("--algorithm dpsgd --local-steps 4", marks=NIGHTLY),
         pytest.param("--algorithm matcha", marks=NIGHTLY),
     ],
 )
