@@ -1,0 +1,113 @@
+"""Two sites with different classes get the result of one process."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+import torch
+
+from grapevine.launch.addresses import free_address
+from tests.forks import preloaded
+from tests.nightly import nightly_except
+from tests.sites.api.groups import groups
+from tests.sites.conformance import lightning_modules, own_loops, trainers
+from tests.sites.conformance.places import Outcome, Place, Recipe
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+#: The accuracy may be this much lower than that of one process. A site alone would lose 0.5.
+MARGIN: Final = 0.08
+#: A site's learning rate may be that of a step which is this far from the run's.
+LAG: Final = 2
+OWN_LOOPS: Final = (
+    "master_weights",
+    "schedule_free",
+    "ema",
+    "two_schedules",
+    "skipped_float16_steps",
+    "gan",
+    "unfrozen_backbone",
+)
+TRAINERS: Final = ("master_weights", "schedule_free", "best_checkpoint")
+LIGHTNING: Final = (
+    "master_weights",
+    "ema",
+    "swa",
+    "schedule_by_epochs",
+    "two_schedules",
+    "skipped_float16_steps",
+    "unfrozen_backbone",
+)
+ALGORITHMS: Final = nightly_except(["dpsgd", "ring-all-reduce"], "dpsgd")
+
+
+@pytest.fixture(scope="module")
+def _frameworks() -> Iterator[None]:
+    with preloaded(["lightning", "transformers.trainer"]):
+        yield
+
+
+def _run(recipe: Recipe, folder: Path, **options: Any) -> tuple[Outcome, list[Outcome]]:
+    """Return the outcomes of one process and of the two sites."""
+    options |= {"address": free_address(), "peers": 2, "metrics_port": -1}
+    with groups(folder) as start:
+        started = [start(0, recipe, each) for each in (Place(), Place(0, options), Place(1, options))]
+        alone, *sites = (each.results()[0] for each in started)
+    return alone, sites
+
+
+def _check_rates(site: Outcome, alone: Outcome) -> None:
+    for step, rates in site.rates.items():
+        near = [alone.rates[each] for each in range(step - LAG, step + LAG + 1) if each in alone.rates]
+        assert not near or rates in [pytest.approx(each) for each in near], (step, rates, near)
+
+
+def _check(recipe: Recipe, folder: Path, algorithm: str) -> None:
+    alone, sites = _run(recipe, folder, algorithm=algorithm)
+    assert alone.accuracy > 0.85
+    assert all(alone.facts.values())
+    assert torch.equal(sites[0].weights, sites[1].weights)
+    assert sites[0].accuracy > alone.accuracy - MARGIN
+    for each in sites:
+        assert each.facts == alone.facts
+        _check_rates(each, alone)
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize(
+    "name", nightly_except(OWN_LOOPS, "master_weights", "schedule_free", "ema", "gan", "unfrozen_backbone")
+)
+def test_an_own_loop_gets_the_result_of_one_process(name: str, algorithm: str, tmp_path: Path) -> None:
+    _check(getattr(own_loops, name), tmp_path, algorithm)
+
+
+def test_a_shorter_loop_leaves_the_run(tmp_path: Path) -> None:
+    alone, (longer, _) = _run(own_loops.shorter_loop, tmp_path)
+    assert longer.accuracy > alone.accuracy - MARGIN / 4
+
+
+@pytest.mark.scripts
+@pytest.mark.usefixtures("_frameworks")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("name", nightly_except(TRAINERS, "best_checkpoint"))
+def test_a_trainer_gets_the_result_of_one_process(name: str, algorithm: str, tmp_path: Path) -> None:
+    _check(getattr(trainers, name), tmp_path, algorithm)
+
+
+@pytest.mark.scripts
+@pytest.mark.usefixtures("_frameworks")
+def test_a_trainer_with_a_time_limit_leaves_the_run(tmp_path: Path) -> None:
+    alone, (longer, _) = _run(trainers.time_limit, tmp_path)
+    assert max(longer.rates) == max(alone.rates)
+    _check_rates(longer, alone)
+
+
+@pytest.mark.scripts
+@pytest.mark.usefixtures("_frameworks")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("name", nightly_except(LIGHTNING, *LIGHTNING[1:]))
+def test_lightning_gets_the_result_of_one_process(name: str, algorithm: str, tmp_path: Path) -> None:
+    _check(getattr(lightning_modules, name), tmp_path, algorithm)
