@@ -1,6 +1,6 @@
 """Run examples/torchrun_site.py on two emulated hosts with a slow link: a site of two FSDP2 ranks, and a site of one process.
 
-    python bench/torchrun_sites.py           # about 15 minutes and 12 GB on two cores
+    python bench/torchrun_sites.py           # about 22 minutes and 12 GB on two cores
     python bench/torchrun_sites.py --tiny    # a small GPT-2 with random weights
 
 Each rank has an equal emulated device. One rank is killed, and torchrun restarts its site. Then the larger site trains alone for the
@@ -86,14 +86,14 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--tiny", action="store_true", help="train a small model with random weights")
     parser.add_argument("--steps", type=int, help="default: 100, and 600 with --tiny")
     parser.add_argument(
-        "--sample-seconds", type=float, help="of an emulated device; default: 0.75, and 0.03 with --tiny"
+        "--sample-seconds", type=float, help="of an emulated device; default: 1.25, and 0.03 with --tiny"
     )
     parser.add_argument("--mbit", type=int, default=200)
     parser.add_argument("--round-trip-ms", type=float, default=80.0)
     parser.add_argument("--folder", type=Path, help="keep the logs and models in this new folder")
     given = parser.parse_args(arguments)
     given.steps = given.steps or (600 if given.tiny else 100)
-    given.sample_seconds = given.sample_seconds or (0.03 if given.tiny else 0.75)
+    given.sample_seconds = given.sample_seconds or (0.03 if given.tiny else 1.25)
     with nullcontext(given.folder) if given.folder else tempfile.TemporaryDirectory() as name:
         (folder := Path(name).resolve()).mkdir(exist_ok=not given.folder)
         source = save_tiny_model(folder / "tiny") if given.tiny else torchrun_site.MODEL
