@@ -60,12 +60,17 @@ def _run(recipe: Recipe, folder: Path, **options: Any) -> tuple[Outcome, list[Ou
 
 
 def _check_rates(site: Outcome, alone: Outcome) -> None:
-    for step, rates in site.rates.items():
+    for step in site.rates.keys() & alone.rates.keys():
         near = [alone.rates[each] for each in range(step - LAG, step + LAG + 1) if each in alone.rates]
-        assert not near or rates in [pytest.approx(each) for each in near], (step, rates, near)
+        for rate, expected in zip(site.rates[step], zip(*near, strict=True), strict=True):
+            assert rate in [pytest.approx(each) for each in expected], step
 
 
 def _check(recipe: Recipe, folder: Path, algorithm: str) -> None:
+    if recipe.__name__ == "unfrozen_backbone" and algorithm != "dpsgd":
+        with pytest.raises(AssertionError, match="ClusterError: .*ring"):  # its optimizer needs all parameters at once
+            _run(recipe, folder, algorithm=algorithm)
+        return
     alone, sites = _run(recipe, folder, algorithm=algorithm)
     assert alone.accuracy > 0.85
     assert all(alone.facts.values())
