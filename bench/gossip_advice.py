@@ -1,4 +1,4 @@
-"""Measure the fixes that Grapevine suggests for D-PSGD: a larger learning rate, and what helps on a slow link.
+"""Measure what a larger learning rate does to D-PSGD, and the fixes that Grapevine suggests for a slow link.
 
     python bench/gossip_advice.py            # execute the runs that the result file lacks, then print the tables; about four minutes
     python bench/gossip_advice.py --insert   # also write the tables into the docs
@@ -34,11 +34,10 @@ from time_to_loss import (
     alone_like,
     cell_of,
     prepare,
+    rate_factor,
     steps_alone,
     train,
 )
-
-from grapevine.balancing.gossip_advice import rate_factor
 
 SEEDS = (FIRST_SEED, FIRST_SEED + 1)
 SLOW_ROW = ROWS["cnn-4-slow"]
@@ -76,7 +75,7 @@ def speedup(row: Row, run: Result, tuned: Mapping[str, Result]) -> str:
 
 
 def rate_lines(run: Measure, tuned: Mapping[str, Result]) -> list[list[str]]:
-    """Compare one machine's rate of SGD with --scale-lr, and with the factor that Grapevine suggests for a script."""
+    """Compare one machine's rate of SGD with --scale-lr, and with a fixed factor."""
     lines = []
     near = (row for row in ROWS.values() if row.round_trip == NEAR and row.model == "CNN")
     for row in sorted(near, key=lambda row: (not row.is_iid, row.peers)):
@@ -98,7 +97,7 @@ def rate_lines(run: Measure, tuned: Mapping[str, Result]) -> list[list[str]]:
 
 
 def link_lines(run: Measure, tuned: Mapping[str, Result]) -> list[list[str]]:
-    """Change one thing at a time on slow links, with the suggested rate."""
+    """Change one thing at a time on slow links, with the raised rate."""
     row, cell = SLOW_ROW, cell_of(SLOW_ROW, DEFAULTS, {})
     lr = rate_factor(row.compute) * rate_alone(row, tuned)
     batch_size = 4 * alone(row.model, row.steps).options["batch_size"]

@@ -29,9 +29,8 @@ from support.result_file import ResultFile
 from support.results_page import insert
 from support.runs import HERE, Result
 from support.settings import GPT2_FAST, GPT2_HOME, LORA_HOME, RESNET_HOME, Setting
-from time_to_loss import EVAL_SAMPLES, FIRST_SEED, MODELS, alone, model_bytes, prepare, steps_alone
+from time_to_loss import EVAL_SAMPLES, FIRST_SEED, MODELS, alone, model_bytes, prepare, rate_factor, steps_alone
 
-from grapevine.balancing.gossip_advice import rate_factor
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
 
