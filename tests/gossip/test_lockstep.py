@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from grapevine.gossip.ending import RETURN_SECONDS
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import LoopProgress, Reason
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.rates import Rates
@@ -33,6 +33,14 @@ def test_a_site_that_is_cut_off_from_the_majority_waits_for_a_while() -> None:
     assert rule.may_go_on(1, 10, {1: AT_TEN}, 1)
     assert not rule.may_go_on(1, 10, {}, 2)
     assert rule.may_go_on(1, 10, {}, 2 + RETURN_SECONDS)
+
+
+def test_a_site_does_not_wait_for_a_majority_that_has_left_the_run() -> None:
+    rule, leaving = Lockstep(1000), AT_TEN._replace(num_left=1, num_ended=1, reason=Reason.ALONE)
+    assert rule.may_go_on(1, 10, {1: leaving, 2: leaving}, 0)
+    assert rule.may_go_on(2, 10, {}, 1)
+    assert rule.may_go_on(2, 10, {1: AT_TEN, 2: AT_TEN}, 2)  # they have returned
+    assert not rule.may_go_on(2, 10, {}, 3)
 
 
 def test_the_longest_length_needs_all_sites_and_stays() -> None:

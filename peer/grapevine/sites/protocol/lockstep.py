@@ -35,12 +35,15 @@ class Lockstep:
         self._timeout = timeout
         self._seen: dict[int, tuple[int, float]] = {}  # the steps of each awaited site, and since when
         self._most, self._cut_off_at = 0, math.inf
+        self._left = set[int]()  # the sites that have left the run in order, so that their absence is no partition
 
     def may_go_on(self, loop: int, rounds: int, others: Loops, now: float, num_evicted: int = 0) -> bool:
         """Return whether a site that has made this many rounds may begin the next one."""
         training = {j: each for j, each in others.items() if each.num_ended < loop and not each.has_left_before(loop)}
         behind = {j: each for j, each in training.items() if each.rounds + LEAD <= rounds}
-        return not (self._is_cut_off(1 + len(others) + num_evicted, now) or self._awaits(behind, now))
+        self._left = (self._left - others.keys()) | {j for j, each in others.items() if each.has_left_before(loop + 1)}
+        num_present = 1 + len(self._left | others.keys()) + num_evicted
+        return not (self._is_cut_off(num_present, now) or self._awaits(behind, now))
 
     def plan(self, own: LoopProgress, others: Loops, now: float) -> SitePlan | None:
         """Return this site's `SitePlan`, or None while waiting for other sites to report their lengths.
