@@ -236,7 +236,8 @@ class LoopSteps:
             for each in own.replica.optimizers:
                 reset_state(each)
         self._num_resets = reply.num_resets  # it falls if the daemon starts again
-        if position.is_over and not was_over and position.step < position.total - is_late and not own.ranks.rank:
+        is_news = position.is_over and not (was_over or position.ends_run)
+        if is_news and position.step < position.total - is_late and not own.ranks.rank:
             who = "the operator has" if reply.must_end else "the other sites have"
             print_notice(f"{who} ended the run, so the steps after step {position.step} do not count")
         if reply.signal:
