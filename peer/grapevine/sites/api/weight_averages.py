@@ -6,7 +6,6 @@ personal one, stay at the site. So an object counts only if it is an `AveragedMo
 
 from __future__ import annotations
 
-import gc
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,6 +19,7 @@ from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
 from grapevine.checkpoints.registered import active_registry
+from grapevine.sites.api.instances import instances_of
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.replica import Replica
 from grapevine.sites.api.shards import is_sharded, local_of
@@ -51,7 +51,7 @@ class WeightAverages:
 
     def __init__(self, replica: Replica, ranks: Ranks) -> None:
         self._replica, self._ranks = replica, ranks
-        self._counts = WeakKeyDictionary({each: _count(each) for each in _averaged_models()})
+        self._counts = WeakKeyDictionary({each: _count(each) for each in instances_of(AveragedModel)})
         # An average that was copied from the initial model would keep a part of it for long.
         self._new = [each.copies for each in self._named().values() if _are_equal(each.copies)]
         self._new_sums = [*map(_sums, self._new)]
@@ -67,7 +67,8 @@ class WeightAverages:
         """Load the means, after the final model. Rank 0 calls `average`, which is that of its `Leader`. Raises ClusterError."""
         averages = self._named()
         known = {_address(copy.tensor) for each in averages.values() for copy in each.copies}
-        updated = (self._average(each) for each in _averaged_models() if _count(each) != self._counts.get(each, 0))
+        models = instances_of(AveragedModel)
+        updated = (self._average(each) for each in models if _count(each) != self._counts.get(each, 0))
         others = [each for each in updated if each.copies and _address(each.copies[0].tensor) not in known]
         shapes = [str([copy.tensor.shape for copy in each.copies]) for each in others]
         counts = Counter(shapes)
@@ -88,7 +89,11 @@ class WeightAverages:
         named: Iterator[tuple[str, Any]] = chain(self._replica.model.named_modules(), active_registry().objects.items())
         found, seen = {}, set[int]()
         for name, each in named:
-            if NAME.search(f"{name} {type(each).__name__}") and (average := self._average(each)).copies:
+            if not NAME.search(f"{name} {type(each).__name__}"):
+                continue
+            if isinstance(each, nn.Module) and {*map(_address, each.parameters())} <= seen:
+                continue  # such as the layers of an average, each of which would be compared with the whole model
+            if (average := self._average(each)).copies:
                 if (address := _address(average.copies[0].tensor)) not in seen:
                     found[name] = average
                 seen |= {address, *(_address(copy.tensor) for copy in average.copies)}
@@ -99,10 +104,8 @@ class WeightAverages:
         replica = self._replica
         trained = {_address(each) for each in chain(replica.parameters, (p for p, _ in replica.copies.stand_ins))}
         if isinstance(holder, nn.Module):
-            parts, found = (
-                [[*holder.parameters()]],
-                _Average([], _count(holder) if isinstance(holder, AveragedModel) else None),
-            )
+            parts = [[*holder.parameters()]]
+            found = _Average([], _count(holder) if isinstance(holder, AveragedModel) else None)
         else:
             state = holder.state_dict()
             parts = [state, *(state.values() if isinstance(state, Mapping) else ())]
@@ -123,14 +126,6 @@ def _paired(module: nn.Module, tensors: Sequence[Tensor], holder: Any, own: set[
     if not isinstance(holder, nn.Module):
         return copies or in_order(_floats(module.state_dict(keep_vars=True).values()), tensors)
     return copies and copies + in_order(_floats(module.buffers()), _floats(holder.buffers()))
-
-
-def _averaged_models() -> list[AveragedModel]:
-    """Each instance refers to its class. Most scripts have none."""
-    classes = [AveragedModel]
-    for each in classes:
-        classes += each.__subclasses__()
-    return [each for each in gc.get_referrers(*classes) if issubclass(type(each), AveragedModel)]
 
 
 def _count(average: AveragedModel) -> int:
