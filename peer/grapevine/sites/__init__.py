@@ -13,7 +13,9 @@ A loop's peer starts when the model is known. **For most algorithms,** the loop 
 3. daemon/script_link.py gives the loop the mixed model, plus its steps that are in no round yet. A loop of `Gossip` trains on
    meanwhile (core/background.py).
 4. To evaluate, the loop borrows the mean of all models (daemon/interim_means.py). An unchanged script also does so to save.
-5. When enough loops have ended (grapevine/gossip/ending.py), the peers average their models (grapevine/daemon/final_model.py).
+5. When a loop has ended, the peers average their models (grapevine/daemon/final_model.py). Longer loops train on, and get a later mean
+   (grapevine/gossip/ending.py).
+6. After the final mean, the sites agree on other weights, such as an EMA or the best checkpoint (daemon/agreements.py).
 
 **With `ring-all-reduce` without local steps,** it contributes gradients instead. For `grapevine.Gossip`, see api/ring_leader.py,
 and daemon/site_ring.py for the length of its rounds.

@@ -3,7 +3,7 @@
 - Each peer computes whole batches in its own order (scripts/runtime/loader/batches.py). With `--split loader`, it computes a shard,
   which follows from the throughputs in all membership records (sites/protocol/pacing.py).
 - While the script evaluates or saves, hooks/pauses.py swaps in the mean of all models.
-- hooks/loop_end.py detects the end of the training loop.
+- hooks/loop_end.py detects the end of the training loop. A straggler then skips up to that step, and trains on if its loop is longer.
 - With `ring-all-reduce` without local steps, hooks/common_steps.py hands each gradient to the daemon.
 
 **A site with private data** exchanges its gradient after all clipping and noise

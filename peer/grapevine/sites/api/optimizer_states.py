@@ -48,9 +48,7 @@ class OptimizerStates:
     def __init__(self, replica: Replica, ranks: Ranks, transfers: Transfers) -> None:
         self._parameters, self._optimizers = replica.parameters, replica.optimizers
         self._ranks, self._transfers, self._copies = ranks, transfers, replica.copies
-        self._unowned: dict[
-            Tensor, ParameterState
-        ] = {}  # of the parameters that the script has yet to add to an optimizer
+        self._unowned: dict[Tensor, ParameterState] = {}  # of the parameters that no optimizer has yet
         self._classes = [type(each).__name__ for each in replica.optimizers]
         ranks.serve(self._allocate_states, self._set_aside)
 

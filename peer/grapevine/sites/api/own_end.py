@@ -27,9 +27,7 @@ class OwnEnd:
 
     def __init__(self, own: SiteRank, position: Position) -> None:
         self._own, self._position, self._stalls = own, position, Stalls()
-        self._first: tuple[float, float, Claim] | None = (
-            None  # the total that the loop has named first, and its outcome
-        )
+        self._first: tuple[float, float, Claim] | None = None  # the loop's first total, and its outcome
         self._mean_step = -1
 
     def set_total(self, total: float, *, can_grow: bool = False, is_estimate: bool = False) -> float:

@@ -102,10 +102,8 @@ class ScriptLink:
         self._saved.set()  # no request is open
         self.is_state_needed = False
         self._num_left = 0  # how many training loops the script has left, or has passed
-        self._reason, self._taken = (
-            Reason.NONE,
-            0,
-        )  # why it has left the last one, and the number of the mean that it got
+        self._reason = Reason.NONE  # why it has left the last one
+        self._taken = 0  # the number of the mean that it got then
         self.has_ended = self._is_notified = self._is_waiting = self._is_held = False
         has_one_model = isinstance(algorithm, RingAlgorithm)
         self.end = ScriptEnd(
