@@ -59,6 +59,8 @@ class StopSignals:
                     signal.signal(sign, default)
         if held:
             signal.raise_signal(held)
+            if signal.getsignal(held) is signal.SIG_DFL:  # the first process of a container survives that
+                raise SystemExit(128 + held)
 
     def _hold(self, sign: int, frame: FrameType | None) -> None:
         is_second = self.held and sign == signal.SIGINT and time.monotonic() >= self._held_at + SAME_SIGNAL_SECONDS
