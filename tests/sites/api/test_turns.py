@@ -159,3 +159,29 @@ def _refusal(address: str) -> str:
 @pytest.mark.nightly
 def test_a_ring_refuses_a_later_parameter_group_before_the_training(group: StartGroup) -> None:
     assert "the optimizer needs 0.weight from the start" in group(0, _refusal, free_address()).results()[0]
+
+
+def _with_input_gradients(address: str, **options: Any) -> str:
+    """Train only a bias, in a block that seems to unfreeze weights. Return the first step, or the error."""
+    optimizer = SGD((model := network().requires_grad_(False)).parameters(), 0.1)
+    [*model.parameters()][-1].requires_grad_()
+    try:
+        with Gossip(model, optimizer, address, checkpoint="saved", min_peers=1, **TWO | options) as gossip:
+            first = gossip.step
+            for _ in gossip.steps(3):
+                model(torch.ones(1, 16).requires_grad_()).sum().backward()
+                optimizer.step()
+    except ClusterError as error:
+        return str(error)
+    return str(first)
+
+
+def _resumed_after_a_false_alarm(address: str) -> list[str]:
+    return [_with_input_gradients(address, unfreezes=each) for each in ([], None, [])]
+
+
+@pytest.mark.nightly
+def test_a_checkpoint_without_the_frozen_weights_names_the_option_that_opens_it(group: StartGroup) -> None:
+    ((first, refused, resumed),) = group(0, _resumed_after_a_false_alarm, free_address()).results()
+    assert (first, resumed) == ("0", "3")
+    assert "pass unfreezes=[]" in refused

@@ -81,8 +81,9 @@ class Replica:
     Attributes:
         parameters: Those in the model vector. They have the order of the model, because sites may group them differently.
         copies: The other copies of these. If the optimizers train float32 copies of the model, those are the `parameters`.
+        later: The ids of the `parameters` that the script may train only later.
+        is_widened: Whether the vector would lack some of these without `unfreezes`.
         further: Other tensors that the ranks are about to transfer.
-        later: The ids of those among them that the script may train only later.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], unfreezes: object = ()) -> None:
@@ -101,6 +102,7 @@ class Replica:
             raise refusal("unfreezes must be modules or parameters of the model, after fully_shard")
         self.later = {id(each) for each in self._named.values() if id(each) in later and each.is_floating_point()}
         self._frozen = {id(each) for each in self._named.values() if id(each) in later and not each.requires_grad}
+        self.is_widened = not self.later <= mixed
         mixed |= self.later
         self.parameters: list[Tensor] = [each for each in self._named.values() if id(each) in mixed]
         if len(self.parameters) < len(mixed):

@@ -19,11 +19,12 @@ from grapevine.sites.api.ring import Ring, sums_gradients
 from grapevine.sites.api.site_data import data_rank
 from grapevine.sites.api.site_state import SiteState
 from grapevine.sites.api.stop_signals import StopSignals
+from grapevine.sites.api.unfreezing import OTHER_LAYOUT
 from grapevine.sites.api.weight_averages import WeightAverages
 from grapevine.sites.channel.gossip import MixedModel, SiteFacts
 from grapevine.sites.channel.messages import Joined
 from grapevine.sites.core.background import MAX_LOSSES
-from grapevine.sites.core.daemon_connection import DaemonConnection, connect
+from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection, connect
 from grapevine.sites.core.daemon_process import start_daemon, wait_for
 from grapevine.system.own_process import print_warning
 
@@ -100,9 +101,14 @@ class SiteRank:
 
     def join(self, step: int) -> tuple[Joined, MixedModel, int]:
         """Join the run, and load its state. `step` is that of the user's own checkpoint. Also return the step of the run."""
-        (joined, reply, self.mixes_gradients), step, saved = self.ranks.lead(
-            lambda: (self.leader.begin(step), self.leader.steps, self.states.scheduled)
-        )
+        try:
+            (joined, reply, self.mixes_gradients), step, saved = self.ranks.lead(
+                lambda: (self.leader.begin(step), self.leader.steps, self.states.scheduled)
+            )
+        except ClusterError as error:
+            if self.replica.is_widened and "different model" in str(error):
+                raise ClusterError(OTHER_LAYOUT.format(error), error.code) from None
+            raise
         self.averages.follow_join()
         standing = reply.standing._replace(scheduled=(*reply.standing.scheduled, *saved))
         return joined, reply._replace(standing=standing), step

@@ -16,6 +16,10 @@ NOT_IN_RING: Final = (
     'parameters and unfreeze them only with requires_grad_(True), or use algorithm="dpsgd", as Lightning\'s finetuning '
     "callbacks need"
 )
+OTHER_LAYOUT: Final = (
+    "{}. This site also mixes its frozen weights, because its loop may unfreeze them. If the run has begun without them, as all "
+    "runs up to version 0.7 did, pass unfreezes=[]"
+)
 
 
 def parameters_in(parts: Any) -> Iterator[object]:
