@@ -149,10 +149,8 @@ def test_a_loop_can_end_an_epoch_early() -> None:
     loop = Loop()
     loader = DataLoader(SAMPLES, 10, num_workers=1)
     with loop.batches.active():
-        for _ in range(3):
-            weights = loop.train(loader, 2)
-    assert weights == [4, 4]
-    assert loop.batches.num_samples == 2 * 10 + 4 * 4
+        weights = [loop.train(loader, 2) for _ in range(3)]
+    assert weights == [[10, 10], [4, 4], [4, 4]]
 
 
 def test_a_loop_can_read_two_loaders() -> None:

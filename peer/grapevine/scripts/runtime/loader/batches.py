@@ -108,9 +108,8 @@ class Batches:
     def __init__(self, seed: int | None, begin: Callable[[], None], *, are_whole: bool = False) -> None:
         self._seed, self._begin = seed, begin
         self.are_whole = are_whole
-        self._place = self._own_from = (
-            0  # the id that selects its order of full batches, and the batch with which that begins
-        )
+        self._place = 0  # the id that selects its order of full batches
+        self._own_from = 0  # the batch with which that order begins
         self._real_part: ShardRange | None = None  # the shard that `skip` has replaced
         self._has_begun = self._has_ended = False
         self.norm_layers = NormLayers()
@@ -150,11 +149,6 @@ class Batches:
         """How many training batches the loaders have requested in advance, for their worker processes."""
         running = (p.first + p.num_requested for p in self._steps.latest if not p.is_over)
         return max(max(running, default=0) - self._steps.next_number, 0)
-
-    @property
-    def num_samples(self) -> int:
-        """How many samples this peer has computed."""
-        return self._steps.num_samples
 
     @property
     def num_whole(self) -> int:

@@ -18,7 +18,6 @@ class StepSamples:
         latest: The passes whose batches the last step used.
         next_number: The index of the next training batch that the loop receives.
         batches_per_step: The number of accumulated batches. None until the script has run two steps.
-        num_samples: The number of samples that this peer has computed.
         num_whole: The global batch size of the last step, or 0 if unknown.
         num_batches: The number of batches in the last step that had any.
         last_size: The size of this peer's shard of the last batch.
@@ -38,7 +37,7 @@ class StepSamples:
         self.batches_per_step: int | None = None
         self.num_single = self.last_size = self.num_batches = 0
         self.reuses_batches = False
-        self.count = self.next_number = self.num_samples = self.num_whole = self.digest = self.num_repeated = 0
+        self.count = self.next_number = self.num_whole = self.digest = self.num_repeated = 0
 
     @property
     def has_divided_batch(self) -> bool:
@@ -89,7 +88,6 @@ class StepSamples:
             divided = [batch for batch in used if batch.is_divided]
             self._weight = float(sum(batch.num_own for batch in divided or used))
             self.num_batches = len(divided or used)
-            self.num_samples += sum(batch.num_own for batch in used)
             self.num_whole = sum(batch.num_samples for batch in divided)
             shards = [batch for batch in divided if isinstance(batch.origin, Pass)]
             self.num_single = sum(batch.num_own == 1 < batch.num_samples for batch in shards)
