@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from grapevine.scripts.channel.journal_place import JournalPlace
+from grapevine.scripts.channel.journal_place import load_place
 from grapevine.scripts.checkpoints.script_checkpoints import has_checkpoints
 from grapevine.scripts.runtime.engine import Engine, ScriptContext
 from grapevine.scripts.runtime.file_access.policy import paused
@@ -31,7 +31,7 @@ def following(context: ScriptContext, engine: Engine) -> Iterator[None]:
 
 def begin_files(context: ScriptContext, agree: Callable[[int, bytes], bytes] | None) -> None:
     """Identify the run for the file layer, if a peer can restart. Only the default engine passes `agree`. Raises ClusterError."""
-    if context.folder is None or (place := JournalPlace.load(context.folder)) is None:
+    if context.folder is None or (place := load_place(context.folder)) is None:
         return
     request = context.request
     with paused():
@@ -45,4 +45,4 @@ def begin_files(context: ScriptContext, agree: Callable[[int, bytes], bytes] | N
         name = f"{context.seed:08x}"
     else:  # all runs with this folder have the same seed
         name = agree(RUN_ID, os.urandom(8)).hex()
-    context.files.begin(Run(Path(place.folder), name, is_resumed, has_checkpoint))
+    context.files.begin(Run(place, name, is_resumed, has_checkpoint))

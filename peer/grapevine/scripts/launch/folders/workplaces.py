@@ -16,7 +16,7 @@ from zlib import crc32
 from grapevine.channel.events import RunIncomplete, emit
 from grapevine.channel.variables import CLUSTER
 from grapevine.options.request import ClusterRequest
-from grapevine.scripts.channel.journal_place import JOURNALS, JournalPlace
+from grapevine.scripts.channel.journal_place import JOURNALS, save_place
 from grapevine.scripts.channel.reached import ReachedStep
 from grapevine.scripts.launch.folders.private_copy import PrivateCopy, save_start
 from grapevine.scripts.launch.folders.shared_folder import QUEUE, SharedFolder
@@ -85,7 +85,7 @@ class Workplaces:
         numbers = range(1 if shared is None or shared.is_first else 0, len(self.copies))
         if self._journals is not None:
             with suppress(OSError):
-                JournalPlace(str(self._journals)).save(self._folder)
+                save_place(self._journals, self._folder)
         if not numbers or self._is_stopped():
             return
         archive = self._folder / "start.tar" if shared is None else shared.archive
