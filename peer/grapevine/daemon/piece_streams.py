@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from grapevine.gossip.core.algorithm import is_finite
+from grapevine.system.event_loop import spawn
 from grapevine.transport.base import Transport
 from grapevine.wire.encoding import Encoding, Items, Number
 
@@ -203,8 +204,7 @@ class Streams:
             if sum(j == neighbor for j, _ in self.open) >= MAX_STREAMS:
                 return "it sent too many requests"
             self.open[key] = Stream(self, *key)
-            self._tasks.add(task := asyncio.create_task(self._answer(self.open[key], message)))
-            task.add_done_callback(self._tasks.discard)
+            spawn(self._tasks, self._answer(self.open[key], message))
         return ""
 
     def link_down(self, neighbor: int) -> None:

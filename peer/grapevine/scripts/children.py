@@ -6,7 +6,6 @@ any other child that may train, Grapevine prints a warning that it is not distri
 
 from __future__ import annotations
 
-import inspect
 import os
 import re
 import shutil
@@ -27,6 +26,7 @@ from grapevine.scripts.cluster import Cluster
 from grapevine.scripts.runtime.engine_connection import PeerNotNeeded
 from grapevine.scripts.runtime.file_access.paths import is_path
 from grapevine.scripts.runtime.patching import Method, patched
+from grapevine.scripts.runtime.state.read_keys import callers, module_of
 from grapevine.system.own_process import command, print_notice
 
 #: These modules wait for the child that they start.
@@ -186,7 +186,5 @@ def _is_this_python(path: str | None) -> bool:
 
 def _is_awaited() -> bool:
     """Return whether the function that now creates a `Popen` waits for it."""
-    frame = inspect.currentframe()
-    while frame is not None and (frame.f_globals["__name__"] == __name__ or frame.f_code.co_name == "__init__"):
-        frame = frame.f_back
-    return frame is not None and frame.f_globals["__name__"] in WAITING
+    modules = (module_of(each) for each in callers(sys._getframe(1)) if each.f_code.co_name != "__init__")
+    return next((each for each in modules if each != __name__), "") in WAITING

@@ -53,6 +53,14 @@ def host_of(address: str) -> str:
     return ""
 
 
+def is_ip_address(name: str) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
 def routes_to(hosts: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield the local and the remote IP address for each reachable host, unless its route is loopback. No packet is sent."""
     for host in hosts:

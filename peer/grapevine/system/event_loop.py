@@ -86,6 +86,13 @@ class Interrupted(Exception):
     """The work was stopped before it was finished."""
 
 
+def spawn(tasks: set[asyncio.Task[T]], work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+    """Start a task, and keep it in this set until it ends. The event loop has only a weak reference to it."""
+    tasks.add(task := asyncio.create_task(work, name=name))
+    task.add_done_callback(tasks.discard)
+    return task
+
+
 async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
     """Cancel the tasks, and wait until they have ended. Ignore their errors."""
     for task in tasks:

@@ -30,6 +30,11 @@ def fill(generator: torch.Generator, key: str) -> torch.Generator:
         return generator.set_state(state)
 
 
+def states_outside_torch() -> object:
+    """Return the states of the global generators of `random` and numpy, as a value that `==` can compare."""
+    return random.getstate(), [numpy.asarray(field).tobytes() for field in numpy.random.get_state()]
+
+
 def seed_cpu_generators(seed: int) -> None:
     """Seed the global generators of `random`, numpy and torch. All bits of a secret seed count, instead of the lower 32."""
     random.seed(seed)

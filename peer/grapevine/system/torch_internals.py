@@ -81,6 +81,10 @@ _function_modes: Final[Callable[[], list[Any]]] = find("torch.overrides:_get_cur
 _DeviceContext: Final[Any] = find("torch.utils._device:DeviceContext")
 
 
+def tensor_leaves(tree: object) -> list[torch.Tensor]:
+    return [each for each in tree_leaves(tree) if isinstance(each, torch.Tensor)]
+
+
 def default_device() -> torch.device:
     """Return the device of this thread's new tensors. Unlike `torch.get_default_device`, this initializes no GPU."""
     devices = [each.device for each in _function_modes() if isinstance(each, _DeviceContext)]

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-import ipaddress
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,6 +21,8 @@ from urllib.parse import urlsplit
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
+
+from grapevine.system.address import is_ip_address
 
 log = logging.getLogger("grapevine.web.http")
 # Anyone can send an invalid request, and it may contain a token.
@@ -144,8 +145,6 @@ def _is_this_host(host: str) -> bool:
     """
     try:
         name = (urlsplit(f"//{host}").hostname or "").rstrip(".")
-        if name != "localhost" and not name.endswith(".localhost"):
-            ipaddress.ip_address(name)
     except ValueError:
         return False
-    return True
+    return name == "localhost" or name.endswith(".localhost") or is_ip_address(name)

@@ -287,12 +287,12 @@ def replaced_code(name: str, replace: Callable[[Method], Method]) -> AbstractCon
 def _with_list(args: tuple[Any, ...], options: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Return the same arguments with a list of tensors instead of a generator, because two functions read them."""
     if args:
-        return (_as_list(args[0]), *args[1:]), options
+        return (as_list(args[0]), *args[1:]), options
     name = "parameters" if "parameters" in options else "tensors"
-    return (), {name: _as_list(options[name]), **{key: value for key, value in options.items() if key != name}}
+    return (), {name: as_list(options[name]), **{key: value for key, value in options.items() if key != name}}
 
 
-def _as_list(tensors: Any) -> Any:
+def as_list(tensors: Any) -> Any:
     # torch warns about an empty generator
     return [tensors] if isinstance(tensors, Tensor) else list(tensors) or tensors
 

@@ -11,13 +11,11 @@ A peer runs it before the training, on a few small batches. So no round waits fo
 from __future__ import annotations
 
 import math
-import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, default_collate
@@ -25,6 +23,7 @@ from torch.utils.data import Dataset, default_collate
 from grapevine.channel.gradient_worker import CheckSplit, SplitChecked
 from grapevine.gossip.core.algorithm import add_across
 from grapevine.options.request import MIN_BATCH_NORM
+from grapevine.system.generators import states_outside_torch
 from grapevine.system.torch_internals import is_compiler_loaded
 from grapevine.training.chunks.counting import LossCounter, are_same_count, divisors_of, find_rule
 from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
@@ -265,11 +264,11 @@ class SplitCheck:
     def _pass(self, samples: Sequence[Any], seed: int) -> tuple[Tensor, _Pass]:
         collate, seen = self._task.loader.get("collate_fn", default_collate), []
         with seeded(seed, self._device), self._watch:
-            generators = _generator_states()
+            generators = states_outside_torch()
             batch = Batch.of(collate(copied(samples))).to(self._device)
             self._watch.begin_pass(batch, len(samples))
             total = self._backpropagate(batch, len(samples), lambda loss: seen.append((loss, divisors_of(loss))))
-            if generators != _generator_states():  # they may choose another branch later
+            if generators != states_outside_torch():  # they may choose another branch later
                 self._watch.doubt = "a pass draws random numbers outside torch"
         loss, terms = seen[-1]
         values = [[*map(float, factors)] for factors in terms]
@@ -336,11 +335,6 @@ def _without_zero_weights(model: FlatModel) -> Iterator[None]:
     finally:
         for each in zero:
             each.zero_()
-
-
-def _generator_states() -> object:
-    state: Any = np.random.get_state()
-    return random.getstate(), state[1].tobytes(), state[2]
 
 
 def batch_norm_layers(module: nn.Module) -> list[Any]:

@@ -168,7 +168,7 @@ def refill(container: Any, before: Any) -> bool:
         if is_changed or len(container) != len(before):
             for key in container.keys() - before.keys():  # not `clear`, because another thread may read an attribute
                 del container[key]
-            for key, value in before.items():
+            for key, value in before.items():  # `Counter.update` would add
                 container[key] = value
         return is_changed
     is_changed = len(container) < len(before) or not all(map(operator.is_, container, before))

@@ -6,12 +6,12 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -29,6 +29,7 @@ from grapevine.scripts.forward.protocol.member import Member
 from grapevine.scripts.forward.protocol.messages import NewEntry, Probe, ProbeRequest, ShardReport
 from grapevine.scripts.system.run_queue import waited_seconds
 from grapevine.sites.daemon.script_socket import ScriptSocket
+from grapevine.system.event_loop import spawn
 from grapevine.transport.base import Transport
 from grapevine.transport.client import PeerUnreachable
 
@@ -251,9 +252,9 @@ class CallDriver:
             case StartAllReduce(_, reduce_plan, route, can_take_part=False):
                 self.sums.refuse(reduce_plan, route)
             case StartAllReduce(_, reduce_plan, route):
-                self._spawn(self._reduce(action, self.sums.join(reduce_plan, route)), "all-reduce a vector")
+                spawn(self._tasks, self._reduce(action, self.sums.join(reduce_plan, route)), "all-reduce a vector")
             case DownloadState():
-                self._spawn(self._download(action), "fetch a state")
+                spawn(self._tasks, self._download(action), "fetch a state")
             case StateSaved(offer) if self.checkpoints is not None:
                 self.checkpoints.save(action, self.state if offer.num_bytes else None)
             case ReplyToScript(view, sum_at) if sum_at is not None and self.sums.has(sum_at):
@@ -273,11 +274,6 @@ class CallDriver:
     def _write(self, data: bytes) -> None:
         if self._script is not None:
             self._script.write(data)
-
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        task = asyncio.create_task(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     async def _reduce(self, reduce: StartAllReduce, host_sum: HostReduce | None) -> None:
         """Wait for an all-reduce, and notify the protocol even if it failed."""

@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache, wraps
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from types import CodeType, FrameType
 from typing import Any, Final
 
@@ -25,6 +25,7 @@ from grapevine.scripts.runtime.global_hooks import (
     hooked,
 )
 from grapevine.scripts.runtime.patching import Method, patched
+from grapevine.scripts.runtime.state.read_keys import callers, module_of
 from grapevine.scripts.system.torch_internals import LoaderIterator
 from grapevine.system.user_code import OWN_FOLDER
 
@@ -80,12 +81,8 @@ class LoopEnd:
     @contextmanager
     def active(self) -> Iterator[None]:
         """Notice the ends of loops inside a `with` block. Loops around the code that has started Grapevine do not count."""
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and (
-            frame.f_code.co_filename.startswith(OWN_FOLDER) or frame.f_globals.get("__name__") == "contextlib"
-        ):
-            frame = frame.f_back
-        self._outside = frame and frame.f_back
+        others = (each for each in callers() if not each.f_code.co_filename.startswith(OWN_FOLDER))
+        self._outside = next((each.f_back for each in others if module_of(each) != "contextlib"), None)
         with (
             patched(nn.Module, "__call__", self._untraced),
             patched(LoaderIterator, "__next__", self._untraced),
@@ -114,9 +111,8 @@ class LoopEnd:
         A library may call the training function in a loop that runs only once, as Python Fire does. So a loop around another package's
         looping function counts only once it calls that function a second time, unless it is in the script itself.
         """
-        frame: FrameType | None = sys._getframe()
         entry = inner = None  # frames that loop around the step: the outermost of another package, and the last one
-        while frame is not None and frame is not self._outside:
+        for frame in takewhile(lambda each: each is not self._outside, callers()):
             if not frame.f_code.co_filename.startswith(OWN_FOLDER) and _package(frame) != "torch":
                 if inner is not None and _package(inner) != _package(frame):
                     entry = inner
@@ -127,7 +123,6 @@ class LoopEnd:
                     self._frame, self._inside = frame, inside
                 if self._frame is not None:
                     inner = frame
-            frame = frame.f_back
 
     def _is_first_call(self, entry: FrameType) -> bool:
         is_first = self._first_calls.setdefault(entry.f_code, entry) is entry

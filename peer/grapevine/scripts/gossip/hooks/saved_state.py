@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
@@ -32,6 +33,7 @@ from grapevine.sites.core.saved_state import (
     without_nan,
 )
 from grapevine.system.own_process import print_warning
+from grapevine.training.torch_internals import tree_map_only
 
 
 def own_state(gradients: Gradients, model: ScriptVector, *, is_right_after_step: bool) -> TrainingState:
@@ -91,9 +93,10 @@ class Received:
         """Pass on the tensor reads, the known means and the inventory. Checkpoints up to version 0.3 have none. Raises ClusterError."""
         with suppress(BadSnapshot, LookupError, TypeError, AttributeError, ValueError):
             if self._own:
-                reads.replay(_copied((state := unpack_tree(self._own, copy=False))["reads"]))
+                copied = partial(tree_map_only, Tensor, Tensor.clone)  # so that the script does not keep the whole file
+                reads.replay(copied((state := unpack_tree(self._own, copy=False))["reads"]))
                 provenance.means.extend(map(int, json.loads(state.get("means", "[]"))))
-                skipped.expect(_copied(state["inventory"]))
+                skipped.expect(copied(state["inventory"]))
 
     def restore(self, gradients: Gradients, parameters: Sequence[Tensor], *, is_in_step: bool) -> None:
         """Load the state of the `parameters` in the model vector. `is_in_step` is whether the script has already computed a gradient."""
@@ -117,12 +120,3 @@ def _restore_states(optimizers: Sequence[Optimizer], states: Mapping[int, Parame
     for optimizer in optimizers:
         own = [states.get(id(each), {}) for each in parameters_of(optimizer)]
         restore_optimizer(optimizer, {"settings": [], "states": own})
-
-
-def _copied(tree: Tree) -> Tree:
-    """Return a tree with new tensors, which the script can keep without keeping the whole file."""
-    if isinstance(tree, dict):
-        return {key: _copied(each) for key, each in tree.items()}
-    if isinstance(tree, list):
-        return [*map(_copied, tree)]
-    return tree.clone() if isinstance(tree, Tensor) else tree

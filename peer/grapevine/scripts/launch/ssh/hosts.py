@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 from collections.abc import Iterable
@@ -11,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from grapevine.launch.node_lists import expand
+from grapevine.system.address import is_ip_address
 from grapevine.system.exit_codes import ConfigError
 from grapevine.system.limits import MAX_PEERS, check_sizes
 from grapevine.system.text_file import read_text
@@ -75,7 +75,7 @@ def _host(entry: str) -> Host:
     check_sizes({"host": entry})
     word, slots, *_ = SLOTS.split(entry)
     found = HOST.fullmatch(word)
-    if found is None or (re.search(r"[:\[]", found["name"]) and not _is_address(found["name"].strip("[]"))):
+    if found is None or (re.search(r"[:\[]", found["name"]) and not is_ip_address(found["name"].strip("[]"))):
         raise ValueError(
             f"{entry!r} is not a host; write NAME, NAME:PROCESSES, NAME slots=PROCESSES or node[01-03], with commas between them"
         )
@@ -88,11 +88,3 @@ def _host(entry: str) -> Host:
             f"port, --port for Grapevine's port, or '{name} slots=N' for N processes"
         )
     return Host(name, int(slots or number) or None)
-
-
-def _is_address(name: str) -> bool:
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -45,6 +45,7 @@ from grapevine.sites.channel.messages import (
     StateWritten,
 )
 from grapevine.sites.daemon.script_socket import ScriptSocket
+from grapevine.system.event_loop import spawn
 from grapevine.system.exit_codes import ConfigError, ExitCode
 
 #: Vectors with more elements are copied in a thread, so that they do not block the event loop.
@@ -152,7 +153,7 @@ class LoopLink:
         self._is_computing &= not isinstance(message, Ready | StepGradient)
         match message:
             case Ready() if self.checkpoints is not None:
-                self._spawn(self._resume(message, self.checkpoints), "read a checkpoint")
+                spawn(self._tasks, self._resume(message, self.checkpoints), "read a checkpoint")
             case Ready():
                 self._begin(message)
             case StillSkipping() if self.driver.steps.has_ended and not self.driver.steps.is_member:
@@ -241,11 +242,6 @@ class LoopLink:
                 await answered.wait()
         return scratch[len(mean) :] if answered.is_set() else None
 
-    def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        task = asyncio.create_task(work, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
     # `Loop`
 
     async def allocate(self, num_bytes: int) -> Tensor:
@@ -307,7 +303,7 @@ class LoopLink:
             waiting.copy_(vector)
             self.send(message)
         else:
-            self._spawn(self._copy(vector, waiting, message), "copy a gradient")
+            spawn(self._tasks, self._copy(vector, waiting, message), "copy a gradient")
 
     async def _copy(self, vector: Tensor, waiting: Tensor, message: Message) -> None:
         await asyncio.to_thread(waiting.copy_, vector)

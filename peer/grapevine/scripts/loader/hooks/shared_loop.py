@@ -14,7 +14,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
@@ -85,7 +85,7 @@ class SplitLoop(Engine):
             self,
             shards.step_weight,
             print_warning,
-            keeps_own=self._keeps_local,
+            keeps_own=lambda *arguments: self._exchange.keeps_local(*arguments),
             on_step=self._on_step,
             on_refusal=self._refuse,
             num_whole=lambda: batches.num_whole,
@@ -288,9 +288,6 @@ class SplitLoop(Engine):
         if not self._status.has_begun:
             with self._starting():
                 self._joiner.join()
-
-    def _keeps_local(self, weight: float, kind: Callable[[], str], is_last: bool) -> bool:
-        return self._exchange.keeps_local(weight, kind, is_last)
 
     def _on_step(self, optimizer: Optimizer) -> None:
         if self.catch_up.is_skipping or not self.gradients.is_between_steps:

@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
 
 from grapevine.scripts.system.torch_internals import index_sampler
+from grapevine.system.generators import states_outside_torch
 from grapevine.training.devices import generator_state, restore_generator, seed_accelerator
 
 #: The samplers of these packages use only the random numbers of torch, and draw all of them before their first batch.
@@ -133,7 +134,7 @@ class StepRandom:
                 self._seed = torch.initial_seed()
             self._common = torch.default_generator.get_state()
             self._on_devices = {device: generator_state(device) for device in self.accelerators()}
-            self._others = _other_states() if is_pass else None
+            self._others = states_outside_torch() if is_pass else None
             self._num_entered, self._num_left = self._num_entered + 1, 0
             self._own = _mixed(self._seed, own_seed, "own", self._num_entered)
             self._seed_torch(self._own)
@@ -157,7 +158,7 @@ class StepRandom:
             self._common, self._num_left = None, self._num_left + 1
             seed = self._between = _mixed(self._seed, number, self._num_left)
             self._seed_torch(seed)
-            if _other_states() != self._others:
+            if states_outside_torch() != self._others:
                 random.seed(seed)
                 numpy.random.seed(seed)
 
@@ -183,10 +184,6 @@ class StepRandom:
 
 def _mixed(*values: object) -> int:
     return crc32(repr(values).encode())
-
-
-def _other_states() -> object:
-    return random.getstate(), [numpy.asarray(field).tobytes() for field in numpy.random.get_state()]
 
 
 def samplers(loader: DataLoader[Any]) -> Iterator[Any]:

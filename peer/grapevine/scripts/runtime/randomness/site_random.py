@@ -31,6 +31,7 @@ from grapevine.scripts.runtime.global_hooks import BEFORE_STEP, hooked
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.randomness.global_generators import FRESH, REPEATABLE, GlobalGenerators
 from grapevine.scripts.runtime.randomness.noise_warning import NoiseWarning
+from grapevine.scripts.runtime.state.read_keys import callers
 from grapevine.scripts.system.torch_internals import NEXT_INDEX, LoaderIterator
 from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.system.exit_codes import ExitCode
@@ -207,11 +208,10 @@ class SiteRandom:
 
 def _find_constructor() -> tuple[FrameType, nn.Module] | None:
     """Return the outermost running `__init__` of a module, and this module."""
-    found, frame = None, sys._getframe().f_back
-    while frame is not None:
+    found = None
+    for frame in callers():
         code = frame.f_code
         if code.co_name == "__init__" and code.co_argcount:
             owner = frame.f_locals.get(code.co_varnames[0])
             found = (frame, owner) if isinstance(owner, nn.Module) else found
-        frame = frame.f_back
     return found

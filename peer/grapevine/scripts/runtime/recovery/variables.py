@@ -38,7 +38,7 @@ from grapevine.checkpoints.tensor_values import (
 from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of
 from grapevine.scripts.runtime.recovery.references import UNNAMED, Reference, elements_of, follow
 from grapevine.scripts.runtime.recovery.user_numbers import user_numbers
-from grapevine.sites.core.device_copies import overwrite
+from grapevine.sites.core.device_copies import bytes_of, overwrite
 
 #: The size limits for one "constant" entry, and for all of them together.
 SMALL_BYTES, TOTAL_BYTES = 1 << 17, 1 << 20
@@ -142,8 +142,7 @@ def padded(value: Any, own: Any) -> Any:
 
 
 def _bytes(values: Tensor) -> Tensor:
-    flat = compact(values).cpu().resolve_conj().resolve_neg().contiguous()
-    return flat.as_strided((flat.numel(),), (1,)).view(torch.uint8)
+    return bytes_of(compact(values).cpu().resolve_neg())
 
 
 def copies_of_weights(references: Iterable[Reference], models: Sequence[Sequence[Tensor]]) -> list[list[Reference]]:

@@ -16,13 +16,14 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
+from grapevine.checkpoints.tensor_values import address_of
 from grapevine.scripts.runtime.global_hooks import BEFORE_STEP, NEW_PARAMETER, hooked
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.state.heap import all_modules, instances_of, outermost_modules
 from grapevine.sites.core.checksums import checksum, has_checksum
 from grapevine.sites.core.device_copies import overwrite
 from grapevine.sites.core.optimizers import parameters_of
-from grapevine.system.torch_internals import tree_leaves, version_of
+from grapevine.system.torch_internals import tensor_leaves, tree_leaves, version_of
 
 
 class Selection(NamedTuple):
@@ -124,7 +125,7 @@ class JoinScope:
             def new(module: nn.Module, *args: Any, **options: Any) -> Any:
                 result = call(module, *args, **options)
                 if not torch.compiler.is_compiling() and id(module) in unrelated:
-                    arguments = [each for each in tree_leaves((args, options)) if isinstance(each, Tensor)]
+                    arguments = tensor_leaves((args, options))
                     if not any(map(self.is_written, arguments)) and all(
                         map(self.is_unrelated_weight, module.parameters())
                     ):
@@ -338,15 +339,12 @@ def _buffers_of(module: nn.Module, members: set[int]) -> Iterator[Tensor]:
 
 
 def _address(tensor: Tensor) -> int:
-    """Return the address of the storage of a plain tensor, or else 0."""
-    try:
-        return tensor.untyped_storage().data_ptr() if type(tensor) in (Tensor, nn.Parameter) else 0
-    except RuntimeError:  # sparse tensors and those of torch.func have none
-        return 0
+    """Return the address of the storage of a plain and dense tensor, or else 0."""
+    return address_of(tensor) if type(tensor) in (Tensor, nn.Parameter) else 0
 
 
 def _is_dense(tensor: Tensor) -> bool:
-    return bool(_address(tensor)) and not tensor.is_nested
+    return bool(_address(tensor))
 
 
 def _is_varied(tensor: Tensor) -> bool:

@@ -14,7 +14,7 @@ from grapevine.system.torch_internals import (
     non_persistent_buffers,
     own_buffers,
     own_parameters,
-    tree_leaves,
+    tensor_leaves,
 )
 
 
@@ -40,7 +40,7 @@ def named_weights(trained: Iterable[Tensor]) -> dict[str, Tensor]:
 
 def names_in(state: Any, weights: Mapping[str, Tensor]) -> dict[str, int | None]:
     """Map each weight's name to its index among the tensors of a state, or to None if the state lacks it."""
-    numbers = {(each.data_ptr(), each.shape): number for number, each in enumerate(_tensors(state))}
+    numbers = {(each.data_ptr(), each.shape): number for number, each in enumerate(tensor_leaves(state))}
     return {
         name: numbers.get((each.data_ptr(), each.shape)) if is_plain(each) else None for name, each in weights.items()
     }
@@ -60,12 +60,8 @@ def plain_tensors(weights: Mapping[str, Tensor]) -> list[Tensor]:
 
 def weights_in(state: Any, names: Mapping[str, int | None]) -> dict[str, Tensor]:
     """Return the weights in a state by name, given the mapping from `names_in`."""
-    tensors = _tensors(state)
+    tensors = tensor_leaves(state)
     return {name: tensors[number] for name, number in names.items() if number is not None}
-
-
-def _tensors(state: Any) -> list[Tensor]:
-    return [each for each in tree_leaves(state) if isinstance(each, Tensor)]
 
 
 def can_travel(tensor: Tensor) -> bool:

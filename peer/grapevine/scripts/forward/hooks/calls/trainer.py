@@ -29,7 +29,7 @@ from grapevine.scripts.forward.hooks.tensors.packing import describe, on_host, p
 from grapevine.scripts.forward.protocol.fingerprints import Fingerprint
 from grapevine.scripts.forward.protocol.messages import LogEntry, split
 from grapevine.scripts.runtime.devices.timing import Stopwatch
-from grapevine.system.torch_internals import tree_leaves
+from grapevine.system.torch_internals import tensor_leaves
 from grapevine.training.devices import synchronize
 
 #: A trainer accumulates metrics in attributes whose names contain one of these words. Their changes are sent with the loss.
@@ -43,12 +43,6 @@ CHECKED_STEPS: Final = 2
 #: A change of a metric: (key path, operation, value). The operations are "add", "extend", "set" and "mirror".
 #: "mirror" sets the metric to a one-element list that holds a counter. Its value is the key path of that counter.
 Change = tuple[list[str], str, Any]
-
-
-def tensors_in(batch: Any) -> list[Tensor]:
-    return [
-        leaf for leaf in tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch) if isinstance(leaf, Tensor)
-    ]
 
 
 def should_distribute_micro_batches(trainer: Any) -> bool:
@@ -96,7 +90,7 @@ class TrainerStep(ShardableCall):
         step: Callable[..., Tensor],
         batches: Sequence[tuple[Any, ...]],
     ) -> None:
-        self._inputs = [each for batch in batches for each in tensors_in(batch[1])]
+        self._inputs = tensor_leaves([dict(each[1]) if isinstance(each[1], Mapping) else each[1] for each in batches])
         name = f"{signature.number} {number_of([tuple(each.shape) for each in self._inputs])}"
         super().__init__(communicator, signature, name, len(batches), max(size_of(self._inputs), 1), is_training=True)
         self._pending = pending

@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from grapevine.scripts.forward.hooks.tensors.call_context import KNOWN_PACKAGES
 from grapevine.scripts.forward.hooks.tensors.trees import PLAIN
+from grapevine.training.model.rollback import refill
 
 
 class ContainerSnapshot:
@@ -66,17 +67,7 @@ class ContainerSnapshot:
     def restore(self) -> None:
         """Restore the contents of all changed containers in place."""
         for container, old in self.changes():
-            if isinstance(container, dict):
-                for key in container.keys() - old.keys():
-                    del container[key]
-                for key, value in old.items():  # `Counter.update` would add
-                    container[key] = value
-            else:
-                container.clear()
-                if isinstance(container, set):
-                    container.update(old)
-                else:
-                    container.extend(old)
+            refill(container, old)
 
 
 def is_renewed(container: Any, old: Any) -> bool:

@@ -7,7 +7,7 @@ comparable, and aborts a run before it modifies one of the script's tensors.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any, Final, NamedTuple, NoReturn
@@ -26,6 +26,7 @@ from grapevine.scripts.forward.hooks.profile.sharding_spec import (
     NotShardable,
     side_effect,
 )
+from grapevine.scripts.forward.hooks.tensors.trees import tensors_in
 from grapevine.scripts.system.torch_internals import ITEM_OPERATOR, AccumulateGrad, is_view, running_node
 from grapevine.system.torch_internals import as_plain_tensors
 from grapevine.training.fixed_random import UNIFORM, replace_draw
@@ -87,17 +88,6 @@ def _operator_info(operator: Any) -> _OperatorInfo:
     return _OperatorInfo(
         name, arguments, defaults, written, uses_rng, dropout, bool(SUMMING.search(name)), is_view, is_usual
     )
-
-
-def _tensors(values: Iterable[Any]) -> list[Tensor]:
-    """Return the tensors in nested lists and tuples."""
-    found = []
-    for value in values:
-        if isinstance(value, Tensor):
-            found.append(value)
-        elif isinstance(value, list | tuple) and value and type(value[0]) is not int:
-            found += _tensors(value)
-    return found
 
 
 class OperatorTrace:
@@ -167,7 +157,7 @@ class OperatorTracer(TorchDispatchMode):
 
     def before_write(self, *written: Any) -> None:
         """Abort the run if it is about to modify a tensor that it did not create."""
-        for tensor in _tensors(written):
+        for tensor in tensors_in(written):
             if not self.owns_memory(tensor):
                 self.refused_write = tensor
                 self.stop(HAS_SIDE_EFFECTS)
@@ -188,12 +178,12 @@ class OperatorTracer(TorchDispatchMode):
         trace = self.trace
         if info.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
             return operator(*args, **options)
-        given = set(map(_memory, _tensors((*args, *options.values()))))
+        given = set(map(_memory, tensors_in((args, options))))
         depends_on_samples = not self._sample_dependent.isdisjoint(given)
         result = (
             operator(*args, **options) if info.is_usual else self._run_special(operator, info, [*args], {**options})
         )
-        results = _tensors((result,))
+        results = tensors_in(result)
         is_forward = backward_pass_id() < 0
         for each in results:
             memory = _memory(each)

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.forward.protocol.messages import join, split
+from grapevine.sites.core.device_copies import bytes_of
 
 #: The outline of a batch contains the values of its smallest tensors, up to this many bytes in total.
 VALUE_BYTES: Final = 1 << 13
@@ -55,7 +56,7 @@ class BatchOutline:
         for number, tensor in sorted(enumerate(self._tensors), key=lambda pair: pair[1].nbytes):
             value_bytes -= tensor.nbytes
             if value_bytes >= 0:
-                values[number] = _bytes_of(tensor).tobytes()
+                values[number] = bytes_of(tensor).numpy().tobytes()
         data = join([self._text, join(values), *self._blobs])
         if len(data) > MAX_BYTES:
             raise UnsupportedValue(_TOO_LARGE)
@@ -64,7 +65,7 @@ class BatchOutline:
     def checksum(self) -> int:
         """Return a checksum of all values."""
         checksum = self._checksum
-        for data in map(_bytes_of, self._tensors):
+        for data in (bytes_of(each).numpy() for each in self._tensors):
             end = len(data) - len(data) % (8 * NUM_SUMS)
             if end:
                 checksum = crc32(data[:end].view(numpy.uint64).reshape(-1, NUM_SUMS).sum(0), checksum)
@@ -122,10 +123,6 @@ def is_plain_tensor(value: object) -> bool:
     if type(value) is not Tensor or value.layout is not torch.strided or not value.is_cpu or vars(value):
         return False
     return not (value.is_nested or value.is_quantized or value.requires_grad or value.is_conj() or value.is_neg())
-
-
-def _bytes_of(tensor: Tensor) -> Any:
-    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8).numpy()
 
 
 def decode(data: bytes, classes: Mapping[str, type] = {}, on_zeros: Callable[[Tensor], object] = id) -> Any:

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from grapevine.checkpoints.tensor_values import Deferred
 from grapevine.scripts.forward.hooks.tensors.packing import EVALUATION_BYTES
+from grapevine.scripts.forward.hooks.tensors.trees import tensors_in
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.recovery.variables import SMALL_BYTES
 from grapevine.scripts.runtime.state.read_hooks import FUNCTIONS, METHODS
@@ -140,17 +141,6 @@ def tracked_constructors() -> Iterator[None]:
         patches.enter_context(patched(Tensor, "new_tensor", track))
         patches.enter_context(patched(torch.autograd.Variable, "__new__", track))
         yield
-
-
-def tensors_in(value: object) -> list[Tensor]:
-    """Return the tensors in nested lists, tuples, dicts and slices."""
-    if isinstance(value, Tensor):
-        return [value]
-    if isinstance(value, dict):
-        value = [*value.values()]
-    elif isinstance(value, slice):
-        value = value.start, value.stop, value.step
-    return [tensor for each in value for tensor in tensors_in(each)] if isinstance(value, list | tuple) else []
 
 
 def _has_data_dependent_shape(name: str, args: Sequence[Any]) -> bool:

@@ -21,9 +21,9 @@ from grapevine.scripts.forward.hooks.loading.placeholder import (
     PlaceholderTensor,
     as_tensors,
     make_placeholder,
-    tensors_in,
     tracked_constructors,
 )
+from grapevine.scripts.forward.hooks.tensors.trees import tensors_in
 from grapevine.scripts.forward.protocol.messages import LogEntry, Position, join, split
 from grapevine.scripts.runtime import stop_signals
 from grapevine.sites.core.daemon_connection import ClusterError

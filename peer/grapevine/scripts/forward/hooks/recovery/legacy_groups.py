@@ -6,10 +6,8 @@ A mirror is a list or dict of tensors with the shapes of the trained parameters.
 from __future__ import annotations
 
 import gc
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from types import FrameType
 from typing import Any
 
 import torch
@@ -18,6 +16,7 @@ from torch import Tensor, nn
 from grapevine.scripts.forward.hooks.tensors.digests import number_of
 from grapevine.scripts.runtime.recovery.inventory import Trained
 from grapevine.scripts.runtime.state.heap import instances_of, referrers_of
+from grapevine.scripts.runtime.state.read_keys import callers, module_of
 from grapevine.scripts.runtime.state.scope import join_scope, select
 from grapevine.scripts.runtime.state.weights import can_travel
 from grapevine.sites.core.optimizers import parameters_of
@@ -129,11 +128,7 @@ def _names(owners: Sequence[Any]) -> dict[int, set[str]]:
     """Return the names of the variables, attributes and keys under which the script holds each of these objects."""
     names: dict[int, set[str]] = defaultdict(set)
     tables = [each if type(each) is dict else getattr(each, "__dict__", None) for each in referrers_of(*owners)]
-    frame: FrameType | None = sys._getframe(1)  # this frame would refer to itself
-    while frame is not None and owners:
-        if not frame.f_globals.get("__name__", "").startswith("grapevine."):
-            tables.append(dict(frame.f_locals))
-        frame = frame.f_back
+    tables += [dict(each.f_locals) for each in callers() if owners and not module_of(each).startswith("grapevine.")]
     for table in tables:
         if type(table) is not dict:
             continue

@@ -30,7 +30,7 @@ from grapevine.scripts.runtime.state.optimizer_state import (
 from grapevine.scripts.runtime.state.weights import can_travel, named_weights, names_in
 from grapevine.sites.core.device_copies import overwrite
 from grapevine.sites.core.optimizers import StateError, parameters_of
-from grapevine.system.torch_internals import tree_leaves
+from grapevine.system.torch_internals import tensor_leaves
 from grapevine.training.devices import accelerators_of
 
 
@@ -85,7 +85,7 @@ def restore_state(training: TrainingObjects, state: Mapping[str, Any]) -> bool:
         )
     if (saved := state["groups"].get("inventory")) is None:
         inventory.restore_older(dict(state.get("variables", ())))
-        groups |= legacy_groups(trained, [each for each in tree_leaves(state) if isinstance(each, Tensor)])
+        groups |= legacy_groups(trained, tensor_leaves(state))
         has_all: bool = groups.keys() <= state["groups"].keys()
     else:
         has_all = inventory.restore_variables(saved, trained) or not saved["is_final"]

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from grapevine.scripts.forward.hooks.reduction.placeholders import GradientPlaceholders
-from grapevine.scripts.runtime.patching import Method, patched, replaced_code
+from grapevine.scripts.runtime.patching import Method, as_list, patched, replaced_code
 from grapevine.scripts.system.torch_internals import RUN_BACKWARD, UNSCALE_GRADIENTS
 from grapevine.sites.core.optimizers import parameters_of
 
@@ -49,7 +49,7 @@ def gradient_shortcuts(zeros: GradientPlaceholders) -> Iterator[None]:
 
 def _clip_norm(zeros: GradientPlaceholders, original: Method, parameters: Any, *args: Any, **options: Any) -> Any:
     """Run `clip_grad_norm_` without allocating every deferred placeholder."""
-    parameters = _as_list(parameters)
+    parameters = as_list(parameters)
     # One placeholder of each type gives the norm its usual type and device.
     examples = {each.dtype: each for each in reversed(zeros.deferred(parameters))}
     chosen = {id(each): each for each in (*examples.values(), *zeros.allocated(parameters))}
@@ -58,7 +58,7 @@ def _clip_norm(zeros: GradientPlaceholders, original: Method, parameters: Any, *
 
 def _norm(zeros: GradientPlaceholders, original: Method, tensors: Any, *args: Any, **options: Any) -> Any:
     """Run `get_total_norm` with one zero per dtype in place of the placeholders."""
-    tensors = _as_list(tensors)
+    tensors = [*as_list(tensors)]
     others = [each for each in tensors if not zeros.is_zero(each)]
     if len(others) < len(tensors):
         others[:0] = [tensors[0].new_zeros(1, dtype=dtype) for dtype in {each.dtype for each in tensors}]
@@ -67,7 +67,7 @@ def _norm(zeros: GradientPlaceholders, original: Method, tensors: Any, *args: An
 
 def _clip(zeros: GradientPlaceholders, original: Method, parameters: Any, *args: Any, **options: Any) -> None:
     """Clip only the gradients that are not placeholders."""
-    if others := zeros.split(_as_list(parameters))[1]:
+    if others := zeros.split(as_list(parameters))[1]:
         original(others, *args, **options)
 
 
@@ -111,7 +111,3 @@ def _run_backward(zeros: GradientPlaceholders, original: Method, *args: Any, **o
         zero_gradients = [0 * (each if create_graph else each.detach()) for each in parameters]
         args = ((*roots, *parameters), (*root_gradients, *zero_gradients), *args[2:])
     return original(*args, **options)
-
-
-def _as_list(tensors: Tensor | Iterable[Tensor]) -> list[Tensor]:
-    return [tensors] if isinstance(tensors, Tensor) else list(tensors)

@@ -13,6 +13,7 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
+from grapevine.scripts.forward.hooks.tensors.subclasses import is_dense
 from grapevine.scripts.forward.protocol.fingerprints import TOLERANCE, Fingerprint
 from grapevine.scripts.runtime.patching import unpatched
 from grapevine.sites.core.device_copies import start_fetch
@@ -64,12 +65,7 @@ def _from_values(settings: tuple[float, ...], num_weights: int, tolerance: float
 
 
 def _dense(tensors: Sequence[Tensor]) -> list[Tensor]:
-    return [
-        each
-        for each in tensors
-        if each.layout is torch.strided
-        and not (each.is_nested or each.is_meta or each.is_quantized or each.dtype.is_complex)
-    ]
+    return [each for each in tensors if is_dense(each) and not each.dtype.is_complex]
 
 
 def _evenly_spaced(tensors: list[Tensor]) -> list[Tensor]:

@@ -51,7 +51,7 @@ class Metadata(NamedTuple):
             return None
         try:
             with as_plain_tensors():
-                is_supported = has_plain_values(tensor) and _is_dense(tensor)
+                is_supported = has_plain_values(tensor) and is_dense(tensor)
                 return cls(type(tensor), _copy(originals) if is_supported else None, originals)
         except OpaqueValue:
             return cls(type(tensor), None, originals)
@@ -142,7 +142,7 @@ def _is_internal(name: str) -> bool:
     return "_dynamo_" in name or name == "skipped_batch"
 
 
-def _is_dense(tensor: Tensor) -> bool:
+def is_dense(tensor: Tensor) -> bool:
     return tensor.layout is torch.strided and not (tensor.is_nested or tensor.is_quantized or tensor.is_meta)
 
 
@@ -168,7 +168,7 @@ def _copy(value: Any, depth: int = 0) -> Any:
         return type(value)([_copy(each, depth + 1) for each in value])
     if type(value) is numpy.ndarray and not value.dtype.hasobject:
         return value.copy()
-    if type(value) is Tensor and _is_dense(value) and not value.requires_grad:
+    if type(value) is Tensor and is_dense(value) and not value.requires_grad:
         return value.clone()
     raise OpaqueValue
 

@@ -181,6 +181,17 @@ class OutputStructure(NamedTuple):
         return self.tree.build(leaves)
 
 
+def tensors_in(value: object) -> list[Tensor]:
+    """Return the tensors in nested lists, tuples, dicts and slices."""
+    if isinstance(value, Tensor):
+        return [value]
+    if isinstance(value, dict):
+        value = [*value.values()]
+    elif isinstance(value, slice):
+        value = value.start, value.stop, value.step
+    return [tensor for each in value for tensor in tensors_in(each)] if isinstance(value, list | tuple) else []
+
+
 def tensors_of(tree: FlatTree) -> list[Tensor]:
     return [leaf for leaf in tree.leaves if isinstance(leaf, Tensor)]
 

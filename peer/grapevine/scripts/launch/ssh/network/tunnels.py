@@ -18,7 +18,7 @@ from grapevine.scripts.launch.ssh.job import Job
 from grapevine.scripts.launch.ssh.messages import Tunnel
 from grapevine.security.keyring import find_keyring
 from grapevine.security.secret import VARIABLE
-from grapevine.system.event_loop import cancel_and_wait, first_of
+from grapevine.system.event_loop import cancel_and_wait, first_of, spawn
 from grapevine.system.exit_codes import ConfigError
 
 #: Port forwardings from the user's ssh config may fail, because the agent's connection holds their ports. ssh logs our failure at INFO.
@@ -49,8 +49,7 @@ class Tunnels:
         except (ConfigError, OSError) as error:
             return f"the local host can't forward connections ({error})"
         outcome: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._tasks.add(task := asyncio.create_task(self._keep(name, agent, outcome)))
-        task.add_done_callback(self._tasks.discard)
+        task = spawn(self._tasks, self._keep(name, agent, outcome))
         await first_of(asyncio.shield(outcome), asyncio.shield(task))
         return outcome.result() if outcome.done() else str(agent.closed.result())
 
