@@ -68,7 +68,7 @@ def _check_rates(site: Outcome, alone: Outcome) -> None:
 
 def _check(recipe: Recipe, folder: Path, algorithm: str) -> None:
     if recipe.__name__ == "unfrozen_backbone" and algorithm != "dpsgd":
-        with pytest.raises(AssertionError, match="ClusterError: .*ring"):  # its optimizer needs all parameters at once
+        with pytest.raises(AssertionError, match=r"ClusterError: .*ring"):  # it needs all parameters at once
             _run(recipe, folder, algorithm=algorithm)
         return
     alone, sites = _run(recipe, folder, algorithm=algorithm)
