@@ -69,7 +69,7 @@ class BatchOutline:
             end = len(data) - len(data) % (8 * NUM_SUMS)
             if end:
                 checksum = crc32(data[:end].view(numpy.uint64).reshape(-1, NUM_SUMS).sum(0), checksum)
-            checksum = crc32(data[end:], checksum)
+            checksum = crc32(data[end:].data, checksum)
         return checksum
 
     def _describe(self, value: Any, depth: int) -> Any:
