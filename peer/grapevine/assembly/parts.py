@@ -70,6 +70,7 @@ from grapevine.training.memory_wait import MemoryWait
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.step.optimizer import MasterOptimizer
 from grapevine.training.step.own_optimizer import takes_num_steps
+from grapevine.training.step.weight_copies import KNOWN_MODULES
 from grapevine.training.stragglers import Slowness, StragglerError, parse
 from grapevine.training.task import Task, TaskError
 from grapevine.training.vector_pool import VectorPool
@@ -468,6 +469,7 @@ def make_state(
         is_adam=bool(task and task.rule.is_adam),
         fits_device=not params.is_cpu,
         normalizes_steps=bool(task and task.rule.normalizes_steps),
+        is_schedule_free=bool(task and task.rule.is_schedule_free),
     )
     plan = plan or plan_of(config, workload)
     length = length or make_length(config)
@@ -503,6 +505,7 @@ def make_state(
     )
     if task is None:
         return state
+    _check_private_gradients(config, task, plan)
     length.has_schedule = task.schedule.follows_length
     return replace(
         state,
@@ -513,8 +516,20 @@ def make_state(
         learning_rate_factor=task.learning_rate_factor,
         relative_rate=task.relative_rate,
         prepare_gradient=task.prepare_gradient,
+        evaluated=task.rule.evaluated,
         second_moments=task.rule.second_moments if plan.mix_moments else None,
     )
+
+
+def _check_private_gradients(config: Config, optimizer: MasterOptimizer, plan: TrainingPlan) -> None:
+    """Raise ConfigError if a default would send private gradients before the task's own code can add noise to them."""
+    if plan.mix_gradients and config.partition == "own" and config.model_dump()["mix_gradients"] is None:
+        modules = (type(each).__module__ for each in optimizer.rule.optimizers)
+        if optimizer.has_hook or not all(each.startswith((*KNOWN_MODULES, "schedulefree.")) for each in modules):
+            raise ConfigError(
+                "a schedule-free optimizer loses much accuracy unless the sites mix their gradients, but these would leave the site "
+                "before the task can add noise to them; add --mix-gradients if it adds none, and otherwise --no-mix-gradients"
+            )
 
 
 def make_algorithm(config: Config, state: PeerState) -> Algorithm:

@@ -22,7 +22,10 @@ def plan_of(
     kind = algorithm_class(config.algorithm)
     traits = Traits(getattr(kind, "tolerates_staleness", False), kind.steps_locally)
     workload = (workload or Workload())._replace(is_script=config.task == SCRIPT)
-    return resolve(config.model_dump(), workload, traits, config.origins, decided=decided, ignored=config.ignored())
+    options = config.model_dump()
+    if workload.is_script and "mix_gradients" in options:  # the script's own process decides on the default
+        options["mix_gradients"] = bool(options["mix_gradients"])
+    return resolve(options, workload, traits, config.origins, decided=decided, ignored=config.ignored())
 
 
 def memory_of(config: Config, model: Footprint, plan: TrainingPlan, schedule: Schedule, peer: int) -> MemoryNeed:

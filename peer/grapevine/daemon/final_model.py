@@ -144,6 +144,6 @@ class FinalModel(ABC):
 
         def copy() -> Tensor:
             with master.lock:
-                return master.params[place].to("cpu", copy=True)
+                return self._runner.read(place)
 
         return await self._runner.off_loop(copy)

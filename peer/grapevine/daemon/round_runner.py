@@ -195,12 +195,16 @@ class RoundRunner:
             finally:
                 self.master.lock.mutex.release()
 
+    def read(self, place: slice = slice(0, None)) -> Tensor:
+        """Return a copy of a slice of the model, as the run validates and saves it. Hold the lock while rounds may continue."""
+        return self._algorithm.state.evaluated(self.master.params[place].to(CPU, copy=True), place.start)
+
     async def snapshot(self) -> tuple[int, Tensor]:
-        """Return the number of finished rounds, and a copy [d] of the model after them."""
+        """Return the number of finished rounds, and a copy [d] of the model after them, as from `read`."""
 
         def copy() -> tuple[int, Tensor]:
             with self.master.lock:
-                return self.master.rounds, self.master.params.to(CPU, copy=True)
+                return self.master.rounds, self.read()
 
         return await self.off_loop(copy)
 

@@ -150,10 +150,10 @@ class RobustMixing(MixingOptions):
 class GradientMixingOptions(RobustMixing):
     """A script's config never has `mix_gradients`, because its default depends on the optimizer. It is in the `ClusterRequest`."""
 
-    mix_gradients: Alike[bool] = Field(
-        default=False,
+    mix_gradients: Alike[bool | None] = Field(
+        default=None,
         description="Neighbours also average their gradients before the optimizer step; --no-mix-gradients prevents it. This helps "
-        "Adam on non-IID data, and doubles the traffic (default: off. For a script: depends on optimizer, data and link)",
+        "Adam on non-IID data, and doubles the traffic (default: depends on optimizer, data and link; for a task, only if it is schedule-free)",
     )
 
     def conflict(self, config: RunOptions) -> str | None:

@@ -203,9 +203,13 @@ _SLICES = (
 _GRADIENTS: tuple[Requirement, ...] = (
     _DECENTRALIZED,
     Requirement(
-        "`--mix-gradients`, or a script without `--no-mix-gradients`",
+        "`--mix-gradients`, or a script or schedule-free optimizer without `--no-mix-gradients`",
         "mix_gradients",
-        lambda run: run.workload.is_script if run.mix_gradients is None else run.mix_gradients,
+        lambda run: (
+            (run.workload.is_script or run.workload.is_schedule_free)
+            if run.mix_gradients is None
+            else run.mix_gradients
+        ),
     ),
     _ONE_STEP,
     _NO_CLIPPING,
@@ -250,7 +254,7 @@ _MOMENTS = (
     Requirement(
         "no `--mix-gradients`, nor a script's `--no-mix-gradients`",
         "mix_gradients",
-        lambda run: run.mix_gradients is None if run.workload.is_script else not run.mix_gradients,
+        lambda run: run.mix_gradients is None if run.workload.is_script else _failed(_GRADIENTS, run),
     ),
 )
 _DRIFT = (

@@ -170,7 +170,6 @@ def read_options(
     given = overridden(values, typed)
     # `grapevine init` writes these values, so they are no error where they have no effect.
     unchanged = {name for name in in_file if name in OPTIONS and _is_default(name, in_file[name])}
-    unchanged.discard("mix_gradients")  # off is the default only for tasks
     known = options_in(interface)
     for name, value in [*given.items()]:
         is_idle = (name == "checkpoint_every" and "checkpoint" not in given) or (name == "peers" and counts_peers)

@@ -331,7 +331,7 @@ class Simulation:
 
         def model() -> Tensor:
             return (
-                state.params
+                state.evaluated(state.params, 0)
                 if isinstance(peer.algorithm, RingAlgorithm)
                 else model_of(self.models(), self.weights(), server)
             )
@@ -427,7 +427,7 @@ class Simulation:
         for i, events in self._task_events.items():
             state = self.peers[i].algorithm.state
             if i not in self.crashed and self.failure is None:
-                evaluate = partial(self._evaluators(self.replicas[i]).evaluate, state.params)
+                evaluate = partial(self._evaluators(self.replicas[i]).evaluate, state.evaluated(state.params, 0))
                 events.finish(self.peers[i].round, state.samples_clock, state.params, evaluate)
         if len(self.crashed) == config.peers:
             self._fail(Fatal(ExitCode.LOST, "all peers have crashed"))
@@ -504,8 +504,14 @@ class Simulation:
         """
         alive = self.scored()
         if alive and self.config.method.shares_batches:
-            return self._params[max(alive, key=lambda i: self.peers[i].round)].expand(len(alive), -1)
+            return self._evaluated(max(alive, key=lambda i: self.peers[i].round)).expand(len(alive), -1)
+        rows = [*map(self._evaluated, alive)]
+        if any(row.data_ptr() != self._params[i].data_ptr() for i, row in zip(alive, rows, strict=True)):
+            return torch.stack(rows)
         return self._params[alive] if len(alive) < len(self.peers) else self._params
+
+    def _evaluated(self, peer: int) -> Tensor:
+        return self.peers[peer].algorithm.state.evaluated(self._params[peer], 0)
 
     def samples(self) -> int:
         """Return how many samples the updates of the model contain so far, summed over all peers."""

@@ -565,9 +565,13 @@ class TaskPeer(Peer):
 
     # the model and the statistics
 
+    def own_model(self) -> Tensor:
+        """Return this peer's replica [d] after the training, as the run validates and saves it. It need not be a copy."""
+        return self.parts.algorithm.state.evaluated(self.runner.master.params, 0)
+
     def final_model(self) -> tuple[Tensor, Mapping[str, Tensor]]:
         """Return (the parameters [d], the integer buffers by name) of the run's final model, or else of this peer's replica."""
-        return self.end.model() or (self.runner.master.params.cpu(), self.replica.integers)
+        return self.end.model() or (self.own_model().cpu(), self.replica.integers)
 
     def load_final_state(self) -> None:
         """After the training, give the replica the state of `final_model`. This blocks. Raises TaskError."""

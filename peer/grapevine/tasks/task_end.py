@@ -433,7 +433,7 @@ class TaskEnd(FinalModel):
             model = zeros(self._size + len(integers))
             model[self._size :] = integers
             with master.lock:
-                model[: self._size] = master.params
+                model[: self._size] = self._parts.algorithm.state.evaluated(master.params, 0)
             return model
 
         return await self._runner.off_loop(copy)

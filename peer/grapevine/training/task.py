@@ -280,7 +280,8 @@ class Task(ABC):
                 optimizer's class (the lowest of several), except for SGD.
 
         If your method has a further parameter ``num_training_steps``, it gets the length of the run for its scheduler.
-        Grapevine makes your `Adam` or `AdamW` fused, unless you set `fused` or `foreach`.
+        Grapevine makes your `Adam` or `AdamW` fused, unless you set `fused` or `foreach`. It calls `train()` of a schedule-free
+        optimizer, and validates and saves the weights of its `eval()`.
 
         Returns:
             An optimizer, a pair of it and a scheduler, a list of these, or any form of Lightning's `configure_optimizers`. Several

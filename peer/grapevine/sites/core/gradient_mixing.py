@@ -15,7 +15,7 @@ from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.second_moments import has_second_moments
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
-from grapevine.training.step.copy_gains import has_modes
+from grapevine.training.step.copy_gains import is_adaptive_schedule_free
 
 NEEDS_LOSS: Final = "{option}: LBFGS needs the exact gradient of its own loss; remove this option"
 MAY_ADD_NOISE: Final = (
@@ -38,7 +38,7 @@ def complete_plan(request: ClusterRequest, optimizers: Sequence[Optimizer], opaq
         shares_parameters=len(ids) != len({*ids}),
         is_opaque=opaque is not None,
         normalizes_steps=all(map(normalizes_steps, optimizers)),
-        is_schedule_free=any(has_modes(each) and "SGD" not in type(each).__name__ for each in adaptive),
+        is_schedule_free=any(map(is_adaptive_schedule_free, adaptive)),
     )
     return resolve_request(request, workload)
 

@@ -226,7 +226,7 @@ class LocalPeer:
         params = self._peer.runner.master.params
         with suppress(OSError, RuntimeError, SafetensorError):
             if await asyncio.to_thread(is_finite, params):
-                await asyncio.to_thread(save_file, {"model": params}, path)
+                await asyncio.to_thread(lambda: save_file({"model": self._peer.own_model()}, path))
                 return self._peer.parts.algorithm.state.weight_in_mean
         return None
 
@@ -236,6 +236,7 @@ class LocalPeer:
         def average() -> None:
             final = self._peer.end.model()
             model = (self._peer.runner.master.params if final is None else final[0]).zero_()
+            self._peer.parts.algorithm.state.evaluated = lambda weights, start: weights  # the files have had that
             for path, weight in weights.items():
                 model.add_(load_file(path)["model"].to(model.device), alpha=weight / sum(weights.values()))
 
@@ -282,7 +283,7 @@ class LocalPeer:
 
         def evaluate(cancelled: IsCancelled) -> dict[str, float | None]:
             with code_of_task():
-                evaluator, model = self._peer.make_evaluator(), self._peer.runner.master.params
+                evaluator, model = self._peer.make_evaluator(), self._peer.own_model()
                 loss, accuracy = evaluator.test(model, cancelled)
                 return {"train_loss": evaluator.loss(model, cancelled), "test_loss": loss, "test_accuracy": accuracy}
 

@@ -153,7 +153,7 @@ class SingleMachine:
                 events.validate_if_due(
                     self._batches,
                     clock := self._batches * self._batch_size,
-                    lambda: self._validator().evaluate(self.params),
+                    lambda: self._validator().evaluate(self._optimizer.rule.evaluated(self.params)),
                 )
                 if events.has_due(clock):
                     events.deliver(clock, self.params)
@@ -170,4 +170,5 @@ class SingleMachine:
 
     def _observe(self, cancelled: IsCancelled) -> None:
         with suppress(Cancelled):
-            self._losses.append((self._batches, loss_of(self.evaluator, self.params, cancelled)))
+            model = self._optimizer.rule.evaluated(self.params)
+            self._losses.append((self._batches, loss_of(self.evaluator, model, cancelled)))

@@ -29,6 +29,10 @@ def has_modes(optimizer: Any) -> bool:
     return callable(getattr(optimizer, "eval", None))
 
 
+def is_adaptive_schedule_free(optimizer: Any) -> bool:
+    return has_modes(optimizer) and "SGD" not in type(optimizer).__name__
+
+
 def is_evaluating(optimizer: Any) -> bool:
     is_training = optimizer.param_groups[0].get("train_mode", getattr(optimizer, "train_mode", True))
     return not is_training and has_modes(optimizer) and callable(getattr(optimizer, "train", None))
@@ -55,9 +59,9 @@ def try_eval(optimizer: Any, weights: Sequence[Tensor], roles: Mapping[str, Sequ
     return sums
 
 
-def slope(aa: float, ab: float, bb: float) -> float:
+def slope(aa: float, ab: float, bb: float, *, min_fit: float = 0.5) -> float:
     """Return by which multiple of their distance `eval()` moves the parameters towards a copy, or 0 if that does not describe it."""
-    return ab / aa if ab * ab > aa * bb / 2 else 0.0
+    return ab / aa if ab * ab > aa * bb * min_fit else 0.0
 
 
 def gain(role: str, slopes: Mapping[str, float], steps: int) -> float:

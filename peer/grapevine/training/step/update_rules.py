@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import copy
+import threading
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +19,7 @@ from grapevine.gossip.core.descent import Descent, descent_of, normalizes_steps
 from grapevine.training.devices import CPU, has_streams, is_out_of_memory
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.model.references import kept_in
+from grapevine.training.step.copy_gains import has_modes, is_adaptive_schedule_free, is_evaluating
 from grapevine.training.step.host_step import HostFallback
 from grapevine.training.step.learning_rates import RateSchedule, rates_of, scaled_step
 from grapevine.training.step.optimizer_forms import groups_of
@@ -31,8 +33,8 @@ from grapevine.training.step.own_optimizer import (
 )
 from grapevine.training.step.schedulers import Schedulers
 from grapevine.training.step.step_view import StepView
-from grapevine.training.step.weight_copies import WeightCopies
-from grapevine.training.task import Optimizer, Task, TaskError, overrides
+from grapevine.training.step.weight_copies import Target, WeightCopies
+from grapevine.training.task import Optimizer, Task, TaskError, overrides, uses
 from grapevine.training.torch_internals import tree_map_only
 
 #: The key of a task's own schedule in the state of its optimizer.
@@ -57,10 +59,12 @@ class UpdateRule:
         scales_with_gradient: Whether the update is linear in the gradient, as with SGD with or without momentum.
         is_adam: Whether one of its optimizers is Adam or AdamW, with its moments beside the peer's model.
         normalizes_steps: Whether all are Adam, AdamW or Muon.
+        is_schedule_free: Whether one is an adaptive schedule-free optimizer.
         optimizers: Those of torch or of the task. They have disjoint parameters.
     """
 
     scheduled_rate, scales_with_gradient, is_adam, normalizes_steps = 1.0, True, False, False
+    is_schedule_free = False
     optimizers: Sequence[Optimizer] = ()
 
     def __init__(self, view: StepView, lr: float) -> None:
@@ -74,6 +78,10 @@ class UpdateRule:
     def step(self, gradient: Tensor, unused: set[str], factor: float, scale: float) -> None:
         """Update all but the unused parameters, with `factor` times the rate. Only plain SGD accepts a `scale` other than 1."""
         self._whole.add_(gradient, alpha=-self.lr * factor * scale)
+
+    def evaluated(self, weights: Tensor, start: int = 0) -> Tensor:
+        """Return the model's elements from `start` on as the optimizer's `eval()` would leave them. `weights` stays unchanged."""
+        return weights
 
     def make_room(self) -> bool:
         """Move the optimizer from an accelerator to the host, between two steps. Return False if there is nothing to move."""
@@ -275,6 +283,7 @@ class OwnRule(_TorchRule):
     ) -> None:
         self._task, self._model, self._schedule, self._is_reset = task, model, schedule, False
         self._is_mixed, self._is_loaded = is_mixed, False
+        self._stepping = threading.RLock()  # local steps do not hold the lock of the peer's model
         self._build_for = partial(build_optimizers, task, view.parameters, name)
         self._keys_of_events = defaultdict[int, set[str]](set)  # by the index of the optimizer
         self._replacements: dict[Tensor, Tensor] = {}
@@ -282,6 +291,13 @@ class OwnRule(_TorchRule):
             made = self._build(lr, is_lr_given=is_lr_given)
         # A task that keeps its optimizer may look up the state of a parameter.
         is_kept = any(value is each for value in kept_in(task) for each in made.optimizers)
+        # Such a task switches the weights itself, while it validates or saves them.
+        self._calls_eval = is_kept and any(
+            uses(task, method, "eval") and uses(task, method, attribute)
+            for attribute, value in vars(task).items()
+            for method in ("evaluate", "saved_state")
+            if any(value is each for each in made.optimizers)
+        )
         if not (is_kept or overrides(task, "before_optimizer_step")) and all(map(is_plain_torch, made.optimizers)):
             self._replacements = view.leave_module()
         super().__init__(task, view, model, made.lr)  # after `leave_module`, which may change the vector
@@ -314,26 +330,48 @@ class OwnRule(_TorchRule):
         for optimizer in optimizers if self._replacements else ():
             replace_parameters(optimizer, self._replacements)
         super()._use(optimizers)
-        self._copies = WeightCopies(optimizers if self._is_mixed else ())
-        self._copies.search()
-        self._copies.remember()
+        self.is_schedule_free = any(map(is_adaptive_schedule_free, optimizers))
+        with self._stepping:
+            self._targets: list[tuple[slice, Target]] | None = None
+            self._copies = WeightCopies(each for each in optimizers if self._is_mixed or has_modes(each))
+            self._copies.search()
+            if self._is_mixed:
+                self._copies.remember()
 
     def _run(self, factor: float) -> None:
         """Let the optimizers' copies of the weights follow the mixing since the last step."""
-        if self._is_loaded:
-            self._copies.adopt()
-        else:
-            self._copies.follow()
-        super()._run(factor)
-        self._copies.remember()
-        self._is_loaded = False
+        with self._stepping:
+            for optimizer in filter(is_evaluating, self.optimizers):
+                cast(Any, optimizer).train()
+            if self._is_loaded:
+                self._copies.adopt(is_mixed=self._is_mixed)
+            else:
+                self._copies.follow()
+            super()._run(factor)
+            if self._is_mixed:
+                self._copies.remember()
+            self._is_loaded, self._targets = False, None
 
     def _step_one(self, optimizer: Optimizer, factor: float) -> None:
-        if self._is_mixed:
-            self._copies.before_step(optimizer, is_mixed=True)
+        if self._is_mixed or has_modes(optimizer):
+            self._copies.before_step(optimizer, is_mixed=self._is_mixed)
         super()._step_one(optimizer, factor)
-        if problem := self._copies.after_step():
+        if problem := self._copies.after_step(tries_eval=True):
             raise TaskError(f"{problem}.")
+
+    def evaluated(self, weights: Tensor, start: int = 0) -> Tensor:
+        if self._calls_eval or not any(has_modes(each) and not is_evaluating(each) for each in self.optimizers):
+            return weights
+        weights, stop = weights.clone(), start + len(weights)
+        with self._stepping:
+            if self._targets is None:
+                places = {id(each): self._view.slices[name] for name, each in self._view.parameters.items()}
+                targets = (each._replace(before=None) if self._is_loaded else each for each in self._copies.targets())
+                self._targets = [(places[id(each.parameter)], each) for each in targets if id(each.parameter) in places]
+            for place, target in self._targets:
+                if (first := max(place.start, start)) < (end := min(place.stop, stop)):
+                    target.move(weights[first - start : end - start], slice(first - place.start, end - place.start))
+        return weights
 
     @property
     def follows_length(self) -> bool:
@@ -424,7 +462,9 @@ class OwnRule(_TorchRule):
             for optimizer, saved in zip(self.optimizers, before, strict=True):
                 self._load_into(optimizer, saved)
             raise
-        self._is_reset, self._is_loaded = False, True
+        with self._stepping:
+            self._is_reset, self._is_loaded, self._targets = False, True, None
+            self._copies.find_targets()  # the run may end without another step
 
 
 def _classes(optimizers: Sequence[Optimizer]) -> list[str]:

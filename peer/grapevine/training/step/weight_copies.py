@@ -76,6 +76,27 @@ class _Follower(NamedTuple):
     tensor: Tensor
     gain: float
     has_history: bool
+    slope: float
+
+
+class Target(NamedTuple):
+    """A copy towards which `eval()` moves a parameter, by `slope` times their distance.
+
+    It has yet to follow the change of the parameter since `before`, with this `gain`.
+    """
+
+    parameter: Tensor
+    tensor: Tensor
+    slope: float
+    before: Tensor | None
+    gain: float
+
+    def move(self, weights: Tensor, place: slice) -> None:
+        """Do what `eval()` would do to these elements of the flat parameter, in place."""
+        target = self.tensor.reshape(-1)[place].to(weights)
+        if self.before is not None:
+            target = target.add(weights - self.before.reshape(-1)[place].to(weights), alpha=self.gain)
+        weights.lerp_(target, self.slope)
 
 
 class WeightCopies:
@@ -128,6 +149,15 @@ class WeightCopies:
             tried = try_eval(optimizer, weights, {role: roles.get(role, ()) for role in slopes})
             slopes |= {role: slope(*sums) or slopes[role] for role, sums in self._add_up(tried).items()}
 
+    def find_targets(self) -> None:
+        """Find the copies that explain `eval()` exactly, in one process. The parameters need not belong to the state yet."""
+        for optimizer, watched in self._watched.items():
+            if has_modes(optimizer) and not is_evaluating(optimizer):
+                found = roles_in(optimizer).items()
+                roles = {role: each for role, each in found if all(p.shape == c.shape for p, c in each)}
+                tried = try_eval(optimizer, [each.data for each in parameters_in(optimizer)], roles)
+                watched.slopes |= {role: value for role in tried if (value := slope(*tried[role], min_fit=0.999))}
+
     def _add_up(self, own: Mapping[str, Sequence[float]]) -> dict[str, list[float]]:
         found = self._group.all_gather(own)
         roles = sorted({role for each in found for role in each})
@@ -172,7 +202,15 @@ class WeightCopies:
                 factor = gain(role, watched.slopes, count if isinstance(count, int) else watched.num_steps)
                 if tensor.data_ptr() != weights.data_ptr():
                     has_history = bool(watched.slopes[role] or AVERAGE.search(role))
-                    yield _Follower(copy.parameter, weights, tensor, factor, has_history)
+                    yield _Follower(copy.parameter, weights, tensor, factor, has_history, watched.slopes[role])
+
+    def targets(self) -> list[Target]:
+        """Describe `eval()`, for each parameter that it changes. This needs no other process."""
+        found = sorted((each for each in self._followers() if each.slope), key=lambda each: abs(each.slope))
+        return [
+            Target(each.parameter, each.tensor, each.slope, self._before.get(key), each.gain)
+            for key, each in {id(each.parameter): each for each in found}.items()
+        ]
 
     # writing
 
@@ -219,7 +257,7 @@ class WeightCopies:
 
     def _shift_copies(self, is_borrowed: bool) -> None:
         before, self._before = self._before, {}
-        for parameter, weights, tensor, factor, _ in self._followers() if before else ():
+        for parameter, weights, tensor, factor, *_ in self._followers() if before else ():
             if (former := before.get(id(parameter))) is not None:
                 exact = weights.to(tensor.device, torch.promote_types(weights.dtype, torch.float32))
                 tensor.add_(exact - former.to(tensor.device), alpha=1.0 if is_borrowed else factor)
@@ -241,7 +279,7 @@ class WeightCopies:
             self._run(self._reset_copies, False)
 
     def _reset_copies(self, keeps_history: bool) -> None:
-        for _, weights, tensor, _, has_history in self._followers():
+        for _, weights, tensor, _, has_history, _ in self._followers():
             if not (keeps_history and has_history):  # a master weight that rounds to its parameter stays
                 own = weights.to(tensor.device)
                 tensor.copy_(tensor.where(tensor.to(own.dtype) == own, own))
@@ -301,8 +339,8 @@ class WeightCopies:
         copies = (each.tensor for each in self._followers() if each.parameter is parameter and each.gain)
         return [self._local(parameter).data, *copies]
 
-    def after_step(self) -> str:
-        """Return why the optimizer of `before_step` can't take part in the run, or ""."""
+    def after_step(self, *, tries_eval: bool = False) -> str:
+        """Return why the optimizer of `before_step` can't take part in the run, or "". `targets` needs `tries_eval`."""
         if self._step is None:
             self._guard.cancel()
             return ""
@@ -313,7 +351,7 @@ class WeightCopies:
         watched.num_steps += 1
         takes_back = is_mixed and self._guard.after_step(optimizer)
         if watched.num_steps.bit_count() == 1:  # some optimizers create their copies late
-            self._search(optimizer, tries_eval=is_mixed)
+            self._search(optimizer, tries_eval=is_mixed or tries_eval)
         return TAKES_BACK.format(type(optimizer).__name__) if takes_back else ""
 
 
