@@ -153,7 +153,8 @@ class GradientMixingOptions(RobustMixing):
     mix_gradients: Alike[bool | None] = Field(
         default=None,
         description="Neighbours also average their gradients before the optimizer step; --no-mix-gradients prevents it. This helps "
-        "Adam on non-IID data, and doubles the traffic (default: depends on optimizer, data and link; for a task, only if it is schedule-free)",
+        "Adam on non-IID data, and doubles the traffic (default: depends on optimizer, data and link; for a task, on "
+        "only with a schedule-free optimizer)",
     )
 
     def conflict(self, config: RunOptions) -> str | None:
