@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from grapevine.options.config import ConfigError, validated
+from grapevine.options.config import validated
 from grapevine.sim.simulator import Simulation
+from grapevine.system.exit_codes import ConfigError
 from grapevine.training.step.optimizer import MasterOptimizer
 from tests.training.conformance import tasks
 from tests.training.conformance.compare import spec_of
