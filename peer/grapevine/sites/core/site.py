@@ -27,6 +27,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.sites.channel.connection import Message
 from grapevine.sites.channel.gossip import (
     MeanReply,
+    MeanReport,
     MeanRequest,
     MixedModel,
     MixGradient,
@@ -156,9 +157,11 @@ class Site:
 
     @property
     def is_report_due(self) -> bool:
-        averaged = self.reply.averaged
-        is_longer = self.reply.is_over and averaged.is_open and self._loop.steps > averaged.began  # so it trains again
-        return is_longer or time.monotonic() >= self._report_at
+        return (self.reply.is_over and self._goes_beyond(self.reply.averaged)) or time.monotonic() >= self._report_at
+
+    def _goes_beyond(self, averaged: MeanReport) -> bool:
+        """Return whether this loop is longer than those that have ended with this mean, so that it trains again."""
+        return averaged.is_open and self._loop.steps > averaged.began
 
     def discard_steps(self) -> None:
         """Continue with the daemon's model, without the steps since the last report."""
@@ -286,7 +289,7 @@ class Site:
         return loop.complete(report._replace(rates=rates, base_rates=tuple(self._base_rates.values())))
 
     def _load(self, reply: MixedModel) -> None:
-        if self.reply.is_over and not reply.is_over and self._loop.steps > reply.averaged.began:
+        if self.reply.is_over and not reply.is_over and self._goes_beyond(reply.averaged):
             self.say_once(LONGER)
         self.reply = reply
         with self._model.copies.in_training_mode():  # a loaded state belongs to that mode too
