@@ -216,3 +216,10 @@ def test_sites_differ_by_what_changes_the_training() -> None:
         _problem(step=100, lr=0.003),
     )
     assert [what(each, plain) for each in healthy] == [""] * 4
+
+    def resumed(**group: float) -> Problem:
+        optimizer = torch.optim.AdamW([{"params": (model := network()).parameters(), **group}])
+        return describe(Replica(model, [optimizer]), 100, ())
+
+    assert "lr, which is 0.002 here" in what(resumed(initial_lr=0.002), plain)
+    assert not what(resumed(initial_lr=0.002, swa_lr=0.002), plain)

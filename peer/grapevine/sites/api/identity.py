@@ -63,7 +63,7 @@ def _optimizers(replica: Replica, *, is_new: bool) -> Iterator[Sketch]:
     for optimizer in replica.optimizers:
         for group in optimizer.param_groups:
             values = {"class": type(optimizer).__name__, **(_settings(group) if is_new else {})}
-            if "initial_lr" in group:
+            if "initial_lr" in group and (is_new or "swa_lr" not in group):  # Lightning's SWA overwrites it in mid-run
                 values["lr"] = float(group["initial_lr"])
             by_id |= dict.fromkeys(map(id, group["params"]), values)
     found = [by_id[id(each)] for each in replica.parameters if id(each) not in replica.later]
