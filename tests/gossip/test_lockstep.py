@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from grapevine.gossip.ending import RETURN_SECONDS
-from grapevine.members.loop_progress import LoopProgress, Reason
+from grapevine.members.loop_progress import LoopProgress, Reason, packed_positions
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.rates import Rates
@@ -105,3 +105,15 @@ def test_no_site_adopts_an_outvoted_rate_even_after_the_majority_has_shrunk(wron
         assert healthy.highest(common, {0: odd, **third}) == ()
         used = faulty.highest(odd, {1: common, **third})
     assert (used, faulty.is_outvoted, healthy.dissent.anomaly) == ((0.1,), True, None)
+
+
+@pytest.mark.parametrize("is_late", [True, False])
+def test_a_site_that_learns_of_an_epoch_some_steps_late_has_no_other_schedule(is_late: bool) -> None:
+    def at(step: int, end_of_epoch: int, gamma: float) -> LoopProgress:
+        epoch = int(step >= end_of_epoch)
+        return LoopProgress(steps=step, stride=1.0, rates=(gamma**epoch,), scheduled=packed_positions({7: epoch}))
+
+    rates = Rates(0)
+    for step in range(1, 60):
+        rates.highest(at(step, 20, 0.5), {1: at(step, 35, 0.5) if is_late else at(step, 20, 0.8)})
+    assert rates.have_diverged != is_late

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 from itertools import zip_longest
 from typing import Final
 
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import LoopProgress, positions_in
 from grapevine.sites.protocol.settings_vote import Dissent, Vote, outvoted
 
 #: Learning rates within this factor of each other count as equal.
@@ -33,7 +33,7 @@ class Rates:
         self._common: tuple[float, ...] = ()  # the last rates of the majority, which may finish first
         self._differ = False
         self._in_a_row: dict[int, int] = {}
-        self._own: deque[tuple[int, tuple[float, ...]]] = deque(maxlen=NUM_KEPT)
+        self._own: deque[tuple[int, tuple[float, ...], tuple[int, ...]]] = deque(maxlen=NUM_KEPT)
         self._unchecked: dict[int, LoopProgress] = {}
 
     @property
@@ -53,7 +53,7 @@ class Rates:
         if not own.rates:
             return ()
         if not self._own or self._own[-1][0] < own.steps:
-            self._own.append((own.steps, own.rates))
+            self._own.append((own.steps, own.rates, own.scheduled))
         training = {j: each for j, each in others.items() if each.rates and each.num_ended == own.num_ended}
         votes = {j: Vote(each.base_rates) for j, each in {**training, self._peer: own}.items()}
         self._outvoted = outvoted(votes, self._outvoted) | (self._outvoted - votes.keys())
@@ -71,8 +71,11 @@ class Rates:
         return _highest(training) if self._differ else ()
 
     def _differs(self, other: LoopProgress, window: float) -> bool:
-        around = []
-        for steps, rates in reversed(self._own):
+        around, theirs = [], positions_in(other.scheduled)
+        for steps, rates, scheduled in reversed(self._own):
+            # One of the two is about to get the other's position in a schedule.
+            if steps <= other.steps and any(theirs.get(key, at) != at for key, at in positions_in(scheduled).items()):
+                return False
             around.append(rates)
             if steps + window < other.steps:
                 columns = zip(other.rates, *around, strict=False)
