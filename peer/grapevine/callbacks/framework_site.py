@@ -32,11 +32,13 @@ class Stage(IntEnum):
     """The agreements after the final mean. Several callbacks of one kind have consecutive numbers."""
 
     AVERAGES = 1000
+    SWA = 1050
     BATCH_NORM = 1100
     LAST_AVERAGES = 1200
-    BEST = 1300
-    END = 1400
-    TEARDOWN = 1500
+    IN_CALLBACKS = 1300
+    BEST = 1_000_000
+    END = 1_000_100
+    TEARDOWN = 1_000_200
 
 
 class FrameworkSite:
@@ -150,6 +152,12 @@ class FrameworkSite:
         if self._agreement is not None:
             with self._leaving_on_error():
                 self._agreement.average(stage, own_steps)
+
+    def _average_in(self, callbacks: Sequence[object]) -> None:
+        """Give all sites the mean of the moving averages that callbacks keep beside the model."""
+        if self._agreement is not None:
+            with self._leaving_on_error():
+                self._agreement.average_in(callbacks, range(Stage.IN_CALLBACKS, Stage.BEST))
 
     def _leave(self) -> None:
         """Leave the run after `_end_training`."""

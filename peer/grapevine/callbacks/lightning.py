@@ -95,6 +95,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             self._averages.follow_epochs(self.gossip.step - 1)
             if self._agreement is not None:
                 self._averages.agree(self._agreement, Stage.AVERAGES)
+                self._agreement.average_in(self._averages.swa, range(Stage.SWA, Stage.BATCH_NORM))
 
     def on_validation_start(self, trainer: Any, module: Any) -> None:
         if trainer.should_stop:
@@ -140,6 +141,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
         self._end_fit(trainer)
         if self._agreement is not None:
             self._averages.agree(self._agreement, Stage.LAST_AVERAGES)
+            self._average_in([each for each in trainer.callbacks if each not in self._averages.callbacks])
             self._best.agree(trainer, self._agreement, Stage.BEST)
 
     def on_exception(self, trainer: Any, module: Any, exception: BaseException) -> None:
@@ -163,7 +165,7 @@ class _Twin(*_BASES):  # type: ignore[misc]
         if trainer.should_stop:
             self._site._end_fit(trainer)
         if self._site._averages.is_updating_batch_norm and trainer.is_last_batch:
-            self._site._average(Stage.BATCH_NORM, trainer.global_step)
+            self._site._average(Stage.BATCH_NORM, 1)  # each site has measured the common average on its own data
 
     def on_validation_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
         self._may_stop_early = self._site._holds_mean and not trainer.should_stop  # a signal can come at any time

@@ -27,20 +27,25 @@ class LightningAverages:
     """The averaging callbacks of a Trainer, from `on_train_start` on.
 
     Attributes:
+        swa: The `StochasticWeightAveraging` callbacks.
         is_updating_batch_norm: Whether SWA is in its extra epoch, after the end of the run.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self._module = trainer, trainer.lightning_module
         self._moving = [each for each in _callbacks_of(trainer, "WeightAveraging") if hasattr(each, "_swap_models")]
-        self._swa = [each for each in _callbacks_of(trainer, "StochasticWeightAveraging") if hasattr(each, "swa_end")]
+        self.swa = [each for each in _callbacks_of(trainer, "StochasticWeightAveraging") if hasattr(each, "swa_end")]
         self._epoch, self.is_updating_batch_norm = trainer.current_epoch, False
+
+    @property
+    def callbacks(self) -> list[Any]:
+        return [*self._moving, *self.swa]
 
     @contextmanager
     def without_extra_epoch(self) -> Iterator[None]:
         """Hide the epoch that SWA adds for BatchNorm, because it does not train."""
         loop, max_epochs = self._trainer.fit_loop, self._trainer.max_epochs
-        loop.max_epochs = min([max_epochs, *(each.swa_end + 1 for each in self._swa)])
+        loop.max_epochs = min([max_epochs, *(each.swa_end + 1 for each in self.swa)])
         try:
             yield
         finally:
@@ -58,12 +63,12 @@ class LightningAverages:
     def follow_epochs(self, step: int) -> None:
         """Begin the epochs up to that of the step with this index, if this site is in an earlier one."""
         trainer = self._trainer
-        if not (self._moving or self._swa) or not 0 < trainer.num_training_batches < math.inf:
+        if not (self._moving or self.swa) or not 0 < trainer.num_training_batches < math.inf:
             return
         last = step // math.ceil(trainer.num_training_batches / trainer.accumulate_grad_batches)
         for epoch in range(max(self._epoch, trainer.current_epoch) + 1, last + 1):
             self._end_epoch(epoch - 1)
-            for each in self._swa:
+            for each in self.swa:
                 if epoch <= each.swa_end:
                     each.on_train_epoch_start(TrainerAt(trainer, current_epoch=epoch), self._module)
         self._epoch = max(self._epoch, last)
@@ -77,7 +82,7 @@ class LightningAverages:
         trainer = self._trainer
         epoch = max(self._epoch, trainer.current_epoch)
         self._end_epoch(epoch)
-        if not self.is_updating_batch_norm and any(each.swa_end == epoch for each in self._swa):
+        if not self.is_updating_batch_norm and any(each.swa_end == epoch for each in self.swa):
             trainer.fit_loop.epoch_progress.increment_by(epoch - trainer.current_epoch)
             trainer.should_stop, self.is_updating_batch_norm = False, trainer.max_epochs > epoch + 1
 

@@ -113,6 +113,7 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._end_after_loop(state, control)
+        self._average_in(_calling_trainer().callback_handler.callbacks)
         if args.load_best_model_at_end:
             with self._leaving_on_error():
                 self._load_best(_calling_trainer(), args, state)

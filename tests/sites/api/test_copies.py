@@ -93,6 +93,27 @@ def test_averages_that_can_not_be_paired_need_names(capfd: pytest.CaptureFixture
     assert _agree(averages) == [1, 1]
 
 
+def test_the_average_that_a_callback_keeps_is_found() -> None:
+    class BEMACallback:
+        def __init__(self, model: nn.Module) -> None:
+            self.model, self.running_model = model, copy.deepcopy(model)
+
+    class KeepsBest(BEMACallback):
+        pass
+
+    averages, offered = _averages(model := network()), list[tuple[int, list[int]]]()
+    first, second = BEMACallback(model), BEMACallback(model)
+
+    def average(stage: int, copies: list[tuple[Tensor, Tensor]], *_: object, **__: object) -> None:
+        offered.append((stage, [id(tensor) for _, tensor in copies]))
+
+    averages.agree_in([KeepsBest(model), first, second, object()], average, stages := range(1000, 9000))
+    assert sorted(ids for _, ids in offered) == sorted(
+        [*map(id, e.running_model.parameters())] for e in (first, second)
+    )
+    assert stages.start <= offered[0][0] < offered[1][0] < stages.stop
+
+
 def test_a_new_average_begins_at_the_weights_of_the_run() -> None:
     register_state("ema", new := copy.deepcopy(model := network()))
     register_state("loaded ema", loaded := copy.deepcopy(model))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from typing import Final, NamedTuple, TypeVar
@@ -52,6 +52,11 @@ class Agreement:
     def average(self, stage: int, num_updates: int) -> None:
         """Load the mean of the models that have changed since the final mean, such as moving averages with this many updates."""
         self._lead(lambda: self._agree(Offer(stage, self._read() != self._final, num_updates)))
+
+    def average_in(self, callbacks: Sequence[object], stages: range) -> None:
+        """Give the moving averages that these callbacks keep as modules the mean of all sites."""
+        own = self._own
+        own.averages.agree_in(callbacks, lambda *values, **options: own.leader.average(*values, **options), stages)
 
     def choose(self, stage: int, metric: str, find: Callable[[], Best | None], *, maximizes: bool) -> Agreed:
         """Load the best checkpoint of all sites. `find` returns that of this site. The scores of private data are not sent."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -75,18 +75,33 @@ class WeightAverages:
         averages |= {name: each for name, each in zip(shapes, others, strict=True) if counts[name] == 1}
         if len(counts) < len(shapes) and not self._ranks.rank:
             print_warning(AMBIGUOUS)
+        self._agree(averages, average, AVERAGES)
+
+    def agree_in(self, callbacks: Sequence[object], average: Callable[..., object], stages: range) -> None:
+        """Do the same for the modules that a framework's callbacks keep, before these save or load them."""
+        named = (
+            (f"{type(callback).__name__} {number} {name}", each)
+            for callback, number in _numbered(callbacks)
+            for name, each in getattr(callback, "__dict__", {}).items()
+            if isinstance(each, nn.Module)
+        )
+        self._agree(self._among(named), average, stages)
+
+    def _agree(self, averages: Mapping[str, _Average], average: Callable[..., object], stages: range) -> None:
         found = self._ranks.all_gather([*averages])
-        for name in sorted(found[0], key=lambda name: stage_of(AVERAGES, name)):
+        for name in sorted(found[0], key=partial(stage_of, stages)):
             (copies, count, load), is_local = averages.get(name, _Average([])), any(name not in each for each in found)
             self._replica.further = {("average", number): each.tensor for number, each in enumerate(copies)}
             copies = [each for each in copies if not (is_local and is_sharded(each.tensor))]
-            self._ranks.lead(partial(average, stage_of(AVERAGES, name), copies, count, is_local=is_local))
+            self._ranks.lead(partial(average, stage_of(stages, name), copies, count, is_local=is_local))
             load()
         self._replica.further = {}
 
     def _named(self) -> dict[str, _Average]:
         """Return the averages among the registered objects and the submodules of the model."""
-        named: Iterator[tuple[str, Any]] = chain(self._replica.model.named_modules(), active_registry().objects.items())
+        return self._among(chain(self._replica.model.named_modules(), active_registry().objects.items()))
+
+    def _among(self, named: Iterable[tuple[str, Any]]) -> dict[str, _Average]:
         found, seen = {}, set[int]()
         for name, each in named:
             if not NAME.search(f"{name} {type(each).__name__}"):
@@ -126,6 +141,11 @@ def _paired(module: nn.Module, tensors: Sequence[Tensor], holder: Any, own: set[
     if not isinstance(holder, nn.Module):
         return copies or in_order(_floats(module.state_dict(keep_vars=True).values()), tensors)
     return copies and copies + in_order(_floats(module.buffers()), _floats(holder.buffers()))
+
+
+def _numbered(objects: Sequence[object]) -> Iterator[tuple[object, int]]:
+    """Number the objects within each class, because the sites may have different other ones."""
+    return ((each, [*map(type, objects[:index])].count(type(each))) for index, each in enumerate(objects))
 
 
 def _count(average: AveragedModel) -> int:
