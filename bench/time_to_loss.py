@@ -311,6 +311,11 @@ def complete(file: ResultFile, rows: Sequence[Row], given: argparse.Namespace) -
             rate_of(cell, start)
 
 
+def rate_factor(num_batches: float) -> float:
+    """Return a fixed factor for one machine's learning rate, if a step of the mean model has this many batches."""
+    return round(min(math.sqrt(num_batches), 4.0), 1)
+
+
 def steps_alone(loss: float, curve: Sequence[tuple[int, float]]) -> tuple[str, float]:
     """Return how many steps one machine needs for a loss, with "under " or "over " if the loss is outside the curve.
 

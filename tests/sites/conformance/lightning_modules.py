@@ -43,7 +43,7 @@ def _fit(
             place.compute(slowdown=slowdown)
             optimizers = self.trainer.optimizers
             place.note_rates(sites[0].gossip.step if sites else self.global_step // len(optimizers), *optimizers)
-            loss = nn.functional.cross_entropy(self.net(batch[0].to(self.backbone.weight.dtype)).float(), batch[1])
+            loss = nn.functional.cross_entropy(self.net(batch[0].to(next(self.parameters()))).float(), batch[1])
             if is_manual:
                 self.zero_grad()
                 self.manual_backward(loss)

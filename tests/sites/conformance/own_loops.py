@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, softplus
 from torch.optim import SGD, Adam, Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, OneCycleLR
-from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.optim.swa_utils import AveragedModel
 
 import grapevine
 from tests.sites.api.groups import X, Y, flat, network
@@ -54,7 +54,8 @@ def schedule_free(place: Place) -> Outcome:
 
 def ema(place: Place) -> Outcome:
     optimizer = Adam((model := network()).parameters(), 0.01)
-    grapevine.register_state("ema", average := AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9)))
+    average = AveragedModel(model, avg_fn=lambda old, new, _: old.lerp(new, 0.1))
+    grapevine.register_state("ema", average)
     with place.gossip(model, optimizer) as gossip:
         for _ in gossip.steps(STEPS):
             _step(place, model, optimizer)

@@ -51,7 +51,11 @@ class OneProcess:
 
 @dataclass
 class Place:
-    """One of two sites, or with `site=None` the one process."""
+    """A site, or without `options` a process that trains alone.
+
+    Attributes:
+        site: Selects half of the classes. None means all of them.
+    """
 
     site: int | None = None
     options: dict[str, Any] = field(default_factory=dict)
@@ -71,14 +75,14 @@ class Place:
         return X[rows], Y[rows]
 
     def gossip(self, model: nn.Module, optimizer: Any, **more: Any) -> AbstractContextManager[Any]:
-        return nullcontext(OneProcess()) if self.site is None else Gossip(model, optimizer, **self.options, **more)
+        return Gossip(model, optimizer, **self.options, **more) if self.options else nullcontext(OneProcess())
 
     def callbacks(self, create: Callable[..., Any]) -> list[Any]:
-        return [] if self.site is None else [create(**self.options)]
+        return [create(**self.options)] if self.options else []
 
     def compute(self, *, slowdown: int = 1) -> None:
         """Take the time of a step. `slowdown` applies to the second site."""
-        if self.site is not None:
+        if self.options:
             time.sleep(STEP_SECONDS * (slowdown if self.site else 1))
 
     def note_rates(self, step: int, *optimizers: Optimizer) -> None:

@@ -150,5 +150,5 @@ async def test_the_next_checkpoint_migrates_an_older_format(tmp_path: Path, numb
     old = await (host := Host(folder)).resume()
     assert len(old) > 7
     await host.train(100, 101)
-    assert [files.read(path).header.format for path in files.files_in(folder)] == [4, number]
+    assert [files.read(path).header.format for path in files.files_in(folder)] == [5, number]
     assert await Host(folder).resume() == [*old, *calls(100, 101)]
