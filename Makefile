@@ -56,8 +56,8 @@ unit-fast: $(VENV)/compiled
 test-rest: $(VENV)/test-ready
 	$(BIN)/pytest -m "slow and not (processes or docker or scripts or smoke)"
 
-# Real runs. Each test starts several peers, so there are few workers
-WORKERS ?= 2
+# Real runs. Each test starts several peers, so there are few workers; but one more than cores, because the peers often wait
+WORKERS ?= 3
 test-processes: $(VENV)/test-ready
 	$(BIN)/pytest -n $(WORKERS) -m "(processes or docker) and not (scripts or smoke)"
 
@@ -76,7 +76,7 @@ test-scripts: $(VENV)/scripts-ready
 # Test `grapevine run` through ssh and under Slurm, in network namespaces: about 10 minutes. It needs root.
 # ONLY=WORD runs only the tests with this word in their name
 test-clusters: $(VENV)/test-ready
-	$(BIN)/pytest -n $(WORKERS) -m '$(MARKERS)' $(CLUSTERS) -k '$(ONLY)'
+	$(BIN)/pytest -n 2 -m '$(MARKERS)' $(CLUSTERS) -k '$(ONLY)'
 
 # Test --track with the real TensorBoard, Weights & Biases and MLflow. Installs them
 test-trackers: $(VENV)/test-ready

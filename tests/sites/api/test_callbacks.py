@@ -18,6 +18,8 @@ from grapevine.launch.addresses import free_address
 from tests.ports import free_block
 from tests.sites.api.groups import StartGroup, X, Y, flat, network, rank, wait_for_state
 
+pytestmark = [pytest.mark.scripts, pytest.mark.usefixtures("frameworks")]
+
 STEPS: Final = 60
 DATA: Final = [{"x": x, "labels": y} for x, y in zip(X, Y, strict=True)]
 
@@ -82,8 +84,7 @@ def _with_lightning(address: str, algorithm: str) -> tuple[Tensor, int]:
     return flat(module), trainer.global_step
 
 
-@pytest.mark.scripts
-@pytest.mark.parametrize("algorithm", ["dpsgd", "ring-all-reduce"])
+@pytest.mark.parametrize("algorithm", ["dpsgd", pytest.param("ring-all-reduce", marks=pytest.mark.nightly)])
 def test_a_slow_trainer_stops_with_lightning_and_saves_the_final_mean(
     algorithm: str, group: StartGroup, tmp_path: Path
 ) -> None:
@@ -152,7 +153,6 @@ def _evaluating_lightning(port: int, options: dict[str, Any]) -> list[dict[str, 
     return states
 
 
-@pytest.mark.scripts
 @pytest.mark.parametrize("train", [_evaluating_trainer, _evaluating_lightning])
 def test_a_callback_reports_each_evaluation_and_that_of_the_final_mean(train: Any, group: StartGroup) -> None:
     (states,) = group(0, train, free_block(1), {}).results()
@@ -162,7 +162,6 @@ def test_a_callback_reports_each_evaluation_and_that_of_the_final_mean(train: An
         assert each["evaluation"] | {"loss": 0} == {"loss": 0, "accuracy": 0.5, "f1/macro": 0.25}
 
 
-@pytest.mark.scripts
 @pytest.mark.nightly
 def test_a_callback_reports_no_evaluation_of_private_data(group: StartGroup) -> None:
     (states,) = group(0, _evaluating_trainer, free_block(1), {"partition": "own"}).results()
@@ -208,7 +207,6 @@ def _fit(model: Classifier, address: str, options: dict[str, Any]) -> None:
     trainer.fit(Module(), torch.utils.data.DataLoader[Any](DATA, 8))  # type: ignore[arg-type]
 
 
-@pytest.mark.scripts
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_a_callback_that_resumes_a_finished_run_keeps_its_final_model(framework: str, group: StartGroup) -> None:
     ((first, second),) = group(0, _twice, framework).results()

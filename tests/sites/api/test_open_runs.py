@@ -95,7 +95,7 @@ def test_an_invitation_is_all_that_a_friend_needs(group: StartGroup, tmp_path: P
     assert not [*(tmp_path / "grapevine" / "open-runs").glob("*.secret")]
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 @pytest.mark.processes
 def test_a_second_block_has_the_same_invitation_and_friends(group: StartGroup, tmp_path: Path) -> None:
     host = group(0, _site, "plain", address := free_address(), {}, 2)

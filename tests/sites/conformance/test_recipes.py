@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,7 +9,6 @@ import pytest
 import torch
 
 from grapevine.launch.addresses import free_address
-from tests.forks import preloaded
 from tests.nightly import nightly_except
 from tests.sites.api.groups import groups
 from tests.sites.conformance import lightning_modules, own_loops, trainers
@@ -42,12 +40,6 @@ LIGHTNING: Final = (
     "unfrozen_backbone",
 )
 ALGORITHMS: Final = nightly_except(["dpsgd", "ring-all-reduce"], "dpsgd")
-
-
-@pytest.fixture(scope="module")
-def _frameworks() -> Iterator[None]:
-    with preloaded(["lightning", "transformers.trainer"]):
-        yield
 
 
 def _run(recipe: Recipe, folder: Path, **options: Any) -> tuple[Outcome, list[Outcome]]:
@@ -95,7 +87,7 @@ def test_a_shorter_loop_leaves_the_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.scripts
-@pytest.mark.usefixtures("_frameworks")
+@pytest.mark.usefixtures("frameworks")
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("name", nightly_except(TRAINERS, "best_checkpoint"))
 def test_a_trainer_gets_the_result_of_one_process(name: str, algorithm: str, tmp_path: Path) -> None:
@@ -103,7 +95,7 @@ def test_a_trainer_gets_the_result_of_one_process(name: str, algorithm: str, tmp
 
 
 @pytest.mark.scripts
-@pytest.mark.usefixtures("_frameworks")
+@pytest.mark.usefixtures("frameworks")
 def test_a_trainer_with_a_time_limit_leaves_the_run(tmp_path: Path) -> None:
     alone, (longer, _) = _run(trainers.time_limit, tmp_path)
     assert max(longer.rates) == max(alone.rates)
@@ -111,7 +103,7 @@ def test_a_trainer_with_a_time_limit_leaves_the_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.scripts
-@pytest.mark.usefixtures("_frameworks")
+@pytest.mark.usefixtures("frameworks")
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("name", nightly_except(LIGHTNING, *LIGHTNING[1:]))
 def test_lightning_gets_the_result_of_one_process(name: str, algorithm: str, tmp_path: Path) -> None:
