@@ -28,17 +28,16 @@ test-fast: $(VENV)/test-ready
 
 # The trackers are installed last, because the frameworks import those that they find.
 test-all:
-	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test types-all test-rest test-processes test-scripts test-clusters test-versions test-trackers
+	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test types-all test-rest test-processes test-scripts test-clusters test-trackers
 
 lint: $(VENV)/test-ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 
-# The `type: ignore` comments fit the torch of constraints.txt, which does not exist for Python 3.15.
 # `types` checks the source, and `types-all` also the tests, benchmarks and examples.
 types: TYPED := peer/grapevine topology/grapevine_topology
 types types-all: $(VENV)/test-ready
-	$(BIN)/mypy $(TYPED) $$($(BIN)/python -c 'import sys; print("--no-warn-unused-ignores" * (sys.version_info >= (3, 15)))')
+	$(BIN)/mypy $(TYPED)
 
 contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
@@ -124,7 +123,7 @@ api: $(VENV)/run-ready
 dashboards: $(VENV)/test-ready
 	PYTHONPATH=docker/grafana $(BIN)/python -m dashboards
 
-# Install the npm packages for the tests of what the dashboards display. It needs Node.js 18 or later
+# Install the npm packages for the tests of what the dashboards display. It needs Node.js 26
 .PHONY: grafana-packages
 grafana-packages: build/grafana/ready
 build/grafana/ready: $(addprefix tests/docker/monitoring/grafana/,package.json package-lock.json)
@@ -153,7 +152,7 @@ study: $(VENV)/run-ready
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 
 $(VENV)/made:
-	$(PYTHON) -c 'import sys; sys.exit("grapevine needs Python >= 3.11, this is " + sys.version.split()[0] if sys.version_info < (3, 11) else 0)'
+	$(PYTHON) -c 'import sys; sys.exit("grapevine needs Python >= 3.15, this is " + sys.version.split()[0] if sys.version_info < (3, 15) else 0)'
 	$(PYTHON) -m venv $(VENV)
 	touch $@
 
@@ -192,43 +191,3 @@ clean:
 test-gpu: $(VENV)/scripts-ready
 	TEST_DEVICE=accelerator $(BIN)/pytest -n 0 -m "" tests/devices
 	$(BIN)/python bench/devices.py --accelerator
-
-# The tests that depend on versions, in two environments: Python 3.11 with the lowest versions that pyproject.toml allows, and the newest
-# Python with the newest torch that is tested. uv installs them, and downloads a Python that is not on the PATH.
-# VERSIONS=newest selects one. SHORT=1 runs only those of `.ci/run --all`. UV_TORCH_BACKEND=cpu avoids the several GB of the CUDA build
-VERSIONS ?= oldest newest
-# frames, bytecode, reference counts, pathlib, start methods, private names of torch, and one script that resumes
-SHORT_TESTS := test_python_versions or test_counters or test_loop_end or test_reads or test_folders or pruned_by or test_seeds \
-  or without_the_function_of_torch or resumed_script_decides or test_patching or test_inventory or (a_resumed_run and ring) \
-  or weights_are_copied_only
-# all tests that start no peer as a process, and each engine with real processes
-MORE_TESTS := not processes or files_of_a_late_machine or local_processes_share or run_resumes_with_more \
-  or two_training_loops or two_copies_share_the_batches or trains_alone_with_one or traceback_of_python or test_divided
-VERSIONED := $(if $(SHORT),,$(addprefix tests/,channel checkpoints options security topology training transport)) tests/scripts tests/sites tests/system \
-  -k '$(SHORT_TESTS)$(if $(SHORT),, or $(MORE_TESTS))'
-# old packages use what their newest dependencies deprecate
-FOR_oldest := -W ignore::DeprecationWarning
-UV := build/uv/bin/uv --quiet --cache-dir build/uv/cache
-NEWEST_TORCH = $(shell sed -n 's/^OLDEST, NEWEST = .*"\(.*\)"$$/\1/p' peer/grapevine/system/torch_internals.py)
-.PHONY: test-versions
-test-versions build/newest/ready: export PYTHONDONTWRITEBYTECODE =
-test-versions: $(VERSIONS:%=build/%/ready)
-	failed=0; $(foreach each,$(VERSIONS),TEST_SKIPS= build/$(each)/bin/pytest -n 2 $(FOR_$(each)) $(VERSIONED) || failed=1;) exit $$failed
-
-build/uv/ready:
-	$(PYTHON) -m venv build/uv
-	build/uv/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv
-	touch $@
-
-build/oldest/ready: pyproject.toml | build/uv/ready
-	$(UV) venv --clear --python 3.11 $(@D)
-	$(UV) pip install --python $(@D) --resolution lowest-direct -e .
-	$(UV) pip install --python $(@D) -e '.[tests]'
-	touch $@
-
-# The import compiles torch once, instead of in each worker of pytest.
-build/newest/ready: pyproject.toml constraints.txt | build/uv/ready
-	$(UV) venv --clear --python 3.15 $(@D)
-	$(UV) pip install --python $(@D) -c constraints.txt -e '.[tests]' 'torch==$(NEWEST_TORCH).*'
-	$(@D)/bin/python -c 'import grapevine.scripts.cluster, torch._dynamo'
-	touch $@

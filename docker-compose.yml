@@ -189,7 +189,7 @@ services:
       additional_contexts:
         wheels: ${WHEELS:-./docker/wheels}
       args: &arguments
-        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim}
+        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.15-slim}
         TORCH_INDEX: ${TORCH_INDEX-https://download.pytorch.org/whl/cpu}
         PIP_INDEX_URL:
         PACKAGES:
@@ -254,7 +254,7 @@ services:
   pages:
     <<: *confined
     profiles: [cpu, chaos, gpu, script-cpu, script-gpu]
-    image: ${PYTHON_IMAGE:-python:3.11-slim}
+    image: ${PYTHON_IMAGE:-python:3.15-slim}
     stop_signal: SIGINT # as process 1, Python would ignore SIGTERM
     user: "10001:10001"
     command: [python, -I, -S, /pages.py, *pages, "${COMPOSE_PROJECT_NAME}-peer-", "${COMPOSE_PROJECT_NAME}-peer-gpu-",

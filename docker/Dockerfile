@@ -1,6 +1,6 @@
 # The image of Grapevine. It has PyTorch's CPU build, unless TORCH_INDEX selects another one. docs/guides/docker.md explains how to build it.
 # A tag can point to a new image at any time. docs/guides/docker.md explains how to use a digest instead.
-ARG PYTHON_IMAGE=python:3.11-slim
+ARG PYTHON_IMAGE=python:3.15-slim
 
 # Local wheels. `--build-context wheels=FOLDER` replaces this empty stage by a folder.
 FROM scratch AS wheels

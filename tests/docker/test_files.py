@@ -235,15 +235,15 @@ def test_the_image_uses_the_pinned_versions_and_an_unprivileged_user() -> None:
 def test_one_argument_sets_the_base_image_and_accepts_a_digest(tmp_path: Path) -> None:
     """The user can set the base image with PYTHON_IMAGE, also to one exact version (a digest). All stages of the Dockerfile that need
     Python must use this image, also if docker compose builds it."""
-    text, pinned = DOCKERFILE.read_text(), f"python:3.11-slim@sha256:{64 * '0'}"
+    text, pinned = DOCKERFILE.read_text(), f"python:3.15-slim@sha256:{64 * '0'}"
     bases = re.findall(r"^FROM (\S+)", text, re.MULTILINE)
     assert bases == ["scratch", "${PYTHON_IMAGE}", "${PYTHON_IMAGE}"]
     default = re.findall(r"^ARG PYTHON_IMAGE=(\S+)$", text, re.MULTILINE)
-    assert default == ["python:3.11-slim"]
+    assert default == ["python:3.15-slim"]
     for name in ("peer", "peer-gpu"):
         assert SERVICES[name]["build"]["args"]["PYTHON_IMAGE"] == f"${{PYTHON_IMAGE:-{default[0]}}}"
     guide = (ROOT / "docs" / "guides" / "docker.md").read_text()
-    assert "--build-arg PYTHON_IMAGE=python:3.11-slim@sha256:..." in guide
+    assert "--build-arg PYTHON_IMAGE=python:3.15-slim@sha256:..." in guide
     (tmp_path / "Dockerfile").write_text(text.replace(f"PYTHON_IMAGE={default[0]}", f"PYTHON_IMAGE={pinned}"))
     done = run(hadolint(), str(tmp_path / "Dockerfile"))
     assert done.returncode == 0, done.stdout

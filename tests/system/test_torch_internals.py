@@ -19,7 +19,7 @@ from grapevine.launch.addresses import free_address
 from grapevine.scripts.system import torch_internals
 from grapevine.sites import torch_internals as site_internals
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
-from grapevine.system.torch_internals import NEWEST, OLDEST
+from grapevine.system.torch_internals import TESTED
 from grapevine.training.torch_internals import storage_id
 from tests.system.test_layout import LOOP
 
@@ -82,9 +82,9 @@ def test_the_search_finds(source: str) -> None:
     assert list(private_names(source))
 
 
-def test_the_named_versions_are_the_tested_ones() -> None:
-    assert f'"torch>={OLDEST}"' in (ROOT / "pyproject.toml").read_text()
-    assert f"torch {OLDEST} to {NEWEST}" in (ROOT / "docs/getting-started.md").read_text()
+def test_the_named_version_is_the_tested_one() -> None:
+    assert f'"torch>={TESTED}"' in (ROOT / "pyproject.toml").read_text()
+    assert f"torch {TESTED}" in (ROOT / "docs/getting-started.md").read_text()
 
 
 def older_torch(monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[str, Any]:
@@ -169,7 +169,7 @@ def test_a_missing_name_gives_one_sentence(words: str, name: str, tmp_path: Path
     )
     assert done.returncode == ExitCode.CONFIG, done.stderr
     assert "Traceback" not in done.stderr
-    assert len(re.findall(f"lacks {name}.*tested versions, torch {OLDEST} to {NEWEST}", done.stderr)) == 1
+    assert len(re.findall(f"lacks {name}.*tested version, torch {TESTED}", done.stderr)) == 1
 
 
 @pytest.mark.slow

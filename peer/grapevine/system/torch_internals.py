@@ -22,8 +22,8 @@ from torch import Tensor, nn
 
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 
-#: The versions that `make test-versions` installs. The oldest is that of pyproject.toml.
-OLDEST, NEWEST = "2.6", "2.16"
+#: The version that the tests install, and the lowest one that pyproject.toml allows.
+TESTED: Final = "2.16"
 
 
 def missing(path: str) -> UntestedTorch:
@@ -31,7 +31,7 @@ def missing(path: str) -> UntestedTorch:
     return UntestedTorch(
         ExitCode.CONFIG,
         f"torch {torch.__version__} lacks {path.replace(':', '.')}, which Grapevine needs; "
-        f"install one of the tested versions, torch {OLDEST} to {NEWEST}",
+        f"install the tested version, torch {TESTED}",
     )
 
 
