@@ -6,8 +6,6 @@ Tasks run in the simulator, and scripts with real daemons on the virtual clock. 
 without an option is turned off by a patch. A seed takes about three minutes of CPU time.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

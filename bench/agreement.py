@@ -13,8 +13,6 @@ The simulated devices vary by up to 1 % per round, like real ones. Eight identic
 would close a round with its message.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

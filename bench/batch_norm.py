@@ -6,8 +6,6 @@ The data are Fashion-MNIST at 7 x 7 pixels, from the Debian package dataset-fash
 statistics in each step. A cell has the mean accuracy of three seeds, and the lowest one in parentheses.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import gzip

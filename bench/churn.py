@@ -5,8 +5,6 @@
 Real daemons train least squares with D-PSGD in virtual time, so the results do not depend on the machine or its load.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

@@ -6,8 +6,6 @@
 It needs root, the Debian packages iproute2 and dataset-fashion-mnist, and the packages of `make test-scripts`. It downloads MiniLM.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from unittest.mock import patch

@@ -6,8 +6,6 @@
 All processes run on this host, which should be otherwise idle. The links need root and the package iproute2.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable, Iterator

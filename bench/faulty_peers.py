@@ -6,8 +6,6 @@ Six simulated peers train the digits MLP on a ring for 200 rounds. Each cell has
 in parentheses that of the worst healthy peer.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

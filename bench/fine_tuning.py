@@ -5,8 +5,6 @@
 The plain loop has the peers' summed batch size, and as many samples as they trained on. It needs the packages of `make test-scripts`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -5,8 +5,6 @@
 It needs root, and the Debian packages iproute2, iptables and dataset-fashion-mnist. The host should be otherwise idle.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 from dataclasses import replace

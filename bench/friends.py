@@ -6,8 +6,6 @@ The peers are real processes on the loopback interface, and their devices are em
 have the same time limit, and no other option that changes the training.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@
 The models, the peers and the tuned single machine are those of time_to_loss.py, whose result file must be complete. Nothing is tuned here.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

@@ -12,8 +12,6 @@ All runs have `--split loader`, so they make the steps of one machine.
 A target loss counts as reached when peer 0's local model reaches it after a step, or else when the final averaged model does.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace

@@ -7,8 +7,6 @@ workloads of bench/sites.py, examples/private_sites.py and workloads/unequal_sit
 Debian package dataset-fashion-mnist.
 """
 
-from __future__ import annotations
-
 import argparse
 import runpy
 import sys

@@ -6,8 +6,6 @@ Four simulated peers train a small MLP on synthetic data. Each cell has the accu
 `--no-quarantine`. For the rare class it is the balanced accuracy.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from itertools import pairwise

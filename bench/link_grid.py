@@ -6,8 +6,6 @@ The table has the utilization of the devices and of the uplinks, and the test lo
 them with `--mixing-order mix-first` and the simulator. Mixing takes no virtual time.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -7,8 +7,6 @@ The entries are generated. The daemon's protocol, store and checkpoints handle t
 It needs Linux. The exit code is 1 if a goal is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import resource

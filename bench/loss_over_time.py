@@ -7,8 +7,6 @@ DDP gets the best case of a restart: it begins at the moment of the kill, on the
 It needs root, and the Debian packages iproute2 and dataset-fashion-mnist. The host should be otherwise idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import secrets
 import signal

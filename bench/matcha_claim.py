@@ -5,8 +5,6 @@
 Sixteen simulated peers train the digits MLP on IID data, with a barrier and uplinks of 10 Mbit/s. Each seed has its own geometric graph.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from pathlib import Path

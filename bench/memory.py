@@ -13,8 +13,6 @@ The stops of checkpoints are given for an interval of 30 s. The default interval
 It needs Linux, root, and the Debian package iproute2. 100M parameters need about 16 GB.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -7,8 +7,6 @@
 It needs the Debian package dataset-fashion-mnist. The slow links need root and iproute2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossip_scripts import name_of, times_table

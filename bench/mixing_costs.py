@@ -10,8 +10,6 @@ The simulator then runs GPT-2 at its real size with these costs, without a model
 spends outside the pass, plus that of all kernels which a plain loop lacks. It takes less than a minute, and needs an idle host.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -8,8 +8,6 @@ data. To save time, the convolutions of the last two stages are frozen. It takes
 core, and needs the packages of `make test-scripts`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

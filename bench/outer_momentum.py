@@ -8,8 +8,6 @@ The losses are those of the mean model of the healthy peers, and of the worst on
 needs timm and the Debian package dataset-fashion-mnist.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import time

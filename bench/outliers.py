@@ -7,8 +7,6 @@ The peers train the digits MLP in the simulator. The first table has the test ac
 faulty one was quarantined. The second has the percentage of updates that healthy peers with non-IID data limited, and their verdicts.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Mapping

@@ -17,8 +17,6 @@ benchmark also needs the Debian packages dataset-fashion-mnist and iproute2. It 
 so each run gets a network namespace. It writes its data to FOLDER/data, and continues after an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re
@@ -36,7 +34,7 @@ from datetime import date
 from importlib.metadata import version
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from support import slow_links
 from support.public_cases import SCRIPTS, Script
@@ -62,7 +60,7 @@ MEMORY_SECONDS = 5.0
 PERIOD_SECONDS = 120.0
 LONG = replace(SCRIPTS["timm"], steps=468, arguments=SCRIPTS["timm"].arguments.replace("--epochs 1", "--epochs 2"))
 
-Result: TypeAlias = dict[str, Any]
+type Result = dict[str, Any]
 
 
 class Method(NamedTuple):

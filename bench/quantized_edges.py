@@ -7,8 +7,6 @@ Six peers train a small model. Each edge of their ring has the bandwidth to send
 has the mean test loss of the peers' own models, and their spread: the distance from their mean, relative to how far that has moved.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import random

@@ -16,8 +16,6 @@ The result file keeps the finished runs, so the race continues after an interrup
 `--methods` measures others, for instance `ddp` with a full batch per peer, or `local-sgd`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import logging

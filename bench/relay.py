@@ -13,8 +13,6 @@ better. The messages of all-reduce take no time here, so real clusters with all-
 the finished runs, so the benchmark continues after an interruption. It finishes one seed before the next.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -8,8 +8,6 @@ layer, and its dataset does not sleep. It is an ordinary `grapevine run --checkp
 state has the full size. The measured command takes no shortcut, so it pays in full for each step or batch that it does not skip.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Two local D-PSGD peers train a linear layer with AdamW. The script sleeps in eac
 not count, and neither does the start of the run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -6,8 +6,6 @@ In this time, the peer can't answer other peers. The peers train for 20 rounds i
 star, and the peer in the centre has the given number of neighbours. The table shows the median CPU time of this peer for one request.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import statistics

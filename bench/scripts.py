@@ -13,8 +13,6 @@ without the first steps, in which the peers connect ("steady state"). "whole com
 DDP shards each batch evenly across its ranks, so all methods run the same number of steps with the same global batch size.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Sequence
 

@@ -9,8 +9,6 @@ links: two sites learn a random function, over the loopback interface and over a
 memory: the growth of the peak from a small to a large model, for all ranks and the daemon. It needs Linux.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

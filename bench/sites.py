@@ -9,8 +9,6 @@ Each site is a separate command on the loopback interface. This host should be o
 dataset-fashion-mnist, and installs Flower into the folder `build`. A run fails if a site is quarantined.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

@@ -12,8 +12,6 @@ also has the throughput: the applied samples, as a fraction of what the device c
 It needs root, and the Debian package iproute2. The host should be otherwise idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

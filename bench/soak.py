@@ -15,8 +15,6 @@ counts the time in which a process starts, imports PyTorch and loads its data, a
 The exit code is 1 if the first fraction is below `--goal`, if the mean model misses the target loss, or if a peer fails.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -9,8 +9,6 @@ faults eight. This needs root, and the Debian packages iproute2 and prometheus.
 The exit code is 1 if a peer fails or gets a different result, or if an alert fires after the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -10,8 +10,6 @@ accuracy at this point.
 The file OUT keeps the finished runs, so the study continues after an interruption. The results do not depend on the speed of the host.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import statistics

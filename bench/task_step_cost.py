@@ -6,8 +6,6 @@ Two D-PSGD peers train an MLP with AdamW and gradient clipping, with a barrier. 
 peer, but not its start. The host should be otherwise idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

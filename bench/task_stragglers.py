@@ -6,8 +6,6 @@ Four real D-PSGD peers train a small model, whose forward pass sleeps for 5 ms p
 device, on which chunks have no overhead. That is their best case. The host should be otherwise idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -16,8 +16,6 @@ SOCKET HAS ROOT RIGHTS ON THE HOST. So docker compose starts this program only w
 privileges. The program changes only the containers of SERVICES in one project. It uses only the standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json
@@ -67,7 +65,7 @@ def parse(text: str) -> list[Action]:
             continue
         try:
             actions.append(_action(words))
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             raise ChaosError(
                 f"line {number}: {line.strip()!r} is not valid; write SECONDS kill PEER, SECONDS pause PEER for SECONDS, "
                 "SECONDS cut PEER for SECONDS, or SECONDS repeat"

@@ -7,8 +7,6 @@ With /readyz, the code is 3 if the peer has a problem, which is no reason to wai
 The container runs this program every few seconds while it trains. So the program imports almost nothing.
 """
 
-from __future__ import annotations
-
 import _socket  # importing `socket` takes twice as long as starting Python
 import sys
 

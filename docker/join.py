@@ -15,8 +15,6 @@ also writes the read token of the cluster to a volume, where Prometheus reads it
 The program runs at every start of a container, so it imports little.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

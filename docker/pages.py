@@ -6,8 +6,6 @@ The port FIRST leads to peer 0, the next one to peer 1, and so on. NAME is a nam
 grapevine-peer-. The program tries these names in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

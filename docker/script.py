@@ -10,8 +10,6 @@ restarts only a script that has crashed while other containers still train. With
 again after a restart of the engine, unless it has finished.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import shlex

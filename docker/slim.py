@@ -4,8 +4,6 @@ These are the tests of the packages, PyTorch's C++ headers and test programs, an
 the headers, because `torch.compile` needs them for the operations that stay on the CPU.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -5,8 +5,6 @@ container whose outcome is final writes a note and exits with its real code, whi
 it finds the note and stays idle.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -113,7 +111,7 @@ class Supervisor:
     def _read(self) -> dict[str, float]:
         try:
             return dict(json.loads(self.note.read_text()))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
 
     def _write(self, **note: float) -> bool:

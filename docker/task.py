@@ -6,8 +6,6 @@ A run has the initial size GRAPEVINE_PEERS. Without this variable, a container t
 last start, or else counts the replicas. A replica with a higher number joins as an added peer, so `--scale` works during the training.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket
@@ -61,7 +59,7 @@ def peer_environment(given: Mapping[str, str], in_file: Mapping[str, str], demo:
 def stored_size(file: Path) -> int | None:
     try:
         return int(file.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

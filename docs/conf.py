@@ -1,7 +1,5 @@
 """Sphinx settings of the documentation. `make docs` builds the site from the same Markdown files that GitHub shows."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Fixtures for all tests. `grapevine` runs commands in this process. The others keep the tests from changing the user's files and Python's
 logging."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import multiprocessing

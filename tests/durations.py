@@ -4,8 +4,6 @@ A line has the seconds on the clock, the processor seconds of pytest's worker, a
 hardly depends on the load of the host, but lacks the processes that the test starts. `sort -rn FILE | head` lists the longest tests.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Generator

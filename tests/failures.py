@@ -1,7 +1,5 @@
 """A plugin of pytest that appends each failure to the file TEST_FAILURES at once. .ci/run prints the file at the end of its log."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

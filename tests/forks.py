@@ -3,8 +3,6 @@ a second or more for them. Each worker of pytest has one fork server.
 
 `python -m tests.forks` imports all these modules, so that Python compiles them after an installation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib import import_module

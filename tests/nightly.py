@@ -1,7 +1,5 @@
 """Selects the cases of a parametrized test that CI runs for each commit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

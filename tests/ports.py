@@ -4,8 +4,6 @@ Such a process listens only some seconds later. Meanwhile neither the system nor
 port. So the ports are below those that the system chooses for other sockets. And a test reserves each of its ports with a UDP socket of the
 same number, which does not disturb a TCP socket."""
 
-from __future__ import annotations
-
 import os
 import socket
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """A plugin of pytest. With TEST_SKIPS=fail, which .ci/run sets, a skipped test fails, so that a missing program can't hide it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Generator
 from typing import Final, TypeVar
@@ -30,7 +28,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     return _checked((yield))
 
 
-def _checked(report: Report) -> Report:
+def _checked[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     if os.environ.get("TEST_SKIPS") == "fail" and report.skipped and isinstance(report.longrepr, tuple):
         reason = report.longrepr[2]
         if not reason.endswith(ALLOWED):

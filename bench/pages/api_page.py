@@ -2,8 +2,6 @@
 
 Unlike Sphinx's autodoc, this produces Markdown that is also readable in the repository."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

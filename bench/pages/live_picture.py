@@ -3,8 +3,6 @@
 python bench/pages/live_picture.py [--at 8] [--out docs/images/live-view.svg]
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ peer/grapevine/monitoring/report/figures.py, and docs/reference/alerts.md from d
 --check: write nothing; exit with code 1 if a committed page is out of date.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

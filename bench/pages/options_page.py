@@ -1,7 +1,5 @@
 """Writes docs/reference/options.md from the declarations of the options: `make options`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from grapevine.cli.options import PANELS, default_of, described

@@ -1,7 +1,5 @@
 """Writes docs/reference/patches.md. Run it with `make api`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import CellType
 

@@ -1,7 +1,5 @@
 """Writes the defaults and the requirements of the features into docs/reference/algorithms.md: `make options`."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable

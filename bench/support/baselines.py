@@ -19,8 +19,6 @@ thread. The model has 200 kB and fits into one DDP bucket.
 The clock starts when all ranks are ready. A thread in rank 0 evaluates the mean of all models every 0.25 s, like the observer of Grapevine.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -4,8 +4,6 @@ It runs in the switch's network namespace. The arguments are the delay in second
 address is the number of its port.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

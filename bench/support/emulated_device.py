@@ -5,8 +5,6 @@
 A forward and backward pass of the class takes at least that long. Everything else takes its real time.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 import time

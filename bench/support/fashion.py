@@ -3,8 +3,6 @@
 The data are in the Debian package dataset-fashion-mnist.
 """
 
-from __future__ import annotations
-
 import gzip
 import os
 from collections.abc import Mapping

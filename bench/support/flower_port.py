@@ -2,8 +2,6 @@
 
 Flower pins other versions of grpcio and protobuf than Grapevine, so it is installed into a separate folder."""
 
-from __future__ import annotations
-
 import difflib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The contenders of bench/language_model.py: their settings, the command of a real peer, and a tuning trial in virtual time."""
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -11,14 +9,14 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from workloads.language.model import BATCH, PEERS, Transformer, flatten
 
 from support.language_installs import HIVEMIND, TORCHFT, rivals_python
 from support.runs import HERE, ROOT
 
-Settings: TypeAlias = Mapping[str, Any]
+type Settings = Mapping[str, Any]
 
 STEP_SECONDS, ROUND_TRIP_SECONDS = 0.15, 0.08
 #: How many steps it takes to send the fp32 model to both neighbours on a ring.
@@ -98,7 +96,7 @@ class Grapevine:
         return math.inf if loss is None else round(loss, 4)
 
 
-Contender: TypeAlias = Script | Grapevine
+type Contender = Script | Grapevine
 
 
 def _streams(*variants: tuple[int, int, float, float]) -> list[Settings]:

@@ -1,7 +1,5 @@
 """Installs the other contenders of bench/language_model.py into the folder `build`: torchft and hivemind."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -1,13 +1,10 @@
 """The table and the picture of bench/language_model.py."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
-from typing import TypeAlias
 
 import matplotlib
 from matplotlib.figure import Figure
@@ -17,7 +14,7 @@ from support.language_runs import FAULTS, HEALTHY, KILLED_AFTER, NON_IID, SLOWNE
 from support.runs import Result
 
 #: The runs of each scenario, by contender. The runs of one machine and of the oracle are in all of them.
-Scenarios: TypeAlias = Mapping[str, Mapping[str, Result]]
+type Scenarios = Mapping[str, Mapping[str, Result]]
 
 TITLES = {HEALTHY: "four healthy peers", NON_IID: "non-IID data", FAULTS: f"a {SLOWNESS}x straggler and a kill"}
 #: The colour and the line style of each contender.

@@ -1,7 +1,5 @@
 """Executes real runs of bench/language_model.py side by side on emulated hosts, and evaluates their snapshots afterwards."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

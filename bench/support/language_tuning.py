@@ -1,11 +1,9 @@
 """Searches the settings of a contender of bench/language_model.py with a fixed number of trials."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
-Trial: TypeAlias = tuple[dict[str, Any], float]
+type Trial = tuple[dict[str, Any], float]
 
 
 def tune(

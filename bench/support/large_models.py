@@ -4,8 +4,6 @@ A tiny gradient goes through the leader in fp32, even with `--compress`. A large
 lifts those limits on the size. It also adds `--compress`, which the simulator refuses, with the codec of real peers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager

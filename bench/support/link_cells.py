@@ -4,8 +4,6 @@ The model is small, and stands for one of 100 MB. So the bandwidth and the produ
 Each peer has one uplink, which its edges share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """Samples the memory of running processes on Linux. Pages of files do not count, because the kernel can drop them."""
 
-from __future__ import annotations
-
 import json
 import operator
 import os

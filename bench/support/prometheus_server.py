@@ -1,7 +1,5 @@
 """A real Prometheus that scrapes the peers of a benchmark and evaluates the alerts of docker/prometheus. Debian package: prometheus."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The three scripts of public_scripts.py: their arguments, their data and their final metrics."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random

@@ -1,7 +1,5 @@
 """A file that keeps the finished runs of a benchmark, so that the benchmark can continue after an interruption."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """The pages into which benchmarks write their tables: the results for users, the full comparisons, and the studies behind the defaults."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]

@@ -1,7 +1,5 @@
 """Starts the sites of an example, and follows their output."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

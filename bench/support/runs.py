@@ -1,7 +1,5 @@
 """Runs a script of bench/workloads alone, with `grapevine run` or with DDP."""
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -16,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import dataclass
 from itertools import cycle
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from grapevine.launch.addresses import free_address
 from support import slow_links
@@ -28,8 +26,8 @@ MAX_SECONDS = 900.0
 MBIT = 100
 LOOP = "loop.py --sample-ms 2 --steps 120 --validation 2048"
 
-Method: TypeAlias = Literal["alone", "grapevine", "ddp", "slow links", "ddp, slow links"]
-Result: TypeAlias = dict[str, Any]
+type Method = Literal["alone", "grapevine", "ddp", "slow links", "ddp, slow links"]
+type Result = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,6 @@
 No GPU was run. The steps are assumed for a good consumer GPU, such as an RTX 4090 in bfloat16, and so are the speeds in `Gpu`.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -3,8 +3,6 @@
 This needs root, and the programs `ip` and `tc` (Debian: iproute2). No traffic leaves the namespaces.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The command line of a benchmark that consists of tables of runs (runs.py)."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

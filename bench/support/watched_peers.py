@@ -1,7 +1,5 @@
 """Starts, kills and awaits peers that log JSON, and follows their memory."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -4,8 +4,6 @@ The model predicts the next word in the help texts of Python. With --sites, it c
 The emulated accelerator and the results are those of loop.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

@@ -3,8 +3,6 @@
 The arguments of the script are its batch size, and the seconds that its emulated device needs for a batch.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -8,8 +8,6 @@ The last line of the output has the results as JSON:
     loss: The last training loss.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

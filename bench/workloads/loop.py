@@ -15,8 +15,6 @@ The last line of the output has the results as JSON:
     loss: The final test loss.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

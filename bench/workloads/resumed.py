@@ -3,8 +3,6 @@
 Arguments: the step of the checkpoint, the milliseconds to load a batch, and the names of extras. With the variable PAUSE, it produces the
 checkpoint. Otherwise it trains a few steps beyond, and writes the clocks after each step into clocks.json."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -3,8 +3,6 @@
 grapevine run --local 4 --partition own bench/workloads/sites.py --site {peer} --sample-ms 0.1 --slowness 1 4 1 1
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import runpy

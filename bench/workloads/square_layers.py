@@ -4,8 +4,6 @@ The variable PARAMETERS sets the size of the model, and DEVICE may be "fake". Ea
 The script ends when the file `end` exists, or after the number of steps in its argument.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

@@ -6,8 +6,6 @@ Its DataLoader has workers, which augment the samples and are busy for a tenth o
 It saves its weights and all its losses in result.pt.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import time

@@ -1,7 +1,5 @@
 """Train an MLP on one site's shard of Fashion-MNIST at 7 x 7 pixels, or on the pooled data, and print the test accuracy as JSON."""
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import json

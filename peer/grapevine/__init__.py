@@ -7,8 +7,6 @@ from a DataLoader, and `clock` returns the same time on all peers. `register_sta
 get events, and `fit` trains it. See docs/reference/api.md.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from grapevine.system.exit_codes import UntestedTorch

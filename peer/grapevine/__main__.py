@@ -1,7 +1,5 @@
 """The entry point of `python -m grapevine` and of the command `grapevine`."""
 
-from __future__ import annotations
-
 import sys
 
 # `python -m` searches the current folder first. There, a user's file `signal.py` would replace the module of Python.

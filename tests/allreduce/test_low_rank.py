@@ -1,7 +1,5 @@
 """Tests the codec of `--compress` against closed forms."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how machines add up large vectors, over links in memory and in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Tests the messages about slow edges and the learning rate, and when a gossip script prints them."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock

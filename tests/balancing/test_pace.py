@@ -1,7 +1,5 @@
 """Tests the sentences about the speed of a training."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

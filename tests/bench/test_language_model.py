@@ -1,7 +1,5 @@
 """Tests the tuning, the data, the emulated device and links, and the report of bench/language_model.py."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs a few cells of bench/link_grid.py. They use virtual time, so their figures do not depend on the computer."""
 
-from __future__ import annotations
-
 import pytest
 from support.link_cells import Cell, run_daemons, run_simulator
 

@@ -1,7 +1,5 @@
 """Tests the arithmetic of bench/public_scripts.py, which separates a script's fixed cost from its steady step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 

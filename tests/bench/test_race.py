@@ -1,8 +1,6 @@
 """Tests bench/race.py, which compares Grapevine with other ways to train on several machines. It stores its results in a file, and the
 table in the documentation must match this file."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys

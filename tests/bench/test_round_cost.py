@@ -1,7 +1,5 @@
 """Tests bench/round_cost.py, which measures the CPU time of a gossip round."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

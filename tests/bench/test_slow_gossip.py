@@ -1,7 +1,5 @@
 """Tests how bench/slow_gossip.py computes its table from the peers' metrics."""
 
-from __future__ import annotations
-
 from slow_gossip import BATCH, Counters, rates, table
 
 

@@ -1,7 +1,5 @@
 """Tests bench/time_to_loss.py: the tuning, the speedups in the table, and a short run in the simulator."""
 
-from __future__ import annotations
-
 import json
 import math
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Tests the settings in which users train, and the runs of bench/uplinks.py in them."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

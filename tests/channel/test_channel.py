@@ -1,7 +1,5 @@
 """Tests the files through which a training loop and its daemon exchange vectors."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

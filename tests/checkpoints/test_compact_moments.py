@@ -1,7 +1,5 @@
 """Tests the approximate optimizer state of a joining peer."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The checkpoint of the last good validation outlasts the newest ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the reader of the log in checkpoints of formats 1 and 2."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.scripts.forward.daemon.legacy_log import decode_legacy

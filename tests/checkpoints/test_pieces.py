@@ -1,7 +1,5 @@
 """Tests that a large snapshot is written and read in pieces, with a bounded copy."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

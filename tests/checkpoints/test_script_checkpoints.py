@@ -1,7 +1,5 @@
 """The files of `grapevine run --checkpoint`: no kill, full disk or damage loses more than the newest one."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -3,8 +3,6 @@
 A snapshot must not change when it is written and read. Damaged bytes must cause an error message, and must not end the process.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from dataclasses import replace

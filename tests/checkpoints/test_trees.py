@@ -1,7 +1,5 @@
 """A packed tree is restored exactly, whatever the size of its header."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

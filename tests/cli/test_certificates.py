@@ -1,7 +1,5 @@
 """Tests `grapevine certificates`, and how a process reads the revocation list."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests the output, the exit codes and the error messages of the commands of `grapevine`. Most tests run the commands in this process."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests `grapevine export`, which saves the mean model of a run. The models come from checkpoints or from running peers."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests `grapevine forward` as a process, with the command of its compose file."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

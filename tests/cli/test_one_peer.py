@@ -1,7 +1,5 @@
 """Tests that a task with `--peers 1` trains like a plain loop, and that no message refers to other peers."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

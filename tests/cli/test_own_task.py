@@ -1,7 +1,5 @@
 """Tests the options of a task, tasks that are given as files, and the positions in their error messages."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests plug-in algorithms and topologies in all commands, their error messages, and that only the local user can load them."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

@@ -1,7 +1,5 @@
 """Searches all that a run sends and writes for the value of an option with `per_host`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

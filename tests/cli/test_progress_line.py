@@ -1,7 +1,5 @@
 """Tests the line that shows how far a long computation is."""
 
-from __future__ import annotations
-
 import io
 import time
 

@@ -1,7 +1,5 @@
 """Tests that the read token of a public page is on a terminal and in a private file, but in no log."""
 
-from __future__ import annotations
-
 import io
 import logging
 from types import SimpleNamespace

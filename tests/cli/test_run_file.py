@@ -1,7 +1,5 @@
 """Tests that each option of `grapevine run` works in a config file."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the options of `grapevine run` and `grapevine.join`: their defaults, their sources, and those that are refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

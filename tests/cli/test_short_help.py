@@ -1,7 +1,5 @@
 """Tests the help that a new user sees first: `grapevine --help` and `grapevine run -h`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

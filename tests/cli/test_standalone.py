@@ -1,7 +1,5 @@
 """Tests how `grapevine peer` ends, with an object in the place of the peer."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

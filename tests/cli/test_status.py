@@ -1,7 +1,5 @@
 """Tests what `grapevine status` prints about a peer."""
 
-from __future__ import annotations
-
 import io
 
 from rich.console import Console

@@ -1,7 +1,5 @@
 """Creates example results of runs for the tests of `grapevine compare`. Their statistics are easy to calculate by hand."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from grapevine.compare.cells import Cell, CellResult

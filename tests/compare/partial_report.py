@@ -1,8 +1,6 @@
 """Simulates an interruption at the worst moment: a process of `grapevine compare --simulate` has sent only the beginning of its report.
 test_run.py uses this function in place of `simulate`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import struct

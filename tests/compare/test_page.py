@@ -1,8 +1,6 @@
 """Tests the HTML page that `grapevine compare` writes: it is valid, needs no other files, and has the right plots and the right title. It
 can also be made if data is missing."""
 
-from __future__ import annotations
-
 import json
 import re
 import xml.etree.ElementTree as ElementTree

@@ -1,7 +1,5 @@
 """Tests how `grapevine compare` carries out its runs: their order and options, their saved results, `--resume` and errors."""
 
-from __future__ import annotations
-
 import json
 import math
 import multiprocessing

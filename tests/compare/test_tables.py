@@ -1,8 +1,6 @@
 """Tests the tables of `grapevine compare`: medians and speed-ups over several runs are compared with values that were calculated by hand.
 Also tests the CSV and JSON files."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests the formulas that predict the speed of a run: their results are compared with known values and with the simulator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests `grapevine compare --tune-lr` and `--alone`, and that all parts of a report show the same time to the target."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Runs several peers in one event loop, for tests. Their connections are in memory or over gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The function checks that training does not import OpenTelemetry. So this module must not import it, either.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Small tasks for tests. Most are least-squares problems, because tests can compute their gradients with a formula."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, ClassVar
 

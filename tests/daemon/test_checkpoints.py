@@ -1,7 +1,5 @@
 """Tests that a cluster continues from its checkpoints when it is started again after an interruption. The peers run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import itertools

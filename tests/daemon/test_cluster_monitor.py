@@ -1,7 +1,5 @@
 """Tests that the web page of each peer shows the whole cluster and the age of the data. Real peers run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

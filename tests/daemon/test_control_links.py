@@ -1,8 +1,6 @@
 """Tests `ControlLinks`, which sends and receives the control messages of one peer. The transport is replaced, so there are no other
 peers."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Evicts peers from running clusters."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

@@ -1,8 +1,6 @@
 """Tests failures of peers. Each one must cause an error message of one sentence and a documented exit code. The other peers must
 continue."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests the table of figures: a new figure needs only a declaration there."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Tests how a peer receives requests with vectors and replies to them. Requests can be invalid, and their senders can be lost or leave."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import cast

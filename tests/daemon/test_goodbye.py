@@ -1,7 +1,5 @@
 """Tests that a peer does not exit before a slower neighbour has read its last vector."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Awaitable, Callable

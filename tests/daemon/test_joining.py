@@ -3,8 +3,6 @@
 The peers run in virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine, Mapping

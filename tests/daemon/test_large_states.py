@@ -1,7 +1,5 @@
 """Tests how running peers save and send a state that counts as large, and what that may cost."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import weakref

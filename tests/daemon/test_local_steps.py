@@ -4,8 +4,6 @@ simulator.
 tests/daemon/test_training.py counts the samples of rounds that end early.
 """
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 

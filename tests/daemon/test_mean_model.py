@@ -1,7 +1,5 @@
 """Tests the mean of all models on graphs, with links in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

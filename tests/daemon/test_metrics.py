@@ -1,7 +1,5 @@
 """Tests the metrics that real peers export for Prometheus. The peers run in one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Tests algorithms with a parameter server or without common rounds. Real peers are killed, and invalid options must be refused."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests the relay algorithm with real daemons, which all run in one process."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

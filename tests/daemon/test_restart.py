@@ -2,8 +2,6 @@
 of samples so far.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests a restarted peer that needs much time to copy the model for ring all-reduce. The peers run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests which slots a peer offers to the hosts of a task."""
 
-from __future__ import annotations
-
 from grapevine.daemon.slot_offers import TASK_SECONDS, SlotOffers
 
 

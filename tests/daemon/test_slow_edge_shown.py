@@ -1,7 +1,5 @@
 """Tests what the metrics and the page show of a slow edge. Real peers run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

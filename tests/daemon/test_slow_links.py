@@ -1,7 +1,5 @@
 """Tests real peers with a slow link, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

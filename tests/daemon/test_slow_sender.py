@@ -1,7 +1,5 @@
 """Tests a neighbour that sends its vector one byte at a time. Real peers must cancel the exchange at its deadline and continue."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -1,7 +1,5 @@
 """Tests which snapshots a peer accepts by their size."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

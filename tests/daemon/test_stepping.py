@@ -1,7 +1,5 @@
 """Tests how processes of one machine add up their gradients in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any, cast

@@ -3,8 +3,6 @@
 A span contains the start and the end of an activity, for instance of a round or an exchange.
 """
 
-from __future__ import annotations
-
 import asyncio
 import http.server
 import importlib.util

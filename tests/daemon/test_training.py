@@ -1,7 +1,5 @@
 """Tests that real peers train the same models as the same algorithm in NumPy, and that all kinds of connections give the same result."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -3,8 +3,6 @@
 The tests check the number of sent bytes, and the combinations of options that must be refused.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Checks which device `peer` and `join` choose. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 import math
 from unittest import TestCase
 from unittest.mock import patch

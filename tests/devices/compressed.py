@@ -2,8 +2,6 @@
 
 It prints the copied bytes and the synchronisations of each step, and a part of its gradient."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -1,7 +1,5 @@
 """Fixtures for the tests on a device."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -7,8 +7,6 @@ in this step. stall: process 1 stands still for 8 s in its first sum with bucket
 0 has a small fake device, and the script uses a GradScaler. It always accumulates two batches in its first steps, and has a penalty on the
 weights and a parameter without a gradient. busy: the device is behind the host in each backward pass."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

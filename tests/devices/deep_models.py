@@ -4,8 +4,6 @@ Usage: deep_models.py resnet|language [LEAK]
 
 LEAK: a layer in the middle adds this fraction of the mean of the batch to each row. Only the trial of the whole model runs then."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import sys

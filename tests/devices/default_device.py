@@ -1,7 +1,5 @@
 """A task whose file sets the default device, and whose code relies on it. As a program, this is the command `grapevine`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """Chooses the device for all tests in this folder: the fake one, or with TEST_DEVICE=accelerator the one that torch finds."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Final

@@ -16,8 +16,6 @@ A race has the same result however fast the device is, because only synchronisat
 
 Unlike on a GPU, a backward pass always uses the default stream, an exception in it aborts the process, and there are no sparse tensors."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys
@@ -30,7 +28,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache, partial, wraps
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import torch
 import torch.utils._device
@@ -73,7 +71,7 @@ def _now() -> float:
 
 
 #: How many operations of each stream are certain to come before a point of the program: a vector clock.
-Clock: TypeAlias = "dict[Stream, int]"
+type Clock = "dict[Stream, int]"
 
 
 def _merge(clock: Clock, other: Clock) -> None:

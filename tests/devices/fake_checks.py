@@ -1,7 +1,5 @@
 """Checks that the fake device behaves like a GPU. test_checks.py runs this program, because it needs a process of its own."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import io

@@ -4,8 +4,6 @@ Usage: gain.py [WORDS OF train.py]
 
 Time passes only while the host waits for the fake device, so the figures are the same on a busy computer."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import patch
 

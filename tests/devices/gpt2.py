@@ -1,7 +1,5 @@
 """The task of examples/gpt2_task.py, in a process that has the device."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor, nn

@@ -1,7 +1,5 @@
 """Trains a model that starts to write a buffer on the device after its shardability check, without a trace in the version counter."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """Checks the formats of gossip with one end on the fake device and the other one on the CPU. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock

@@ -5,8 +5,6 @@
 - The backward pass has noise in the last bit, as from atomic additions. No seed repeats it, but `torch.use_deterministic_algorithms`
   switches it off. Matrix products have it too, in place of the fused attention of a GPU."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Checks the rounding of the fake device, and that of the dispatch mode on the CPU. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

@@ -4,8 +4,6 @@ Usage: run_habits.py default|explicit NAME...
 
 default: with `torch.set_default_device`, which also affects the tensors of Grapevine. explicit: as if the script named the device."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 import warnings

@@ -1,7 +1,5 @@
 """Checks copies and generators of the device inside one process. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """A task that refuses to be computed on the CPU. As a program, this is the command `grapevine` with the device."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks real peers of each algorithm whose models stay on the fake device, in virtual time. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

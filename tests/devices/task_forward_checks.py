@@ -1,7 +1,5 @@
 """Checks that the checks and evaluations of a task run on the device, and need no memory for a model there. test_checks.py runs it."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import threading

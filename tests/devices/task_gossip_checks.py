@@ -1,7 +1,5 @@
 """Checks the rounds of D-PSGD with a task whose model stays on the fake device. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 import gc
 import math
 import queue

@@ -1,7 +1,5 @@
 """Checks the device memory of a task's peer, and what it does when that runs out. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

@@ -1,7 +1,5 @@
 """Checks the forward and backward pass of a task on the device. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 from collections import UserDict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Checks the copies and synchronizations in a task's round on the fake device. test_checks.py runs this program."""
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests the all-reduce of large gradients with real processes: its buckets, the group of a host, and what happens if they fail."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from statistics import median

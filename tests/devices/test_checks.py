@@ -1,7 +1,5 @@
 """Runs the programs with short checks, each in a process of its own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

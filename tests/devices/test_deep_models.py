@@ -1,7 +1,5 @@
 """Tests that the trial tells the rounding of a GPU from a dependence between rows, although deep models amplify the rounding."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tasks and sites train with `torch.set_default_device`. tests/project/test_conventions.py checks the tensors that Grapevine creates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Fine-tunes a language model on two standalone peers with the device. A real accelerator gets the pretrained GPT-2."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

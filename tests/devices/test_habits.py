@@ -1,7 +1,5 @@
 """Tests the habits of training scripts with divided calls on the device."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

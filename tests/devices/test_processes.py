@@ -1,7 +1,5 @@
 """Tests scripts and tasks on the device with real processes."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import compress

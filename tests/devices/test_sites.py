@@ -1,7 +1,5 @@
 """`grapevine.Gossip` on a device. With CUDA, the ranks of a site use NCCL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

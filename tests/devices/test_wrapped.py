@@ -1,7 +1,5 @@
 """Tests the parts of a script for torchrun that need a device."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -8,8 +8,6 @@ sample: the time of the device for each sample. after: begin when this file exis
 slow_uploads: the same with 400 ms, only in the step of the optimizer. open_end: the test can end the training early.
 busy: it clips the gradients, and the device has queued work in each part of the step."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys

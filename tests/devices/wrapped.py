@@ -1,7 +1,5 @@
 """A script for torchrun with SyncBatchNorm, whose DDP moves each batch to the device. With the argument "plain", it has neither."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

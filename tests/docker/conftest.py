@@ -1,7 +1,5 @@
 """Fixtures for the tests with a Docker engine."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.docker.engine import BUILD_SECONDS, IMAGE, docker, needs_engine

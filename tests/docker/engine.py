@@ -1,7 +1,5 @@
 """Run docker commands and clusters in docker compose, for tests that need a real Docker engine."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

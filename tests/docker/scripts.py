@@ -1,7 +1,5 @@
 """What the tests of scripts in Compose and Kubernetes share: the script, and the commands of the guide."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

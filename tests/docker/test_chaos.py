@@ -1,8 +1,6 @@
 """Tests how docker/chaos.py reads its scripts, which say when to kill, pause or disconnect peers. test_cluster.py tests these faults with
 real containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

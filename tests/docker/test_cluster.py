@@ -1,7 +1,5 @@
 """Tests the Docker image and the cluster of docker-compose.yml with a real Docker engine. Without an engine, these tests are skipped."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests `SCRIPT=train.py docker compose up` with a real Docker engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Tests the messages of engine.py, without a Docker engine."""
 
-from __future__ import annotations
-
 import subprocess
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests docker-compose.yml and the Dockerfile: whether they are valid, and whether the containers have few rights. These tests need no
 Docker engine."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -1,7 +1,5 @@
 """Follows docs/gossip-tutorial.md with a real Docker engine and Prometheus, under another project name and without Grafana."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

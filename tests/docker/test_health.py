@@ -1,7 +1,5 @@
 """Tests docker/health.py, with which Docker checks whether the peer in a container works."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,8 +1,6 @@
 """Tests docker/join.py, with which a container finds out its peer id and the number of peers. It uses the DNS server of Docker, which is
 simulated here. test_cluster.py uses the real one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

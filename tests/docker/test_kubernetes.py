@@ -2,8 +2,6 @@
 
 There is no kubelet. Docker runs the pods that the Job controller has created, with their commands, variables, names and volumes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests docker/pages.py, which forwards a fixed port of the host to the web page of each peer."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

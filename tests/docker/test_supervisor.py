@@ -1,7 +1,5 @@
 """Tests docker/supervisor.py with a simulated restart policy and clock."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

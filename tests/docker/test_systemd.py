@@ -1,7 +1,5 @@
 """Tests docker/grapevine.service without running systemd."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

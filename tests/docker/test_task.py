@@ -1,7 +1,5 @@
 """Tests the options and the size that docker/task.py gives to a peer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Follows docs/tutorial.md: without its containers, and with a real Docker engine. Grafana does not start."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -5,8 +5,6 @@
 The restart interrupts all containers of the engine, so the test runs only with this variable. It needs Debian's dataset-fashion-mnist.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests the public names of `grapevine`, their docstrings and examples, and the generated API reference."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import runpy

@@ -1,8 +1,6 @@
 """Tests that the commands and the code in the README and in the documentation work exactly as they are written there, and that the README
 is short."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the pseudocode of Non-blocking D-PSGD names existing functions, and that the command of its page is valid."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the scripts in examples/ run without errors and learn. They make fewer steps here than usual."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

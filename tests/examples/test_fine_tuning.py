@@ -1,7 +1,5 @@
 """Tests the examples that fine-tune a pretrained model as a task, and the recipes in the docstrings of `Task` for peft and datasets."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

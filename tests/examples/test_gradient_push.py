@@ -1,7 +1,5 @@
 """Tests examples/gradient_push.py against the paper's recursion in numpy: in the simulator, on real peers, and with a script."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

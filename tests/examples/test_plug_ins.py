@@ -1,7 +1,5 @@
 """Tests examples/plug_ins.py against the paper, on real peers, and with the documented command."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

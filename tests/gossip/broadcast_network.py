@@ -1,7 +1,5 @@
 """Simulates a network of processes in virtual time, to test the broadcast. Its connections have delays and can break."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

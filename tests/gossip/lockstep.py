@@ -5,8 +5,6 @@ The tests provide the gradients, and can drop exchanges between two peers. The h
 while it is sent, and that each vector that one peer expects is sent by the other one.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 

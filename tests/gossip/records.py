@@ -1,7 +1,5 @@
 """Creates member records for tests. A member record contains what a peer publishes about itself."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from grapevine.members.digest import NO_DIGEST, Digest

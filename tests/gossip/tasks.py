@@ -1,7 +1,5 @@
 """Tasks that define their own optimizer. Some algorithms or options do not work with every optimizer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -12,10 +12,6 @@ own model in the reply. Meanwhile, the partner computes its gradient. The possib
     away      a partner is not available, so the peer chooses another one
 """
 
-from __future__ import annotations
-
-from typing import TypeAlias
-
 import pytest
 import torch
 from torch import Tensor
@@ -27,7 +23,7 @@ from grapevine.gossip.core.round import advance
 from grapevine_topology import PairSchedule, RoundPlan, build
 from tests.gossip.lockstep import PlainSGD
 
-Event: TypeAlias = tuple[str, int, int]
+type Event = tuple[str, int, int]
 Partners = dict[int, tuple[int, ...]]  # for each peer: the peers to which it may send requests
 
 

@@ -1,7 +1,5 @@
 """Tests how much extra time a late peer gets. The fastest peer needs one second for a batch."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.gossip.round_closing.allowance import Allowance

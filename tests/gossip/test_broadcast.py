@@ -1,7 +1,5 @@
 """Tests that the broadcast delivers every message to every process once, although connections break and processes stop."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

@@ -1,7 +1,5 @@
 """When a peer counts as behind, and the weights with which it catches up."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

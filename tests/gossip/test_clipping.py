@@ -1,7 +1,5 @@
 """ClippedGossip, compared with a direct computation of the paper's rule."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests the closing policies, which decide when a round ends, and `ClosedRounds`, which stores the rounds that other peers have closed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The tests run for each registered algorithm, so a new algorithm needs no change here.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import ClassVar

@@ -3,8 +3,6 @@
 The tests use no network. They deliver the messages between the peers, in any order that is possible in a network.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """How much of a peer's large updates reaches the model, and when."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

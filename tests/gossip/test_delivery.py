@@ -1,7 +1,5 @@
 """Tests how long a peer waits for its neighbours, how it averages after a dropped exchange, and when it stops waiting for a silent peer."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

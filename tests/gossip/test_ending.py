@@ -1,7 +1,5 @@
 """Tests when the peers of scripts calculate their mean model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the interpreter of rounds without a network and a clock. The tests carry out its actions, and choose the time of each event."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests the detection of unstable mixing, and what an edge does about it."""
 
-from __future__ import annotations
-
 from itertools import groupby
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the model of a link, and the advice that follows from it."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the rules by which sites stay at the same fraction of their training, with one learning rate."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Tests for how long the data of a site count as missing. Site 0 observes site 1 for 100 s, and makes ten steps in a second."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

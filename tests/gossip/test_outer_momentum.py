@@ -1,7 +1,5 @@
 """Tests which outer momentum an edge proposes, and what it adds to the models."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

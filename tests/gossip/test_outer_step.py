@@ -3,8 +3,6 @@
 With these algorithms, each peer makes several steps alone. Then all peers make one common step, the outer step.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 

@@ -3,8 +3,6 @@
 Both peers of an exchange must make the same decision. A correct peer must be accepted again after some time.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

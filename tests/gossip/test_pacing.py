@@ -1,7 +1,5 @@
 """Tests the parts that scripts with gossip take, each by its own calculation."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

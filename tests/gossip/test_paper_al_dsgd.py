@@ -1,8 +1,6 @@
 """Tests AL-DSGD (He, Wang, Choromanska 2024, arXiv 2405.11389) against its paper: its formula, and the claim that the worst peer
 improves."""
 
-from __future__ import annotations
-
 import math
 from typing import cast
 

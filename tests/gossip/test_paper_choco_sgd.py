@@ -4,8 +4,6 @@ Error feedback means that a peer sends later what the compression has omitted. S
 this, each peer keeps copies of its neighbours' models, called replicas. test_wire.py tests them with dropped exchanges and restarts.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -3,8 +3,6 @@
 With a constant learning rate, it must reach the optimum, which D-PSGD does not reach.
 """
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

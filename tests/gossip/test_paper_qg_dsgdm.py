@@ -1,7 +1,5 @@
 """Tests QG-DSGDm (Lin et al. 2021, arXiv 2102.04761) against its paper: its formula, and the claim that it tolerates different data."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Tests that D-PSGD, MATCHA and ring all-reduce agree with the formulas of their papers. The tests compute these in float64."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

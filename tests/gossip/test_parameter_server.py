@@ -1,7 +1,5 @@
 """Tests that a parameter server and its workers refuse invalid messages, and continue or end as they should."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The detector of faulty peers: which sizes lead to which verdicts."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

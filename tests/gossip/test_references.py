@@ -1,7 +1,5 @@
 """Tests the format of slow edges, and the other parts of the mixing that depend on the bounds of tensors."""
 
-from __future__ import annotations
-
 import math
 import random
 import zlib

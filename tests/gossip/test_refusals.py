@@ -1,7 +1,5 @@
 """Tests that the daemon and the simulator refuse invalid combinations of options at the start, with an error message of one sentence."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

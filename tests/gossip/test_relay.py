@@ -1,7 +1,5 @@
 """Tests the relay algorithm: the weight of each process's changes, and that all processes have the same model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Tests the messages of the relay algorithm. They contain the largest values of a change, and peers refuse invalid messages."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

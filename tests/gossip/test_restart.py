@@ -1,7 +1,5 @@
 """Tests how a run begins, and how restarted peers take part again. Only the control protocol runs, without a network."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

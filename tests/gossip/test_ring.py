@@ -1,7 +1,5 @@
 """Tests ring all-reduce: the peers add up their vectors along a ring. They send small vectors whole, and large ones in parts (shards)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Generator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Tests the weights of unequal peers against their closed forms, and their properties for random paces."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 

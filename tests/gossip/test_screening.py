@@ -1,7 +1,5 @@
 """Which of its own updates a peer keeps, scales down or drops."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from unittest.mock import Mock

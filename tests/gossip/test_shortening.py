@@ -1,7 +1,5 @@
 """A large step must be justified by its loss. On a parabola, the right length is known."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

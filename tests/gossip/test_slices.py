@@ -1,7 +1,5 @@
 """Tests how the two ends of an edge choose their slices, on links whose durations are a closed form."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests with which checkpoint a run begins if its members have different checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import pytest

@@ -4,8 +4,6 @@
 With backup workers, the server does not wait for the slowest workers (Chen et al. 2017, arXiv 1604.00981).
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

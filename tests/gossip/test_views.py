@@ -5,8 +5,6 @@ If a member is lost during a sum, the others repeat the sum, or copy its result 
 state of a peer is not a model, but the list of all contributions that it contains. So a missing or repeated contribution is visible.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

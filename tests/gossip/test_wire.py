@@ -4,8 +4,6 @@ With some formats, each peer keeps copies of its neighbours' models, called repl
 again.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -5,8 +5,6 @@ The command has the same child processes as usual. The only difference is that t
 interpreter. tests/docs/test_readme.py tests the normal start.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

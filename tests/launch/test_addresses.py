@@ -1,7 +1,5 @@
 """Tests at which addresses a machine listens, and which one it announces to the others. Host names are looked up in a table of the test."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a cluster of `grapevine peer` processes continues from its checkpoints after all of them were killed and started again."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import ExitStack
 from pathlib import Path

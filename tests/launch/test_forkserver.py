@@ -1,8 +1,6 @@
 """Tests which modules the fork server imports. This is the process from which all peers are forked, so that they do not need to import
 these modules themselves."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from multiprocessing import forkserver

@@ -1,7 +1,5 @@
 """Tests `grapevine invite` and `grapevine join`, with which a new machine takes the place (slot) of a missing peer in a run."""
 
-from __future__ import annotations
-
 import io
 import json
 import signal

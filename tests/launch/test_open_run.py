@@ -1,7 +1,5 @@
 """Tests the options, the files and the messages of an open run, without training. tests/docs/test_readme.py has a real one."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tests `--partition own`, with which each machine trains on its own data set."""
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from pathlib import Path

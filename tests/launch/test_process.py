@@ -1,7 +1,5 @@
 """Tests that the process of a peer raises its limit for open files."""
 
-from __future__ import annotations
-
 import resource
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that peers can be restarted one after the other, while the others continue to train. Each peer is a process of `grapevine peer`."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

@@ -1,7 +1,5 @@
 """Tests that repeating the command of a standalone peer is safe. The peers run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests of two processes that start at the same time on one host, with one folder of checkpoints."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

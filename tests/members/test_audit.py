@@ -1,7 +1,5 @@
 """The docstring of `members` says for each field what one peer can decide with it."""
 
-from __future__ import annotations
-
 import re
 
 from grapevine import members

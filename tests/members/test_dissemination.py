@@ -1,7 +1,5 @@
 """Tests the traffic of the control protocol in large clusters, and that batching loses no urgent change."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The time limits for hung work and old checkpoints."""
 
-from __future__ import annotations
-
 from grapevine.members.health import CheckpointHealth, HangDetector
 
 

@@ -1,7 +1,5 @@
 """The vote on the length of a run."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.daemon.run_limits import RunLimits

@@ -3,8 +3,6 @@
 A member record contains what a peer publishes about itself. Peers forward the records of others.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The rules by which peers make and compare the id of a run."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 from grapevine.members.records import Member, State

@@ -1,7 +1,5 @@
 """Tests the rule for the best model and early stopping, and validations in membership records."""
 
-from __future__ import annotations
-
 import math
 import random
 

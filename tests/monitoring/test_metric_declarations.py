@@ -1,7 +1,5 @@
 """Tests the declarations of the Prometheus metrics, and docs/reference/metrics.md, which is generated from them."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 If several sources set an option, the first one in this list counts: command line, environment, config file, default of the task, default of
 the option."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import tomllib

@@ -1,7 +1,5 @@
 """Tests which graph dpsgd gets without --topology."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

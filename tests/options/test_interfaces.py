@@ -1,7 +1,5 @@
 """Each option is declared once, and each interface takes exactly the options whose declarations name it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """An oversized file is refused before it is parsed, with a message that names the limit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests how the table with the latencies of a scenario is read: as people type it, and as spreadsheets and other programs save it."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

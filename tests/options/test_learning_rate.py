@@ -1,7 +1,5 @@
 """Tests the default of --lr, and that all peers of a run agree on whether a rate was given."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

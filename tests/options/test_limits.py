@@ -1,7 +1,5 @@
 """An input beyond a limit gets one short sentence, through every way in. Large inputs within the limits are accepted."""
 
-from __future__ import annotations
-
 import random
 import tomllib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests the estimate of a peer's memory, and where it is shown. bench/memory.py compares it with measurements."""
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

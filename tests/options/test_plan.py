@@ -1,7 +1,5 @@
 """Tests the plan of a run: the selected algorithm, its features, their reasons, and the warnings."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests how the options of plug-ins are read, converted, forwarded and compared."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar, Literal
 

@@ -1,8 +1,6 @@
 """Tests how scenario files are read, which describe emulated machines, networks and failures. All built-in scenarios are valid, and error
 messages name the file and the line."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the options of a task arrive as typed, may differ between hosts, and that each of its `defaults` has an effect."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

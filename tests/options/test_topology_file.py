@@ -1,7 +1,5 @@
 """Tests topology files that numpy and networkx write, and the errors for ambiguous or invalid ones."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from pathlib import Path

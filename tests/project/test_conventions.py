@@ -1,7 +1,5 @@
 """Tests rules for the code and the documentation that no linter checks. For instance, functions are short, and links have a target."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Tests the contents of the wheel and of the source package."""
 
-from __future__ import annotations
-
 import tarfile
 import zipfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that comments and docstrings name only modules that exist, in a way that leads to them."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests that CI notices a test that it can't run."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The surroundings of a script under `torchrun --nproc-per-node 1`. torchrun itself would listen on all addresses."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -2,8 +2,6 @@
 
 A machine has the same child processes as usual. tests/scripts/loader/test_run.py tests the normal start."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

@@ -6,8 +6,6 @@ For the same reason, shardability checks have no time limit here. tests/scripts/
 
 As a program, this file is the command `grapevine` with such a planner."""
 
-from __future__ import annotations
-
 import math
 import runpy
 from typing import Final

@@ -1,7 +1,5 @@
 """Tests that a `grapevine.join` block leaves nothing behind in its process, with each engine."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

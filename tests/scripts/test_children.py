@@ -1,7 +1,5 @@
 """Tests that a script starts its child processes as with `python`. test_results.py has those that train."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from types import SimpleNamespace

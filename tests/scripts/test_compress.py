@@ -1,7 +1,5 @@
 """Tests `--compress` with shared calls: all machines keep equal weights, and the loss is near that of one machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests `--compress` with `--split loader` and `--whole-batches`."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests what travels in a state and with a gradient: only what the training changes, and in the layout that fused optimizers need."""
 
-from __future__ import annotations
-
 import copy
 import gc
 from collections.abc import Callable, Iterator

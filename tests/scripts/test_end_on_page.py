@@ -1,7 +1,5 @@
 """Tests what the web page of a machine shows when its script has ended."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

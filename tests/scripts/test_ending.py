@@ -1,7 +1,5 @@
 """A script that fast-forwards decides as with `python`, and one that lacks the result of its training does not exit with 0."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that every engine can load buffers into which `copy_` refuses to write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

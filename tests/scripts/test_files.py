@@ -1,7 +1,5 @@
 """Tests that several copies of a script can run in the same folder."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

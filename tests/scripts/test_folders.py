@@ -1,7 +1,5 @@
 """Tests the common order of the files in a folder."""
 
-from __future__ import annotations
-
 import glob
 import os
 import shutil

@@ -1,7 +1,5 @@
 """No tensor waits for the garbage collector. The memory of a GPU does not trigger it, so such tensors would fill the GPU."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a held signal reaches the script although its daemon never answers, and under `grapevine.join`."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import signal

@@ -1,7 +1,5 @@
 """`grapevine.join` sends and overwrites only what is passed to it or trained in its block."""
 
-from __future__ import annotations
-
 import copy
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests `grapevine run` and `grapevine.join` with shared calls and real processes: machines that differ, fail, or are interrupted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

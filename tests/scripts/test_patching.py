@@ -1,7 +1,5 @@
 """Tests the guarantees of the registry for every declared target and hook."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Tests how a script finds its progress and its device, and how its daemon estimates the time left."""
 
-from __future__ import annotations
-
 import io
 import math
 import re

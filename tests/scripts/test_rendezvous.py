@@ -1,7 +1,5 @@
 """A local run begins as soon as its peers are connected."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that machines find their run again after `kill -9`, with the command that started them, and are the same peers as before."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests with real processes that `grapevine run` leaves the files of `python`, also with commands, child processes and shared folders."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

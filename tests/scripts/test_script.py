@@ -1,7 +1,5 @@
 """Tests that a script runs in `grapevine run` as with `python SCRIPT`."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Two machines must share the work, and both must end with the weights and the logged figures of `python`. `make test-scripts` installs the
 frameworks and runs these tests."""
 
-from __future__ import annotations
-
 import json
 import math
 import sys

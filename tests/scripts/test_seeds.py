@@ -1,7 +1,5 @@
 """Generators without a seed get the same one on all machines, and nothing else changes."""
 
-from __future__ import annotations
-
 import random
 import secrets
 import tempfile

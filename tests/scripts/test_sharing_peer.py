@@ -1,7 +1,5 @@
 """Tests the peer of a script that shares its work. The tests report the steps in place of a script."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """All workers of `--local` get the same standard input."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

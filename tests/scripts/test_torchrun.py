@@ -1,7 +1,5 @@
 """Tests scripts that are written for torchrun, and DistributedDataParallel in a group of one. test_scripts.py has the frameworks."""
 
-from __future__ import annotations
-
 import runpy
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Tests the option `--track`, which sends results to an experiment tracker. The tests use the trackers' real libraries, but no network."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

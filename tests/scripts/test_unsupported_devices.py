@@ -1,7 +1,5 @@
 """A script on a device whose work can't be shared trains alone. torch's lazy backend is a real one, and the base of torch_xla."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests what the metrics, `/state` and the status show of real scripts that are late, paused, different or cut off."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

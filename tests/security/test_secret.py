@@ -1,8 +1,6 @@
 """Tests the secret of a cluster, and the certificates that are derived from it: peers accept each other only if they have the same
 secret."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Tests the seed of a site that is started over ssh."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The model of each loop is a small vector x. Its gradient depends on x, on the step and on the machine. So two models are equal only if both
 loops have made the same steps."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

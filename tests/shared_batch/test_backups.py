@@ -1,7 +1,5 @@
 """Tests that a task with common data loses no row, in virtual time. All machines must get the model of one machine."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the rules for scripts, in virtual time. A step waits for every machine that sends heartbeats. A script that ends only leaves."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Tests the deadlines of loader sharding with steps of a minute, and with states that take hours to copy."""
 
-from __future__ import annotations
-
 import torch
 
 from grapevine.allreduce.contribution import AllReduceResult

@@ -1,7 +1,5 @@
 """Tests how the messages of machines that share batches are encoded."""
 
-from __future__ import annotations
-
 from multiprocessing import Pipe
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests which machines make the steps together, and how they send large vectors, with steps whose duration is a function."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable

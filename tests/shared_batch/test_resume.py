@@ -1,7 +1,5 @@
 """Tests that scripts continue from the newest checkpoint of any peer, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

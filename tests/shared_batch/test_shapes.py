@@ -1,7 +1,5 @@
 """Tests that the parts of a batch have few different sizes, for shared batches and for shared calls."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

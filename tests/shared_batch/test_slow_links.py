@@ -1,7 +1,5 @@
 """Tests that machines behind slow links make no training slower, in virtual time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the steps that several machines make together, in virtual time."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

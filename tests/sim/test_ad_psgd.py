@@ -1,7 +1,5 @@
 """Tests AD-PSGD in the simulator. Averaging in pairs must keep the mean of all models. No peer may wait for a slow or crashed one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

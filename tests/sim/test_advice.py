@@ -1,7 +1,5 @@
 """Tests what the summary of a simulated gossip run names as the limit of its speedup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -4,8 +4,6 @@ The tests use algorithms with common rounds. Without rounds, the result depends 
 is fixed only with two peers, which tests/daemon/test_parameter_server.py tests.
 """
 
-from __future__ import annotations
-
 from typing import cast
 
 import pytest

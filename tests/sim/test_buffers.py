@@ -1,7 +1,5 @@
 """Tests that buffers stay stable if each forward pass overwrites them."""
 
-from __future__ import annotations
-
 import pytest
 from torch import nn
 

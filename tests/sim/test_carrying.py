@@ -1,7 +1,5 @@
 """Tests exchanges that continue in later rounds: they keep the mean, stay stable and bounded, and hold up no peer."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -4,8 +4,6 @@ S is the speed-up if no peer waits: the samples per second when the first finish
 is the number of peers, and m the number of chunks in a batch. Both are 8.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -6,8 +6,6 @@ The tests run each algorithm in the simulator, on its default topology. tests/go
 algorithms with rounds.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

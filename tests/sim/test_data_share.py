@@ -1,8 +1,6 @@
 """Tests the share of each peer's data in the model, as reports contain it. It must agree with the definition in
 docs/reference/report.md."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the drift correction with simulated peers whose data pull their models towards different points."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

@@ -1,8 +1,6 @@
 """Tests the event queue of the simulator. It calls functions in the order of their times, and with equal times in the order of
 scheduling."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

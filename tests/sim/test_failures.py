@@ -3,8 +3,6 @@
 test_contract_without_rounds.py has these tests for algorithms without common rounds.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

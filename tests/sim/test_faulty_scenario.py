@@ -1,7 +1,5 @@
 """Scenarios with faulty peers: what each fault computes, and which peers are scored."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

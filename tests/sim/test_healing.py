@@ -1,7 +1,5 @@
 """Tests that simulated peers repair their graph after crashes and cuts."""
 
-from __future__ import annotations
-
 import json
 from itertools import product
 from pathlib import Path

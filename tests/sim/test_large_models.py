@@ -1,7 +1,5 @@
 """Tests that no deadline cuts a healthy run with 3B parameters, long steps and links of 20 Mbit/s, and that a hang still times out."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from unittest.mock import Mock

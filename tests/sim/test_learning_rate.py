@@ -1,7 +1,5 @@
 """Tests that all peers reduce the learning rate at the same time, even if some are slow."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import pytest

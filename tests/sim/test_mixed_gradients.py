@@ -1,7 +1,5 @@
 """Tasks with --mix-gradients, compared with plain PyTorch and with the daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

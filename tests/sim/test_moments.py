@@ -1,7 +1,5 @@
 """Tests that neighbours average Adam's second moments with non-IID data (option --mix-moments)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,8 +1,6 @@
 """Tests when messages arrive in the simulated network. The times must agree with the formulas in the docstring of
 peer/grapevine/sim/network.py."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

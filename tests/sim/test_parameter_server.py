@@ -1,7 +1,5 @@
 """Tests the algorithms with a parameter server, sync-sgd and async-sgd, in the simulator."""
 
-from __future__ import annotations
-
 import math
 import re
 from io import StringIO

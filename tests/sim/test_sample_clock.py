@@ -1,7 +1,5 @@
 """Tests the sample clock against the sum of the samples in the peers' updates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the factor of the learning rate: it follows the noise of the steps, is the same on all peers, and is shown."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests simulated peers that share their batches. They use the same protocol as real peers (peer/grapevine/shared_batch)."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

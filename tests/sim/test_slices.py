@@ -1,7 +1,5 @@
 """Tests simulated peers that exchange slices: they keep the mean, stay stable and on time, and mix every element."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

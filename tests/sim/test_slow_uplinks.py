@@ -1,7 +1,5 @@
 """Tests simulated runs on very slow links: the outer momentum, the time of the mixing, and the warnings about non-IID data."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Tests that a slow link lets no peer starve the others. The oracle is the same run with a barrier."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.gossip.algorithms import ALGORITHMS

@@ -1,7 +1,5 @@
 """Tests the weighting `relative`: each sample has the same weight, and the mean model moves as far in a round as one machine in a step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests rounds in which each peer computes its batch in one pass."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Fixtures for the tests of sites. Some of their runs include an unchanged script."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Sites choose their numbers of chunks in virtual time. Their records arrive once a second, after a latency."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests the file that `grapevine export` writes for a run of sites."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from types import SimpleNamespace

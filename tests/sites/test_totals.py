@@ -1,7 +1,5 @@
 """Tests how sites settle their totals, and how a loop's early stopping is told from a time limit."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests the type that splits and joins HOST:PORT."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.launch.addresses import address_here, unlisted_address

@@ -1,7 +1,5 @@
 """Tests `write_atomically`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

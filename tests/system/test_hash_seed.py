@@ -1,7 +1,5 @@
 """Tests that the processes of a task hash strings alike, and that no command line keeps a secret."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that tasks and sites need nothing from scripts/, and that a script loads only its own engine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,8 +1,6 @@
 """Tests the log format of `--log-format json`. Each line must be one valid JSON object, whatever is logged, and even if several processes
 write at the same time."""
 
-from __future__ import annotations
-
 import ast
 import json
 import logging

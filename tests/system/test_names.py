@@ -1,7 +1,5 @@
 """Tests that modules of the user and modules of Grapevine do not replace each other."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a cluster trains without what only Linux has. tests/scripts/loader/test_run.py tests the same with a script."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests commands that are started without standard streams, as some schedulers do, or with an encoding that lacks characters."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

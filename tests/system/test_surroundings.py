@@ -1,8 +1,6 @@
 """Tests that commands work in poor surroundings: without a home folder and standard input, with a proxy for web pages, in a folder whose
 name is no plain word, and with the simplest language settings."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that Grapevine reads files of users alike, whatever editor or system has saved them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

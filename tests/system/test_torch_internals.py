@@ -1,7 +1,5 @@
 """The private names of torch stand in one module of each package. A missing one ends only the commands that need it, with one sentence."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

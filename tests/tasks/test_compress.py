@@ -1,7 +1,5 @@
 """Tests `--compress` in the daemon: the sum of factors, and tasks that use it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

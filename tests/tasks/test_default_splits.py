@@ -1,7 +1,5 @@
 """Tests that default options never split a batch in a way that trains another model than one machine."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that a peer does not copy a mostly frozen model."""
 
-from __future__ import annotations
-
 import gc
 from typing import ClassVar
 from weakref import WeakSet

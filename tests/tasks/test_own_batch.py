@@ -1,7 +1,5 @@
 """Tests a peer that has joined with a batch size of its own. The peers run in virtual time."""
 
-from __future__ import annotations
-
 import io
 import json
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Tests the option `--trainer`, which chooses whether a thread or a separate process computes the gradients."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

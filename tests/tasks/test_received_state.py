@@ -1,7 +1,5 @@
 """Tests that a peer checks the state of a task that it receives."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import nullcontext

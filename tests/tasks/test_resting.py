@@ -1,7 +1,5 @@
 """Tests the model that users get if peers rest while another one makes the steps alone."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

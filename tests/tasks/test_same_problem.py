@@ -1,7 +1,5 @@
 """Tests which differences of a task make peers refuse each other, and a peer its checkpoint."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

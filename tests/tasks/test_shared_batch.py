@@ -1,7 +1,5 @@
 """Tests peers that share their batches: each computes a part, and all make the same steps."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a run waits for a slow site with private data, but not for a lost or hung one. The peers run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

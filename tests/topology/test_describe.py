@@ -1,7 +1,5 @@
 """Tests the output of `grapevine plan`: the properties of a topology, and which edges exchange in which round."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the functions that build a topology, the graph of neighbours, from a name or a file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

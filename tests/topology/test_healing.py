@@ -1,7 +1,5 @@
 """Seeded properties of repaired schedules: valid mixing matrices, also while views differ, consensus, and local changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from random import Random
 

@@ -4,8 +4,6 @@ MATCHA divides the edges of a graph into matchings. In each round, every matchin
 active matchings exchange their models. The solution contains these probabilities p and alpha, the weight of an exchange.
 """
 
-from __future__ import annotations
-
 import itertools
 import pickle
 from functools import partial

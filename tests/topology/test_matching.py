@@ -1,8 +1,6 @@
 """Tests how a graph is divided into matchings. In a matching, each peer has at most one edge. So all exchanges of a matching can run at the
 same time."""
 
-from __future__ import annotations
-
 import networkx as nx
 import pytest
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Tests mixing matrices, which contain the weights with which peers average their models. Their eigenvalues must agree with formulas."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

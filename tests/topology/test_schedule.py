@@ -3,8 +3,6 @@
 Each peer computes the schedule itself, so the result must be the same on all peers and platforms.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests the gain of the drift correction against the eigenvalues of its recursion."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests MATCHA's matchings in turns: their frequencies and gaps, their mixing matrices, and the schedule after a repair."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

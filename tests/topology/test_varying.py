@@ -1,7 +1,5 @@
 """Tests topologies whose edges change from round to round against the theorems of their papers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

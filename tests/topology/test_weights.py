@@ -1,7 +1,5 @@
 """Tests edge weights in topology files and plug-in topologies."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

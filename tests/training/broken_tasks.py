@@ -1,7 +1,5 @@
 """Tasks with one mistake each. test_task.py checks that the error message describes the mistake."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

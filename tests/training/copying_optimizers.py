@@ -1,7 +1,5 @@
 """Optimizers that keep other copies of the weights."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

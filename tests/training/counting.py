@@ -3,8 +3,6 @@
 So element i of a sum of gradients is the number of times that sample i was counted.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset

@@ -4,8 +4,6 @@ The environment variable PRIVATE_DATA contains the path of this file. Each time 
 the same path and the ending ".read". So a test can check which samples were used.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

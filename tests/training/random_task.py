@@ -1,7 +1,5 @@
 """A task that uses random numbers from all global generators: for dropout in the model, and to change the samples of the data set."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

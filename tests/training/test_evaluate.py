@@ -1,7 +1,5 @@
 """Tests the evaluation of a model. In batches, it must give the same result as with all samples at once."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The order of the events, and what a hook, a scheduler or `evaluate` may not do."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

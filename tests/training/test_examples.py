@@ -1,7 +1,5 @@
 """Tests that the example task of the documentation can be loaded by its module path, and that it trains."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

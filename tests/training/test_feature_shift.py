@@ -1,7 +1,5 @@
 """Tests when a private site stops because of BatchNorm. Real layers see made-up batches, and the test averages their statistics."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

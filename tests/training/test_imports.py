@@ -1,7 +1,5 @@
 """Tests that peer/grapevine/training does not import asyncio, the transport, the daemon or the simulator."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

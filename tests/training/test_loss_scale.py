@@ -1,7 +1,5 @@
 """Tests that float16 autocast gets the gradients of a plain loop with `GradScaler`, and loses no pass to an overflow."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that a partner can't predict the random numbers of a peer with private data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests which differences in data and frozen weights make the handshake refuse a peer."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """A task with a schedule-free optimizer validates and saves the weights of its `eval()`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

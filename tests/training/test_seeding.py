@@ -3,8 +3,6 @@
 They must not depend on the order in which peers compute.
 """
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

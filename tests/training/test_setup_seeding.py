@@ -1,7 +1,5 @@
 """Tests that the setup of a task draws its random numbers as after one seed at the top of a script."""
 
-from __future__ import annotations
-
 import random
 import sys
 from pathlib import Path

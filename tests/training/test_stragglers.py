@@ -1,7 +1,5 @@
 """Tests the option `--straggler`, which makes peers slower. Invalid values must be refused, and random delays must have the given mean."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

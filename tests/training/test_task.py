@@ -1,7 +1,5 @@
 """Tests how tasks are loaded and checked. Each mistake in a task must give an error message of one sentence."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests which edits change the hashes of a task's code."""
 
-from __future__ import annotations
-
 import importlib
 import linecache
 import sys

@@ -1,7 +1,5 @@
 """An optimizer's copies of the weights follow the mixing, and an unknown copy stops the run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 `rig` runs a test with each kind of connection. `memory_rig` and `grpc_rig` use only one kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

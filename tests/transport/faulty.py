@@ -5,8 +5,6 @@ the same faults in each run, and can predict them. Control messages are not drop
 is cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass, field

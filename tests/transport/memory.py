@@ -2,8 +2,6 @@
 
 The links are the same as with the other transports, but their messages travel through queues in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import secrets
@@ -306,5 +304,5 @@ class MemoryTransport(Transport):
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 return await self._handshake(stream, expected, secrets.randbits(64))
-        except (StreamClosed, TimeoutError):
+        except StreamClosed, TimeoutError:
             return None

@@ -1,8 +1,6 @@
 """A TCP proxy between two peers. A test can break its connections (`cut`), block them without an error (`stall`), and restore them
 (`heal`)."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 
@@ -67,7 +65,7 @@ class Proxy:
                     group.create_task(self._forward(reader, target_writer))
                     group.create_task(self._forward(target_reader, writer))
                 target_writer.close()
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass
         finally:
             writer.transport.abort()

@@ -1,7 +1,5 @@
 """A client for tests. It performs a correct handshake with a peer, and then sends whatever a test needs, for instance invalid messages."""
 
-from __future__ import annotations
-
 import struct
 
 import grpc

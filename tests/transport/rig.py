@@ -1,8 +1,6 @@
 """Connects several peers for tests of the transport, which transfers data between them. `Recorder` stores the events that a transport
 reports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field

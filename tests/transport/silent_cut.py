@@ -13,8 +13,6 @@ again, with a time limit of 1 s for each request.
 Prints one JSON object with times in seconds. Needs root and iproute2.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

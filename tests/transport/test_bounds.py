@@ -1,7 +1,5 @@
 """Tests that the memory of a sender does not grow if the other peer reads vectors slowly or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

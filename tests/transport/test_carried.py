@@ -1,7 +1,5 @@
 """Tests the exchanges that outlive their round, on each transport."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

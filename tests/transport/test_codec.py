@@ -1,7 +1,5 @@
 """Tests the encoding of frames, in which peers send the parts of a vector. Invalid frames must be refused."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -3,8 +3,6 @@
 peer/grapevine/transport/exchange.py describes the protocol and its only exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

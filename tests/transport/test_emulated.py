@@ -1,7 +1,5 @@
 """Tests at which times messages arrive in an emulated slow network."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests connections with a long round-trip time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

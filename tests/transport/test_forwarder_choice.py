@@ -1,7 +1,5 @@
 """Tests at which members the peers of a large cluster register. The registrations are faked, and open no connections."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

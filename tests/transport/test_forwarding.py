@@ -1,7 +1,5 @@
 """Tests links and requests through a forwarder, and whom it refuses. The direct addresses of the peers lead nowhere."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Tests that a stopping peer waits until its neighbour has read all vectors that it needs."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

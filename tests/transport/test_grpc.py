@@ -1,7 +1,5 @@
 """Tests what only the gRPC transport has: requests from clients that are no peers, and connections that fail and are replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests which errors of gRPC's server reach the log."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 

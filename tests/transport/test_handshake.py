@@ -1,7 +1,5 @@
 """Tests the handshake between two peers. Each peer sends a hello with its options, and refuses a peer with other options."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

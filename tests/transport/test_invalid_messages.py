@@ -1,7 +1,5 @@
 """Tests that a peer refuses invalid messages. A test client performs a correct handshake with a real peer, and then sends them."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

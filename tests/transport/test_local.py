@@ -1,7 +1,5 @@
 """Tests local connections. With them, two peers on one machine send their vectors through shared memory."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import errno

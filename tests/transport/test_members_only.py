@@ -1,7 +1,5 @@
 """Tests that only members of the cluster can connect to a peer. All other clients have no valid certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

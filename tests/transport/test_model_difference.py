@@ -1,7 +1,5 @@
 """Tests how a peer describes the first tensor in which the model of another peer differs."""
 
-from __future__ import annotations
-
 import zlib
 
 import pytest

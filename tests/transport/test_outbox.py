@@ -1,7 +1,5 @@
 """Tests the queue for the control messages that a peer sends over one connection."""
 
-from __future__ import annotations
-
 import asyncio
 
 from grapevine.transport.base import Traffic

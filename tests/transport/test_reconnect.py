@@ -1,7 +1,5 @@
 """Tests the timers that determine how soon a peer detects a dead connection and replaces it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

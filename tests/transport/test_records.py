@@ -3,8 +3,6 @@
 Records must arrive unchanged over each kind of connection. Invalid ones are dropped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Tests that a link is closed when neither end needs it, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

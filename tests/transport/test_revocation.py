@@ -1,7 +1,5 @@
 """Tests that peers refuse a revoked certificate, as servers and as clients."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

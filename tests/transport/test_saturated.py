@@ -1,7 +1,5 @@
 """Tests that a connection stays open while it moves bytes, however much data waits in its buffers, and ends when it falls silent."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator

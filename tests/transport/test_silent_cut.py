@@ -3,8 +3,6 @@
 Needs root and iproute2 for network namespaces.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

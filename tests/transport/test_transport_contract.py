@@ -1,7 +1,5 @@
 """Tests what all transports must do. A transport transfers data between peers. Each test runs with each kind of connection."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

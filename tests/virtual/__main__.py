@@ -1,7 +1,5 @@
 """Run clusters with random faults in virtual time until one fails, and print the command that repeats the failure."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

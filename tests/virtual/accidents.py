@@ -12,8 +12,6 @@ The moment may also be during the end. Half of the runs have early stopping. The
 - Both files are about as accurate as those of the run without the accident, unless the report names a site whose data were missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Records how the two ends of each carried exchange have used it."""
 
-from __future__ import annotations
-
 import copy
 import time
 from collections import defaultdict

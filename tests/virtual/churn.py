@@ -1,7 +1,5 @@
 """Replaces a fifth of a D-PSGD cluster while it trains, in virtual time. bench/churn.py runs this with many peers."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import NamedTuple, cast

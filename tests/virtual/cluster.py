@@ -1,7 +1,5 @@
 """Runs a cluster in virtual time and causes the faults of a schedule. Checks the conditions that tests/virtual/__init__.py lists."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

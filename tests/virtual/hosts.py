@@ -1,7 +1,5 @@
 """Standalone peers in virtual time. Each has its own folder, and ends as `grapevine peer` does: with files and an exit code."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping

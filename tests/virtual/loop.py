@@ -7,8 +7,6 @@ killed process never run. If callbacks of several processes are due at the same 
 seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq
@@ -172,7 +170,7 @@ class _Task(asyncio.Task[Any]):
         return self._number
 
 
-def run(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int) -> T:
+def run[T](main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int) -> T:
     """Run a coroutine until its end on a new loop. Meanwhile, the clocks of Python's `time` module return virtual time."""
     loop = VirtualLoop(seed)
     asyncio.set_event_loop(None)

@@ -1,7 +1,5 @@
 """The training of one machine, with which the tests compare peers that share their batches."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count, islice
 

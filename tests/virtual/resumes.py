@@ -13,8 +13,6 @@ may be killed. Then the test checks the following:
 The tolerance is the lead that a healthy peer can have in gossip: 32 steps, at the state's mean number of samples per step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Mapping

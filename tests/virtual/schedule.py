@@ -1,7 +1,5 @@
 """Chooses the options and the faults of one run in virtual time. They are random, but depend only on a seed."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field

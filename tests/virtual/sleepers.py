@@ -8,8 +8,6 @@ host may meanwhile restart without its state. Then the test checks the following
 - The sleeper has been refused for its run, and still has its checkpoints.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -1,7 +1,5 @@
 """One host's accident does not spoil the files of a run. `python -m tests.virtual --accidents` draws further ones."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Real peers in virtual time: a model that is far behind does not move the others, and is not in the final mean."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

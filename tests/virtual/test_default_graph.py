@@ -1,7 +1,5 @@
 """Tests in virtual time that the default graphs of dpsgd keep mixing when peers or links are missing."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Real peers in virtual time train on different samples while a run grows, shrinks and resumes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """All peers get the same events in the same order, also after a kill, a pause or a partition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real peers in virtual time, one of which computes gradients that are far too large for a while."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

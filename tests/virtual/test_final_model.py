@@ -1,7 +1,5 @@
 """Real peers in virtual time end a task with one model, also if some of them fail during the end."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -1,7 +1,5 @@
 """Tests examples/gradient_push.py on real peers in virtual time, with Non-blocking SGD, a straggler and a fault."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

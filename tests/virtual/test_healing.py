@@ -1,7 +1,5 @@
 """Tests in virtual time that the graph of real peers follows the live members."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

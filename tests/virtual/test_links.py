@@ -1,7 +1,5 @@
 """Tests which links real peers keep, and what they do about a slow one. A batch takes one second of virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

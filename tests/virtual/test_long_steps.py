@@ -1,7 +1,5 @@
 """Real peers in virtual time have batches that are longer than `--round-timeout`, and models that are slow to load."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

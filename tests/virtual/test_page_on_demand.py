@@ -1,7 +1,5 @@
 """Tests that the page of a large cluster is complete, although its peers send their statistics only on request."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from statistics import mean

@@ -1,7 +1,5 @@
 """The newest state of a run wins, whenever its holder arrives, and damaged checkpoints never make a run begin anew."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The id of a run keeps other runs out, but no peer of its own. An ended run stays ended after a kill."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import shutil

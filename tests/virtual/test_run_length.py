@@ -1,7 +1,5 @@
 """Tests limits in epochs, schedules with a time limit, and the time left, with real peers in virtual time and in the simulator."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Peers resume and join over slow links, and end by the run's clock. They run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

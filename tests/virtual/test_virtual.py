@@ -1,7 +1,5 @@
 """Tests that peers recover from random faults, in virtual time. `python -m tests.virtual --seed SEED` repeats a failed run."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

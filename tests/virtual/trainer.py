@@ -1,7 +1,5 @@
 """Runs real peers in virtual time, for many tests of the daemon. Their trainer runs on the event loop instead of in a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random
@@ -102,7 +100,7 @@ class SwitchableTask(Linear):
         return self.train_data()
 
 
-def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int = 0, *, off_loop: bool = False) -> T:
+def run_peers[T](main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int = 0, *, off_loop: bool = False) -> T:
     """Run a coroutine in virtual time and return its result. The peers in it must have the option chunk_seconds.
 
     off_loop: compute with vectors in another thread, as the daemon does with large models. In virtual time, this takes some milliseconds.
@@ -118,7 +116,7 @@ def run_peers(main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: int =
         return virtual.run(main, seed)
 
 
-def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def in_virtual_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Let an async test run in virtual time. Use this if its result depends on durations, which a busy machine would change.
 
     The test can't use sockets or threads, and its peers must have the option chunk_seconds."""

@@ -1,7 +1,5 @@
 """Makes invalid messages for the synchronous engines."""
 
-from __future__ import annotations
-
 import math
 import random
 from functools import cache

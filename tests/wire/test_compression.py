@@ -1,7 +1,5 @@
 """Tests the formats in which vectors are sent. Sizes and errors agree with the table in compression.py. Invalid bytes are refused."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests the JSON encoding of named tuples."""
 
-from __future__ import annotations
-
 import math
 import os
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tests that the generated protobuf code in the repository agrees with the schema in proto/."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests the protobuf encoding with random values for every message of both synchronous engines."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

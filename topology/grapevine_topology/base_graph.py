@@ -18,8 +18,6 @@ stochastic, and the product of all of them is 11'/n. As in the paper, peers that
 exact mean does not need this, but it improves training between the rounds.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Sequence
 from functools import lru_cache

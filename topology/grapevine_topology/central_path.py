@@ -19,8 +19,6 @@ The variables are scaled: u = p / C_b, and the Laplacians are scaled such that l
 [u_1 .. u_M, t], for M matchings and n peers.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

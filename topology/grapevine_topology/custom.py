@@ -1,7 +1,5 @@
 """Validate the edges that a plug-in topology returns, and convert them to a graph or a periodic schedule."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import islice

@@ -1,7 +1,5 @@
 """Declare an option of a task or a plug-in. It is in this package so that a plug-in topology needs neither torch nor pydantic."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The output of `grapevine plan`, which shows the properties of a topology: as JSON values, and as text with a chart of the rounds."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final
 

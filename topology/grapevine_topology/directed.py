@@ -4,8 +4,6 @@ The edge (i, j, w) means that peer i sends the share w of its vector to peer j, 
 direction: the connection of an edge carries control messages both ways.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Sequence

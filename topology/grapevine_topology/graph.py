@@ -3,8 +3,6 @@
 Random graphs are the same on every platform and with every library version. They use only `random()` of Python's generator, because Python
 guarantees the sequence of this method alone, and only arithmetic that IEEE 754 defines exactly."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

@@ -4,8 +4,6 @@ Each peer derives its schedule from its own view of the members. With equal view
 While views differ, it stays so if each edge gets the smaller of the weights that its two ends have planned, which may be zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import cached_property, lru_cache
 

@@ -10,8 +10,6 @@ that peers with different linear algebra libraries get the same numbers.
 Symbols: n peers, M matchings with the Laplacians L_j, activation probabilities p_j, communication budget C_b.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

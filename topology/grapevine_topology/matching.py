@@ -6,8 +6,6 @@ of Misra and Gries (1992, "A constructive proof of Vizing's theorem") needs at m
 number of neighbours of any peer.
 """
 
-from __future__ import annotations
-
 import itertools
 
 from grapevine_topology.graph import Edge, Matching, Topology

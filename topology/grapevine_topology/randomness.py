@@ -1,8 +1,6 @@
 """Random numbers that are equal on every peer, platform and library version. Each one is computed from the SHA-256 hash of a seed, an index
 and a purpose. So different uses of the same seed get different numbers."""
 
-from __future__ import annotations
-
 import hashlib
 
 

@@ -1,7 +1,5 @@
 """Local repair of a graph whose members change. Edges between members are never removed, so a change affects only the peers near it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Final

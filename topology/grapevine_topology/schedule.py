@@ -3,8 +3,6 @@
 A schedule depends only on its options, the seed and the round. So all peers compute the same schedule, on every platform, without messages.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Iterable, Mapping

@@ -9,8 +9,6 @@ On a fixed graph, it converges if gain < (1 + DECAY) (1 + lambda) / (1 - lambda)
 no such formula, because m can resonate with its period. There, `stable_gain` runs the recursion with the matrices of the first rounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple

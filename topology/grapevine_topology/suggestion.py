@@ -3,8 +3,6 @@
 The module is in this package because all other packages may import it.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable
 

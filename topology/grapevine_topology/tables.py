@@ -3,8 +3,6 @@
 A table does not state its format. Without an explicit one, a table is accepted only if all its valid readings give the same edges.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

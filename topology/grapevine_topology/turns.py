@@ -10,8 +10,6 @@ that the first rule also holds for each half. The number of turns before a round
 has the same result on every platform.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Final

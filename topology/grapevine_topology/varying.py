@@ -9,8 +9,6 @@
 Peers forward control messages over the edges of all rounds. Connections to all neighbours in these rounds stay open.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ for this step. The samples are counted at the first convolution or embedding tha
 because that would prevent sharding. It does not import torch, because that would delay launchers and daemons.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Trains the language model on one emulated device. The argument is the settings as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 

@@ -8,8 +8,6 @@ The variable DEVICE has the arguments of `Device` as JSON. All peers of a run sh
     snapshot-PEER-N.pt  the first model that the peer trained on after N intervals: (seconds, samples so far, parameters)
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

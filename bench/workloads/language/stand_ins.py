@@ -3,8 +3,6 @@
 The arguments are the name of a function, the seed, the number of steps, and the settings as JSON. It prints the held-out loss of peer 0.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Sequence

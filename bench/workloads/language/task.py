@@ -1,7 +1,5 @@
 """The language model as a task."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -6,8 +6,6 @@ The arguments are the settings as JSON, and the addresses of all hosts. The peer
 directly, so that it never waits.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

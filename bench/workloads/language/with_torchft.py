@@ -3,8 +3,6 @@
 The arguments are the settings as JSON, and the addresses of all hosts. torchft's quantization needs a GPU, so the all-reduce is in float32.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import sys

@@ -5,8 +5,6 @@ tests/docker/monitoring check that the files are up to date, that every query re
 WITHOUT_PANEL.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

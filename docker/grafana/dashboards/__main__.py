@@ -1,7 +1,5 @@
 """Writes the JSON files of the dashboards. `make dashboards` runs this module."""
 
-from __future__ import annotations
-
 from dashboards import FOLDER, rendered
 
 

@@ -1,7 +1,5 @@
 """Creates the dashboard "Cluster overview", which shows all peers of one run."""
 
-from __future__ import annotations
-
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from dashboards.layout import Section, Variable, make_dashboard

@@ -1,7 +1,5 @@
 """Creates the parts that all dashboards have in common: rows of panels, variables, links to the other dashboards, and the time range."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

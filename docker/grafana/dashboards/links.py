@@ -1,7 +1,5 @@
 """Creates the sections about links and gossip edges, which several dashboards share."""
 
-from __future__ import annotations
-
 from dashboards.layout import Section
 from dashboards.panels import BLUE, GREEN, RED, THIRD, YELLOW, Query, state_timeline, time_series
 from dashboards.promql import mean, rate

@@ -1,7 +1,5 @@
 """Creates the dashboard "One peer", which shows the rounds, the computation, the neighbours and the process of one peer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from grafana_foundation_sdk.models.dashboard import Dashboard

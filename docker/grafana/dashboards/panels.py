@@ -4,11 +4,8 @@ The description of a panel explains to the user what it shows. The legend of a q
 that every series has these labels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 from grafana_foundation_sdk.builders import (
     bargauge,
@@ -51,7 +48,7 @@ LOW, HIGH, TALL = 4, 8, 10
 
 GREEN, YELLOW, RED, BLUE, PURPLE, NEUTRAL = "green", "yellow", "red", "blue", "purple", "text"
 
-AnyPanel: TypeAlias = Builder[Panel]
+type AnyPanel = Builder[Panel]
 
 
 @dataclass(frozen=True, slots=True)

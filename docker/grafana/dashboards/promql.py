@@ -3,8 +3,6 @@
 In all functions, `selector` holds label matchers such as `run="a",peer="0"`, and `by` lists the labels to group by.
 """
 
-from __future__ import annotations
-
 #: The window for rates. Grafana chooses at least four scrape intervals, and more for long time ranges.
 RATE = "[$__rate_interval]"
 

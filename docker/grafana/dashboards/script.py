@@ -1,7 +1,5 @@
 """Creates the dashboard "Script", which shows the peers of one `grapevine run`."""
 
-from __future__ import annotations
-
 from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from dashboards.layout import Section, Variable, make_dashboard

@@ -1,7 +1,5 @@
 """Creates the panels about evaluations and checkpoints, which several dashboards share."""
 
-from __future__ import annotations
-
 from dashboards.layout import Section
 from dashboards.panels import AnyPanel, Query, time_series
 

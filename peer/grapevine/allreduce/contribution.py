@@ -1,15 +1,13 @@
 """The all-reduce interface of a training loop: it submits the gradient of its shard, and receives that of the global batch."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from grapevine.wire.encoding import Amount, Bits, Number
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-Shapes: TypeAlias = tuple[tuple[Number, ...], ...]
+Shapes = tuple[tuple[Number, ...], ...]
 
 
 class Contribution(NamedTuple):

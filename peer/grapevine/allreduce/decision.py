@@ -1,9 +1,7 @@
 """A leader's decision for an all-reduce: who takes part, with which weight, and in which format."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,7 +9,7 @@ from torch import Tensor
 from grapevine.allreduce.contribution import Shapes
 from grapevine.wire.encoding import Amount, Number
 
-WireName: TypeAlias = Literal["fp32", "bf16", "int8", "factors"]
+WireName = Literal["fp32", "bf16", "int8", "factors"]
 
 
 class AllReducePlan(NamedTuple):

@@ -4,12 +4,10 @@ Both belong to one `AllReducePlan`, so the leader retries both if a peer is lost
 A task keeps its gradient and optimizer in the daemon, so its codec runs here.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 import torch
 from torch import Tensor
@@ -23,7 +21,7 @@ from grapevine.transport.base import Transport
 #: Error-feedback residuals are dropped if they go unused for this many steps, for instance because the peer was idle.
 MAX_AGE: Final = 64
 
-Project: TypeAlias = Callable[[Tensor], Awaitable[Tensor | None]]
+type Project = Callable[[Tensor], Awaitable[Tensor | None]]
 
 
 class LowRankAllReduce:

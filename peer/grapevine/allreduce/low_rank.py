@@ -8,8 +8,6 @@ The gradient depends only on the results of the two all-reduces. All peers there
 and previous Q differ, and neither has to be checkpointed. The first all-reduce only selects a subspace, so its participants may differ
 from those of the second."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Gradient accumulation with a weight for each slot of a vector. A slot is the gradient of one parameter, or the change of all buffers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

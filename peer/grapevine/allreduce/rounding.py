@@ -1,7 +1,5 @@
 """Codecs that quantize all-reduce traffic to int8 or bfloat16."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -6,14 +6,12 @@ receives about twice the vector's size regardless of the cluster size, in two ex
 The vector is split into segments. While one is in transit, the next is computed or quantized, and the previous one is reduced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from itertools import pairwise
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -40,9 +38,9 @@ THREAD_ELEMENTS: Final = 1 << 18
 MAX_KINDS: Final = 8
 
 #: Returns this peer's vector once the elements before an index are ready. Raises ValueError if they never will be.
-AwaitInput: TypeAlias = Callable[[int], Awaitable[Tensor]]
+type AwaitInput = Callable[[int], Awaitable[Tensor]]
 #: Called with the mean and its newly completed range. The all-reduce no longer reads that range of this peer's input.
-OnMean: TypeAlias = Callable[[Tensor, slice], object]
+type OnMean = Callable[[Tensor, slice], object]
 
 
 class _Segment:

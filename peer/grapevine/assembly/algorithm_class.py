@@ -1,7 +1,5 @@
 """Find the class for a value of --algorithm, and report mistakes in plug-in algorithms as errors of the user's code."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 from functools import cache, lru_cache

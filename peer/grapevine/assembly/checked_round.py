@@ -1,7 +1,5 @@
 """Run a round of a plug-in algorithm, and reject mistakes that would give wrong results or fail only on real peers."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import closing
 from typing import Any, get_args

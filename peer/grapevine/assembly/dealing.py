@@ -1,7 +1,5 @@
 """Builds the parts with which a real peer of a task gets other samples than the peers that join or return later."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

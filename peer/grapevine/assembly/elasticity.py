@@ -1,7 +1,5 @@
 """Decides whether the graph of a run follows its live members, and whether the run can grow."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.assembly.algorithm_class import algorithm_class

@@ -1,7 +1,5 @@
 """Builds the events of a task's replica, and refuses schedules, hooks and samplers that can't work with the options of the run."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from grapevine.assembly.parts import num_train_samples, planned_steps, samples_per_step

@@ -1,7 +1,5 @@
 """Warns early in a run if non-IID data will cost much accuracy: on slow edges, and with BatchNorm."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

@@ -3,8 +3,6 @@
 Real and simulated peers call the same functions, so both refuse the same invalid options.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized

@@ -1,7 +1,5 @@
 """Resolve the plan of a config. options/plan.py has the rules; this module adds the facts that need torch."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

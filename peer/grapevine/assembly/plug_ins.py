@@ -1,7 +1,5 @@
 """Import plug-in classes, and build plug-in topologies. This module avoids torch, so `grapevine plan` starts quickly."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Iterator
@@ -26,7 +24,7 @@ def reporting_errors(option: str, spec: str, action: str) -> Iterator[None]:
     """Convert an exception in the code of a plug-in to a ConfigError that names the option, the plug-in and the action."""
     try:
         yield
-    except (ConfigError, TopologyError):
+    except ConfigError, TopologyError:
         raise
     except (Exception, SystemExit) as error:
         raise ConfigError(f"{option}: {spec} failed {action}: {describe_error(error)}") from error

@@ -1,7 +1,5 @@
 """Creates the secret seeds of a task's peer that has private data. They are in no message, checkpoint or report."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 

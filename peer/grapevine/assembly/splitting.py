@@ -1,7 +1,5 @@
 """Derives from the options when a peer splits its batch, runs the split check, and refuses or reports its result."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Connects a peer's replica with its algorithm, optimizer and accumulator. Real and simulated peers call the same functions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from functools import cache, lru_cache, partial

@@ -1,7 +1,5 @@
 """Limits the time that evaluations take, for tasks and for the callbacks of `grapevine.Gossip`."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

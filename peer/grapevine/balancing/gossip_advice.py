@@ -4,8 +4,6 @@ Their peers do not wait for a slow edge, so no idle time shows it. Neither does 
 batch. bench/gossip_advice.py measures the fixes. Larger batches do not help: an edge needs fewer rounds, but as many seconds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Thresholds for network links: when to probe the bandwidth, when to quantize gradients to int8, and when latency dominates."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: A link is probed for vectors of at least this size: in bytes for the default engine, and in elements for loader sharding.

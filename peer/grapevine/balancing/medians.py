@@ -1,7 +1,5 @@
 """Medians without importing `statistics`: in the user's process, a `statistics.py` of the user can shadow that module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeVar
 
@@ -13,6 +11,6 @@ def median(values: Iterable[float]) -> float:
     return (ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]) / 2
 
 
-def median_low(values: Iterable[N]) -> N:
+def median_low[N: float](values: Iterable[N]) -> N:
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2]

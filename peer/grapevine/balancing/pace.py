@@ -1,7 +1,5 @@
 """Measures the speedup of a training loop with loader sharding or gossip, finds its bottleneck, and formats the summary."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -7,14 +7,12 @@ multiples of 8. Shard sizes are therefore multiples of the largest power of two 
 recur. In addition, `ShardBalancer` prefers sizes that were used before, and accepts new ones only if an imbalance persists.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 #: Shard sizes are multiples of this number or of a larger power of two, if a step then takes at most this fraction longer.
 MULTIPLE: Final = 8
@@ -152,7 +150,7 @@ def _count_samples(speeds: Mapping[int, float], batch_size: int) -> dict[int, in
     return counts
 
 
-class ShardBalancer(Generic[T]):
+class ShardBalancer[T]:
     """Decides when to rebalance the split of a batch among the peers, with hysteresis because new shard sizes are expensive.
 
     Args:

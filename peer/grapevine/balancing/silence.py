@@ -1,7 +1,5 @@
 """The adaptive timeout of a failure detector."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: The initial timeout: a peer is suspected if nothing arrives from it for this many seconds.

@@ -1,7 +1,5 @@
 """Formats the summary messages that all engines share. Each engine measures its own speedup and finds its own bottleneck."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`grapevine.Gossip` as a callback of the Hugging Face `Trainer` or of Lightning. A function imports only its own framework."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

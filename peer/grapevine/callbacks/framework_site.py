@@ -6,12 +6,10 @@ after them. It loads a mean before they swap in their average, and restores its 
 The run ends before the framework's last evaluation. What the framework loads after that is the subject of an `Agreement`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import IntEnum
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 from torch import Tensor, nn
 
@@ -25,7 +23,7 @@ from grapevine.system.invitation import hide
 
 #: The name of the checkpoint in which a site saves the best model of another one.
 BEST_NAME: Final = "best-of-all-sites"
-Reason: TypeAlias = Literal["total", "early_stop", "leave"]
+type Reason = Literal["total", "early_stop", "leave"]
 
 
 class Stage(IntEnum):

@@ -4,8 +4,6 @@ They count the steps and epochs of their own Trainer, which lag behind the run a
 the steps and epochs that the site has skipped. Lightning has no public way to their averaged models.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

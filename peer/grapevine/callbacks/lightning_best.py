@@ -1,7 +1,5 @@
 """Gives the `ModelCheckpoint` callbacks of all sites the same best model."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from importlib import import_module

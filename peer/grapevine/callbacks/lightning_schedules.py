@@ -1,7 +1,5 @@
 """Lets Lightning's schedulers and finetuning callbacks follow the run. Lightning itself counts only this site's batches and epochs."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable

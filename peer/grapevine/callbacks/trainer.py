@@ -1,7 +1,5 @@
 """The callback for the Hugging Face `Trainer`."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from typing import Any, Final

@@ -3,8 +3,6 @@
 If the environment variable `EVENTS` names a file, each event is also appended to it as a line of JSON.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,9 +1,7 @@
 """The messages between a daemon and the forked process that computes the gradients of a task (training/chunks/gradient_process.py)."""
 
-from __future__ import annotations
-
 from multiprocessing.connection import Connection
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from grapevine.wire.encoding import Encoding
 
@@ -87,7 +85,7 @@ class SplitChecked(NamedTuple):
         return self.suspicion and f"may change the gradient: {self.suspicion}"
 
 
-WorkerMessage: TypeAlias = ComputeGradient | GradientComputed | CheckSplit | SplitChecked
+WorkerMessage = ComputeGradient | GradientComputed | CheckSplit | SplitChecked
 _ENCODING: Final = Encoding[WorkerMessage](WorkerMessage)
 
 

@@ -1,7 +1,5 @@
 """Shares vectors and training states between processes, through a memory-mapped file or memory that was mapped before a fork."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """The names of the environment variables that launchers set for a script or a host."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: The address of the daemon and its key.

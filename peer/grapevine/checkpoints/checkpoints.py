@@ -5,8 +5,6 @@ which the cluster had trained, so the file with the greatest name is the newest.
 So after a crash or a power failure, no incomplete file looks like a checkpoint.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -4,8 +4,6 @@ The momentum restarts from zero: it covers only about ten steps, so it is outdat
 first steps would be far too large. It is rounded to a power of two, which changes the step of an element by at most 23 %.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -75,7 +73,7 @@ def expand(optimizer: Mapping[str, Tree], max_bytes: int) -> Tree:
         else:
             expanded = {**optimizer, "state": pack_tree(_convert_script(script, make_room))}
             _convert_script(_script_state(expanded), fill)
-    except (ValueError, TypeError, AttributeError, RuntimeError):
+    except ValueError, TypeError, AttributeError, RuntimeError:
         raise BadSnapshot("is truncated or damaged") from None
     return expanded
 

@@ -1,7 +1,5 @@
 """Converts nested Python values to what a state can store, and back. Nothing is pickled, because a state may come from another host."""
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Prepares the folder of `--checkpoint` for a training loop. `grapevine run` does so before it loads torch."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import zlib

@@ -1,7 +1,5 @@
 """The checkpoint of a run's last good validation, in FOLDER/good/peer-ID. It is a hard link, which outlasts the newest checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Notes beside a peer's checkpoints, from which a restarted command learns that its run has already started, or has ended."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -115,7 +113,7 @@ def read_note(path: Path) -> object:
     """Return the values of a note, or None if it is missing or damaged."""
     try:
         return json.loads(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

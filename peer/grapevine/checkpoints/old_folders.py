@@ -1,7 +1,5 @@
 """Keeps the checkpoints and the model that a new start or a rollback replaces, in FOLDER/peer-ID-old-N."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Collection, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@
 the event loop would stop. `pack` copies each tensor once with torch, which does not hold the lock.
 """
 
-from __future__ import annotations
-
 import json
 import mmap
 import zlib

@@ -3,8 +3,6 @@
 A phase has a fixed set of trained parameters. It is a separate run, with its own name and checkpoints.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

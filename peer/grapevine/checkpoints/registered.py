@@ -1,7 +1,5 @@
 """The objects that the user has declared as training state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar

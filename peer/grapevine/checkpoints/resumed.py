@@ -1,7 +1,5 @@
 """What a command takes from the checkpoints before its peers start: the defaults that a resumed run must keep."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path

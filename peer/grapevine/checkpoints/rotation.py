@@ -1,7 +1,5 @@
 """Adds a checkpoint to a folder and deletes the oldest ones, for both snapshots and script checkpoints."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The optimizer state of a script with gossip, as a part of its snapshots."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -7,8 +7,6 @@ The random numbers of a run are functions of the seed, the peer, the round and t
 snapshot contains these four values, so it needs no state of a random generator.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math
@@ -20,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, fields
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeAlias
+from typing import Any, BinaryIO, Final
 
 import torch
 from torch import Tensor
@@ -39,9 +37,9 @@ FORMAT: Final = 3
 EXAMINED_BYTES: Final = 256 << 20
 
 #: Nested dicts and lists of tensors, numbers, strings and None, as in the state of a torch optimizer.
-Tree: TypeAlias = Any
+type Tree = Any
 #: Gets a snapshot without the values of its tensors, and returns the names of the attributes whose tensors are to be loaded.
-Selection: TypeAlias = Callable[["Snapshot"], Collection[str]]
+type Selection = Callable[["Snapshot"], Collection[str]]
 
 
 class BadSnapshot(ValueError):
@@ -177,7 +175,7 @@ class SnapshotReader:
         self.content = self.content or TensorReader(total, partial(_wanted, self._select))
         try:
             self.content.add(piece)
-        except (BadSnapshot, ConfigError):  # `select` may refuse the snapshot
+        except BadSnapshot, ConfigError:  # `select` may refuse the snapshot
             raise
         except DAMAGE:
             raise BadSnapshot("is truncated or damaged") from None
@@ -296,7 +294,7 @@ def _snapshot(metadata: Any, tensors: Mapping[str, Tensor] | None) -> Snapshot:
         snapshot = Snapshot(**_with_tensors(json.loads(metadata["snapshot"]), tensors))
     except BadSnapshot:
         raise
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         raise BadSnapshot("is truncated or damaged") from None
     if not _is_valid(snapshot):
         raise BadSnapshot("is truncated or damaged")

@@ -5,8 +5,6 @@ written. The copy waits for the writer while half of the state is in memory, but
 disk, the rest is copied too, so that the training does not wait for it.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

@@ -3,8 +3,6 @@
 The state is written in pieces, and the reader maps the file. So neither process needs memory for a copy.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path

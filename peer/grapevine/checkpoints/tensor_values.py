@@ -1,7 +1,5 @@
 """Reads, compares and replaces the values of any tensor in the user's objects."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, Final

@@ -4,8 +4,6 @@
 tensor per step.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import deque

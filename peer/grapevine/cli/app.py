@@ -1,7 +1,5 @@
 """Declare the commands of `grapevine`. A command imports its module only when it runs, so that `grapevine --help` does not load torch."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`grapevine certificates`: issue and revoke the certificates of sites."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

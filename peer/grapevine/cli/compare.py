@@ -1,7 +1,5 @@
 """`grapevine compare`: run all combinations, show their progress, print the results, and write the report."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

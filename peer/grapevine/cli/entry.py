@@ -1,7 +1,5 @@
 """Run a command of `grapevine`, and convert errors to a message and an exit code."""
 
-from __future__ import annotations
-
 import atexit
 import errno
 import gc

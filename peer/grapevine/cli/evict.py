@@ -1,7 +1,5 @@
 """`grapevine evict`: remove a peer from a running cluster, or end the run on all peers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from grapevine.checkpoints.phases import first_run

@@ -1,7 +1,5 @@
 """`grapevine export`: save the mean model of a run, from its checkpoints or from running peers."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The process in which `grapevine.fit` runs `grapevine up` (tasks/launch/fit.py). It writes the results to a file for its caller."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """`grapevine forward`: connect peers that accept no connections, from a host that does not train."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

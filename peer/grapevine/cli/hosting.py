@@ -1,7 +1,5 @@
 """Prints the invitation of `grapevine peer`, if it is the host of an open run."""
 
-from __future__ import annotations
-
 import sys
 
 from grapevine.cli.invitations import files_to_copy, join_command, named_classes

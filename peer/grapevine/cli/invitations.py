@@ -1,7 +1,5 @@
 """Finds the keys for a running peer, and writes the commands with which a new host joins it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Mapping

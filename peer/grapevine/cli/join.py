@@ -1,8 +1,6 @@
 """`grapevine join` adds this host to a running cluster, in the slot of a missing peer or a new one. `grapevine invite` prints the
 instructions for this. The user must copy the files with the task and any plug-ins, because peers never send code to each other."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Mapping

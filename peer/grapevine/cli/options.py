@@ -1,7 +1,5 @@
 """Derive the options of the command line from their declarations (grapevine/options/config.py)."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import logging

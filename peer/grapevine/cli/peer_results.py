@@ -1,7 +1,5 @@
 """Records the run of a standalone peer, concludes it (tasks/conclusion.py), and writes its report."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, Final

@@ -3,8 +3,6 @@
 Every command loads this module, so only the functions import from scripts/.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator, Mapping

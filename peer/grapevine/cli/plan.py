@@ -2,8 +2,6 @@
 
 For a given number of parameters, it also prints the memory of a peer."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Exports checkpoints after a run whose final model is lost or ruined."""
 
-from __future__ import annotations
-
 import shlex
 
 from rich.console import Console

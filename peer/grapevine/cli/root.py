@@ -1,7 +1,5 @@
 """The root of the command line, with `run` as its only command. app.py adds the others."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """`grapevine run`: check its options, and start the script."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

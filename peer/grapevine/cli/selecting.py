@@ -1,7 +1,5 @@
 """Complete the selection of a task's algorithm and graph with the settings in its checkpoints."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The most common options with examples: `grapevine run -h` on one 80x24 screen, and `grapevine peer --help` on two."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import typer

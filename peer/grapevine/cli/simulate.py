@@ -1,7 +1,5 @@
 """`grapevine simulate`: simulate a run in virtual time, and print the summary."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -83,7 +81,7 @@ def _reporting_the_task() -> Iterator[None]:
     """Convert an exception from the user's code to Fatal. The simulator calls the task directly, so any other one is a bug of its own."""
     try:
         yield
-    except (Fatal, ConfigError):
+    except Fatal, ConfigError:
         raise
     except TaskError as error:
         raise Fatal(ExitCode.TASK, str(error)) from None

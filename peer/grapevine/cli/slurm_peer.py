@@ -1,7 +1,5 @@
 """`srun grapevine peer`: each Slurm task is one peer of a task, and takes its options from the step of the job."""
 
-from __future__ import annotations
-
 import atexit
 import os
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`grapevine peer`: run one peer of a cluster on this host. The peer ends by itself, and writes its own report and model."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """`grapevine status`: print the state of one running peer."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Give each option of a task a flag, such as `--hidden 256` for `--task-option hidden=256`, and list these flags in `--help`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

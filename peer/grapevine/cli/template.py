@@ -1,7 +1,5 @@
 """`grapevine init`: write a config file with all options and their descriptions."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import textwrap

@@ -1,7 +1,5 @@
 """`grapevine top`: show the table of the peers of any running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

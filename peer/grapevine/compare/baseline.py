@@ -1,7 +1,5 @@
 """The single-machine baseline of a comparison: the fastest peer of a scenario trains alone on the whole dataset."""
 
-from __future__ import annotations
-
 import math
 import os
 import statistics

@@ -1,7 +1,5 @@
 """The runs of a comparison, and the files with their results."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable, Mapping, Sequence
@@ -96,5 +94,5 @@ def load(cell: Cell, folder: Path) -> CellResult | None:
         content = json.loads(path.read_text())
         found = Cell(**content["cell"])
         return CellResult(found, content["report"], content["theory"]) if found == cell else None
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None

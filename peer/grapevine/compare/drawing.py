@@ -6,8 +6,6 @@ by a CSS variable with the name of the role, so that dark mode and print can use
 algorithm has its own marker, and each closing policy its own line style.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import warnings

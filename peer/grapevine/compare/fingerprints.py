@@ -1,7 +1,5 @@
 """Keep `compare --resume` from mixing results from before and after an upgrade, or an edit of the user's code or topology."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys
@@ -58,7 +56,7 @@ def check_version(folder: Path) -> None:
     for path in (folder / "cells").glob("*.json"):
         try:
             version = json.loads(path.read_text())["report"]["grapevine"]
-        except (OSError, ValueError, KeyError, TypeError):  # a damaged run is repeated
+        except OSError, ValueError, KeyError, TypeError:  # a damaged run is repeated
             continue
         if version != __version__:
             raise ConfigError(

@@ -1,7 +1,5 @@
 """Draw the plots of a comparison. All have the same width, so that the page can show them side by side."""
 
-from __future__ import annotations
-
 import math
 import re
 import statistics

@@ -1,7 +1,5 @@
 """Write the report of a comparison: one HTML page that needs no other files, and the plots and results as separate files."""
 
-from __future__ import annotations
-
 import html
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -196,7 +194,7 @@ def _description(scenario: str, results: Sequence[CellResult]) -> str:
     peers = next((r.report["config"].get("peers") for r in results if r.cell.scenario == scenario), None)
     try:
         return drawing.clean(load_scenario(scenario, peers or 1).description, 120)
-    except (ConfigError, OSError, ValueError):
+    except ConfigError, OSError, ValueError:
         return ""
 
 

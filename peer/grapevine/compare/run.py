@@ -1,7 +1,5 @@
 """Execute the runs of a comparison: one after the other as real processes, or several at the same time in virtual time."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -68,7 +66,7 @@ def default_algorithms(base: Config) -> list[str]:
     )
     try:
         make_schedule(validated({**graph, "algorithm": "ring-all-reduce"}), ignore_weights=True)
-    except (ConfigError, TopologyError):
+    except ConfigError, TopologyError:
         return ["shared-batch", "dpsgd"]
     return ["shared-batch", "ring-all-reduce", "dpsgd"]
 
@@ -232,7 +230,7 @@ def _real(cell: Cell, config: Config, on_log: Callable[[Mapping[str, Any]], None
     return train_alone(config, simulated=False) if cell.algorithm == ALONE else run_processes(config, on_log)
 
 
-def _virtual(cells: Mapping[Cell, Config], base: Config) -> Generator[tuple[Cell, dict[str, Any]], None, None]:
+def _virtual(cells: Mapping[Cell, Config], base: Config) -> Generator[tuple[Cell, dict[str, Any]]]:
     """Simulate as many runs at the same time as there are processors, and yield their reports. Virtual time does not depend on the load."""
     if not cells:
         return
@@ -301,7 +299,7 @@ def open_folder(
             )
         try:
             before = json.loads(path.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise ConfigError(
                 f"--resume: can't read {path}, which has the options of the earlier runs; choose another --out"
             ) from None

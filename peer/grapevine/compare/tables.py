@@ -1,7 +1,5 @@
 """Compute the tables of a comparison: one row for each run, and one summary for each method, over its runs with different seeds."""
 
-from __future__ import annotations
-
 import csv
 import json
 import math

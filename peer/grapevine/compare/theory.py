@@ -18,8 +18,6 @@ of --in-flight. For N peers and m chunks in a round, including all local steps (
     one peer k times slower, redo    S = k ((N - 1) m + floor(m / k)) / (N m)
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The grid grows until the best rate has a worse one on each side. The next rate d
 repeats the search from its saved runs.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence

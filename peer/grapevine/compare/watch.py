@@ -1,7 +1,5 @@
 """Observe the current run of a comparison for the live view. Its log has the address of one peer, through which the others are found."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

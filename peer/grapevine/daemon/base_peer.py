@@ -1,7 +1,5 @@
 """The life cycle that all engines share: a peer listens, joins the run, answers requests, publishes statistics, and leaves."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

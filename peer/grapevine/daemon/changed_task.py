@@ -1,7 +1,5 @@
 """Refuses to resume a task whose code, data, frozen weights or options differ from those of its checkpoint."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

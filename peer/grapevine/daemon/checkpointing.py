@@ -8,8 +8,6 @@ The training stops while the state is copied, and a thread writes the file. A la
 In the first minutes a peer writes more often, so that an early interruption does not lose the whole run. Without `--checkpoint-every`,
 `StopBudget` overrules this schedule and limits the stops to STOP_SHARE of the time. So a large model gets its first checkpoint later."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -17,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from torch import Tensor
 
@@ -60,7 +58,7 @@ DRAIN_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 0.05
 
 #: Gets a snapshot of the live state, and a test for the names of its tensors that never change. The others may change when it returns.
-Consumer: TypeAlias = Callable[[Snapshot, Callable[[str], bool]], None]
+type Consumer = Callable[[Snapshot, Callable[[str], bool]], None]
 
 
 def is_due(

@@ -2,8 +2,6 @@
 
 All methods run on the event loop and return at once."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Connects to a peer to copy its state, and tells the other peers while a long copy makes progress, so that they keep waiting."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Iterator

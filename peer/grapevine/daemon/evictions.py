@@ -4,8 +4,6 @@ Each peer verifies the order, closes its link to the evicted peer, and replaces 
 eviction also works if that peer hangs or ignores it. The order of `--all` spreads in the same way, and ends the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Transfers the vectors of a real peer over its transport, and supplies the memory for the received ones."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

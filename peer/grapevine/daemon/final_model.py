@@ -5,8 +5,6 @@ Each other peer compares this checksum with the pieces that it received, or with
 neighbour. If the leader is lost, the next peer takes over.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Runs the `Healer` of a real peer, and logs the changes of its graph."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -9,8 +9,6 @@ A peer that was started by hand is patient: its `--start-timeout` begins anew wh
 
 A copy takes minutes on a slow link. The replicas of gossip differ anyway, so such a peer can use its own checkpoint if that is recent."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -10,8 +10,6 @@ window of pieces for each of these links. The order of the additions depends onl
 again, so all pieces are the mean of the same peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import secrets

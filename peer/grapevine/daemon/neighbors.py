@@ -1,7 +1,5 @@
 """Opens the links that a peer needs in its current round, and releases the others."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The components that the daemon needs for its rounds: an algorithm, a trainer, and the identity that the handshake compares."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Literal, Protocol

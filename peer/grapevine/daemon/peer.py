@@ -1,7 +1,5 @@
 """A peer that runs an algorithm: it trains in rounds until a limit or a request to stop, with snapshots and checkpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,14 +4,12 @@ A stream has flow control and heartbeats. So its memory is bounded, and it times
 because the link is slow, or because the neighbour waits for a third peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, Literal, NamedTuple, Self, TypeAlias
+from typing import Final, Literal, NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -30,8 +28,8 @@ MAX_STREAMS: Final = 32
 #: The number of heartbeats within the timeout.
 HEARTBEATS: Final = 4
 
-Kind: TypeAlias = Literal["survey", "reduce", "gather", "interim", "fetch", "data", "read", "heartbeat", "end"]
-Rows: TypeAlias = Items[Items[Number]]
+Kind = Literal["survey", "reduce", "gather", "interim", "fetch", "data", "read", "heartbeat", "end"]
+Rows = Items[Items[Number]]
 
 
 class Message(NamedTuple):

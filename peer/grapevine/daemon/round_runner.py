@@ -4,8 +4,6 @@ It executes the actions of the `RoundInterpreter` (gossip/interpreter.py) with t
 The clock of the rounds is `time.monotonic`. That of uvloop does not advance during a callback, and its unit is a millisecond.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ A peer's own clock misses the time in which it copied a state, was down, or its 
 sets it forward to a time that two of the others have reached. This needs no synchronized wall clocks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

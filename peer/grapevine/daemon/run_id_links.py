@@ -1,7 +1,5 @@
 """Spreads the id of a run (members/run_id.py) over links that came up before it was set."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.message import DecodeError

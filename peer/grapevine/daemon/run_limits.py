@@ -6,8 +6,6 @@ So the operator can raise a limit by restarting one host after the other.
 The peers that join an open run can set no limits, so they follow those of its host.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import Final

@@ -1,7 +1,5 @@
 """Tracks the large copies of a peer's state that other peers are still receiving, so that the peer can avoid a second one."""
 
-from __future__ import annotations
-
 import weakref
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides which slot a peer offers to a new host, so that hosts that join at the same time get different ids. Time is an argument."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Final
 

@@ -12,8 +12,6 @@ A restarted peer continues with its own complete snapshot. A joining peer uses t
 Beside its live state, a peer holds at most one copy. Peers that join at about the same time share it, and a later one waits until it is
 sent. A checkpoint uses only the memory that this copy leaves (checkpoints/spool.py). A received snapshot is unpacked while it arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 Small gradients are sent inside protocol messages. Large ones use the all-reduce in allreduce/vector_sum.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Estimates which limit ends a run first, and when."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Sequence

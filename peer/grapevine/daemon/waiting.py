@@ -1,7 +1,5 @@
 """Tells the user why a peer has not begun to train: which peers are absent, and whether clients without the secret try to connect."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

@@ -1,11 +1,9 @@
 """The actions that a `RoundInterpreter` (interpreter.py) asks its driver to execute, and the exceptions that end a round early."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from grapevine.gossip.core.algorithm import RoundGenerator
 from grapevine.gossip.core.effects import (
@@ -100,8 +98,8 @@ class CatchUp:
 
 #: Effects of other protocols, which the driver executes directly. Its result is passed to the algorithm. For `ComputeShard`, it may return
 #: None instead, which makes the trainer compute the shard as its next batch.
-Delegated: TypeAlias = Publish | ComputeShard | AllReduceGradient
-Wait: TypeAlias = WaitForChange | WaitForExchanges
-Action: TypeAlias = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | Compute | CatchUp | Delegated
+Delegated = Publish | ComputeShard | AllReduceGradient
+Wait = WaitForChange | WaitForExchanges
+Action = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | Compute | CatchUp | Delegated
 T = TypeVar("T")
-Actions: TypeAlias = Generator[Action, Any, T]
+Actions = Generator[Action, Any, T]

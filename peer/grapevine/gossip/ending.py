@@ -5,8 +5,6 @@ loop. Otherwise it is *open*: a loop that goes beyond the ended ones trains on, 
 its length, so a straggler first skips the steps up to there.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping

@@ -27,8 +27,6 @@ With a barrier, `Exchange` replaces `Mix`, and `_finish_exchanges` waits for eac
 the agreement on a ring (allreduce/agreement.py) and the requests to a parameter server (exchange/requests.py).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

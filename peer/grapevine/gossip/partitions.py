@@ -3,8 +3,6 @@
 docs/reference/exit-codes.md lists the cases. The daemon (daemon/watches/partition_watch.py) and the simulator collect the evidence.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Addresses (HOST:PORT) of peers: where a peer listens, at which address others reach it, and where its web page is."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -3,8 +3,6 @@
 The processes start before this one has imported torch. So it reads torch's build from a file, and asks torch only if nothing else shows how
 many GPUs there are."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import subprocess

@@ -1,7 +1,5 @@
 """Reads invitations. An invitation is HOST:PORT/SECRET, and replaces the address of a running peer."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Expands lists of hosts in the notation of Slurm and pdsh."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from math import prod

@@ -1,7 +1,5 @@
 """Describes how long federated training continued without the data of one site. sites/protocol/missing_sites.py measures this."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 #: Why the data of a site can be missing, each with its user-facing text.

@@ -1,7 +1,5 @@
 """The verdict on a peer whose contributions are outliers, and their statistics. The peer publishes both in its own membership record."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 #: The reasons for a verdict, each with its description.

@@ -1,7 +1,5 @@
 """A token bucket."""
 
-from __future__ import annotations
-
 import math
 
 

@@ -4,8 +4,6 @@ A peer that has missed a deadline is a suspect, for which this peer does not wai
 round. Any message from it ends the suspicion. Each peer has its own list of suspects and does not send it to others.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping

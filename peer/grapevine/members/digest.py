@@ -1,7 +1,5 @@
 """The digest: statistics in the record of a peer, such as its speed and its training loss. The web page shows them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -11,8 +11,6 @@ traffic depends only on its degree:
 - Neighbours compare checksums of their tables, on a new link and periodically. They send only the parts that differ (anti-entropy).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 

@@ -1,7 +1,5 @@
 """Describes the faulty and the evicted peers for the user. The terminal, the web page and the report show the same sentences."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from grapevine.members.records import Member, Members

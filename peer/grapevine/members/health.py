@@ -1,7 +1,5 @@
 """Decides whether a peer's work hangs, and whether its checkpoints are healthy. All methods get the time as an argument."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

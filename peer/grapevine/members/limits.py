@@ -1,7 +1,5 @@
 """The limits that each peer of a task publishes, and the vote that gives a run one length. daemon/run_limits.py is the driver."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from statistics import median_high, median_low

@@ -1,10 +1,8 @@
 """The real topology of a run: whether each link is direct, forwarded or missing. Each peer publishes its links in its digest."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 #: The routes of a link, the worst one first.
 ROUTES: Final = ("missing", "connecting", "forwarded", "direct")
@@ -15,7 +13,7 @@ MAX_FORWARDER: Final = 48
 MAX_NAMED: Final = 4
 
 #: The two peers of a link, the lower id first.
-Pair: TypeAlias = tuple[int, int]
+Pair = tuple[int, int]
 
 
 class LinkStatus(NamedTuple):

@@ -1,7 +1,5 @@
 """The progress that a gossip script's peer publishes, so that all peers can size their shards and finish with the same model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """What a site proposes as the common weights after the final mean, such as its best checkpoint or its moving average."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple

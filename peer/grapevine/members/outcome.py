@@ -1,7 +1,5 @@
 """What the peer of a task publishes about the end of its run. proto/grapevine/v1/gossip.proto explains all fields."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from grapevine.members.absence import Absence

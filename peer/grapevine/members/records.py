@@ -10,8 +10,6 @@ that it can't reach is lost. So no peer declares another one lost, and there are
 Urgent changes reach all peers. Other changes are heartbeats, which may reach only the neighbours (members/dissemination.py).
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -8,16 +8,14 @@ state and without meeting a peer that has it. A peer without an id takes that of
 state, checkpoints of earlier releases, and minorities that train before they meet the others.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Collection, Iterable
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:  # a user's loop imports this module, and must not import `statistics` with it (balancing/medians.py)
     from grapevine.members.records import Member
 
-Tokens: TypeAlias = frozenset[int]
+Tokens = frozenset[int]
 
 NO_ID: Final[Tokens] = frozenset()
 #: An id keeps this many tokens, the smallest ones.

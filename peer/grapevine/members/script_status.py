@@ -1,7 +1,5 @@
 """The status that a peer publishes about its training script, for the web page, `grapevine top` and the metrics."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -3,8 +3,6 @@
 The cluster runs as many steps as its largest site. A smaller site with stride k contributes a batch to every k-th step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What the peer of a task publishes about validations, and the rule for the best model. tasks/validation/validator.py is the driver."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Mapping

@@ -5,12 +5,10 @@ The evaluating peer appends each entry. Every peer publishes the head of its log
 stands for, so the larger part wins when they meet again.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, Final, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, NamedTuple
 
 from pydantic import Field, StrictInt, TypeAdapter
 
@@ -18,11 +16,11 @@ from grapevine.members.digest import MAX_COUNT
 from grapevine.members.validation import MAX_METRICS
 
 #: The weight of a log and its checksum, or () for an empty one.
-Head: TypeAlias = tuple[float, ...]
+Head = tuple[float, ...]
 #: A peer accepts a log of at most this size, which holds about a million validations.
 MAX_BYTES: Final = 1 << 27
-_Count: TypeAlias = Annotated[StrictInt, Field(ge=0, le=MAX_COUNT)]
-_Metrics: TypeAlias = Annotated[tuple[tuple[str, float], ...], Field(max_length=MAX_METRICS + 2, fail_fast=True)]
+_Count = Annotated[StrictInt, Field(ge=0, le=MAX_COUNT)]
+_Metrics = Annotated[tuple[tuple[str, float], ...], Field(max_length=MAX_METRICS + 2, fail_fast=True)]
 _FIELDS: Final = TypeAdapter[Any](Annotated[list[tuple[_Count, _Count, _Count, _Metrics]], Field(fail_fast=True)])
 
 
@@ -83,5 +81,5 @@ def decode(text: str | bytes) -> list[Entry]:
     """Invert `encode`. Raises ValueError."""
     try:
         return [Entry(*fields) for fields in _FIELDS.validate_python(json.loads(text))]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("the log of the validations is invalid") from None

@@ -4,8 +4,6 @@ A watcher regularly increases `Member.watch`. This change is urgent, so it reach
 tree, and statistics travel up that tree (reverse-path forwarding). They use only existing links, so peers behind NAT are included.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final, NamedTuple
 

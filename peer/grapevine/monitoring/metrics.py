@@ -6,8 +6,6 @@ Some statistics of the peer are metrics too; monitoring/report/figures.py declar
 Each value of a label needs memory in Prometheus. So the values must be fixed names or ids of peers, and no free text.
 """
 
-from __future__ import annotations
-
 import math
 import platform
 from collections import Counter

@@ -3,8 +3,6 @@
 Use the registry only on the event loop, because the values change there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping

@@ -13,8 +13,6 @@ the receiver opens the exchange, or after the exchange has ended. So the span is
 All methods run on the event loop, except `chunk`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

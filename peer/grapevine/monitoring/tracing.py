@@ -1,7 +1,5 @@
 """Sets up the option `--tracing`. OpenTelemetry is an optional package, so the functions import it only if the option is set."""
 
-from __future__ import annotations
-
 import os
 from importlib.metadata import entry_points
 from importlib.util import find_spec

@@ -6,8 +6,6 @@ launching.py. Flags (`--chunk-seconds`), environment variables (`GRAPEVINE_CHUNK
 the reference of the options are derived from these fields. sources.py reads the values.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import typing

@@ -4,8 +4,6 @@ On `base`, a peer averages with one neighbour in a round. With non-IID data, tha
 Only options that are equal on all peers count, so all peers choose the same graph. bench/link_grid.py compares the three graphs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

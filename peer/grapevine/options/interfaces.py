@@ -3,8 +3,6 @@
 `grapevine join` gets most options from the run, so it has only those with PER_HOST or OWN_VALUE in their type.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 UP, FIT, PEER, JOIN, SIMULATE, COMPARE = "up", "fit", "peer", "join", "simulate", "compare"

@@ -4,8 +4,6 @@ It is a table with one row for each sender and one column for each receiver. Bot
 rows, their order does not matter. A word in all names, such as "to", is ignored.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -1,7 +1,5 @@
 """Declare the options with which `grapevine run` starts processes. The hosts never get them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 

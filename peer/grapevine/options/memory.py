@@ -3,8 +3,6 @@
 The estimate omits the activations, the data and the libraries. Scripts load this module, so it imports neither pydantic nor torch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Users set them like all other options: on the command line, in the environment o
 class in this module. This module must not import torch, so that `grapevine --help` is fast.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, ClassVar, Final, Literal, Protocol, TypeVar
 

@@ -5,8 +5,6 @@ selection.py selects the algorithm before, because the other defaults depend on 
 pydantic nor torch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple

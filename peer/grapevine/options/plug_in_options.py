@@ -1,7 +1,5 @@
 """Convert the texts of --task-option, --algorithm-option and --topology-option to the types that an imported class declares."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import re
@@ -21,7 +19,7 @@ from grapevine_topology.suggestion import suggest
 T = TypeVar("T")
 
 
-def declarations(plug_in: type, kind: type[T]) -> dict[str, T]:
+def declarations[T](plug_in: type, kind: type[T]) -> dict[str, T]:
     """Return the class attributes of this kind by name, including inherited ones."""
     members = {name: member for base in reversed(plug_in.__mro__) for name, member in vars(base).items()}
     return {name: member for name, member in members.items() if isinstance(member, kind)}

@@ -4,8 +4,6 @@ Validating a config never imports a plug-in, so the options of a remote peer or 
 imports plug-ins, when it builds the parts of a local run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -7,8 +7,6 @@ batch shows what it does later. The code that loads the data may differ if it re
 files, libraries or variables, which the samples, the frozen weights and the loss of one batch show.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ scripts.py builds it. This module imports nothing that takes long, because each 
 type declare the options that only scripts have; config.py evaluates these types.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple

@@ -3,8 +3,6 @@
 Peers compare the id of a run, which ends with its seed. By default, the id is also the name: train-5f0c2a91. With `--run first`, the id is
 first#5f0c2a91, so two runs with this name never mix. Users see only the name."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -43,8 +43,6 @@ A scenario is a TOML file. The commands `up`, `simulate` and `compare` take the 
 Invalid files raise ConfigError, whose message names the file and the line.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

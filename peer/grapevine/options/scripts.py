@@ -4,8 +4,6 @@ config.py has the declarations of the options. A script gets them from its comma
 environment: there, GRAPEVINE_PEERS, RANK and so on are meant for tasks and for other launchers.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 This is the first step of a plan (plan.py). It reads unvalidated options, because the algorithm decides which options exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ If several of them set an option, the first one in this list counts: command lin
 defaults of the options. A command builds the config once and passes it on. No other code reads options from the environment.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import re

@@ -1,7 +1,5 @@
 """The spellings of --task: a built-in name, `module:Class`, `lab/job.py:Job` and `lab/job.py`. Nothing here imports a task."""
 
-from __future__ import annotations
-
 from pathlib import PurePath
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Read the topology files that numpy, networkx, pandas and spreadsheets write. `from_table` interprets their numbers."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os
@@ -117,7 +115,7 @@ def _without_data(path: Path, number: int, line: str) -> str:
         return re.sub(r"\s#\s.*", "", line)
     try:
         data = ast.parse(found[3], mode="eval").body
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         data = None
     if not isinstance(data, ast.Dict):
         raise TopologyError(f"{path}, line {number}: invalid edge data; write it as in 0 1 {{'weight': 0.25}}")

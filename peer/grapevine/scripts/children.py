@@ -4,8 +4,6 @@ A Python child that the script waits for borrows the connections to the daemon. 
 any other child that may train, Grapevine prints a warning that it is not distributed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

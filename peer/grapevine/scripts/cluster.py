@@ -4,8 +4,6 @@ They are forward-pass sharding (forward/hooks/, the default), loader sharding (l
 Only the selected one is imported. Loader sharding may also need the default engine's link, to agree on directory listings.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -67,7 +65,7 @@ def import_engine(request: ClusterRequest) -> None:
         import_module(LOADER_ENGINE if request.splits_loader else "grapevine.scripts.forward.hooks.call_loop")
 
 
-def part(batch: T) -> T:
+def part[T](batch: T) -> T:
     """Return this peer's shard of a batch, for loader sharding in a loop without a DataLoader.
 
     Every peer must pass the same global batch. The default engine and gossip do not need this function: the first call

@@ -1,7 +1,5 @@
 """`grapevine export` for a script: save its trained weights, from a checkpoint or from a running peer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -40,7 +38,7 @@ def write_weights(packed: memoryview, path: Path, reporter: Reporter) -> None:
         state = unpack_tree(packed, copy=False)
         names, steps = state["names"], int(state["steps"])
         weights = weights_in(state["groups"], names)
-    except (BadSnapshot, LookupError, TypeError, AttributeError):
+    except BadSnapshot, LookupError, TypeError, AttributeError:
         raise ConfigError("export: the state of the script is damaged") from None
     is_old = state.get("is_final") is False
     remark = ". These are not the final weights, but those of the last checkpoint" if is_old else ""

@@ -1,7 +1,5 @@
 """`grapevine.join`: start a daemon for one training loop of a program, and connect the loop to a cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -5,8 +5,6 @@
 The script behaves as under `python SCRIPT`, except that its training is distributed across the peers.
 """
 
-from __future__ import annotations
-
 import builtins
 import gc
 import json

@@ -1,7 +1,5 @@
 """The peer of a script that uses the default engine or loader sharding. The script has the model, so the peer only reports its steps."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Its folder contains:
     peer-N/      the files for `--certificates` of one site
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -94,7 +92,7 @@ class AuthorityFolder:
 def _read_authority(folder: Path) -> Authority:
     try:
         return Authority(check_secret((folder / SECRET_FILE).read_text(errors="replace")))
-    except (FileNotFoundError, InvalidSecret):
+    except FileNotFoundError, InvalidSecret:
         raise ConfigError(
             f"{folder} has no valid {SECRET_FILE}; `grapevine certificates issue` creates an authority in a new folder"
         ) from None

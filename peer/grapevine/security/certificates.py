@@ -5,8 +5,6 @@ certificate, which contains its peer id (its slot). docs/guides/security.md desc
 With per-site certificates, only the operator has the secret (authority_folder.py).
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 from collections.abc import Iterable, Sequence

@@ -3,8 +3,6 @@
 The certificate authority signs it. So any peer can forward it, but a site that has only its own certificate can't issue one.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

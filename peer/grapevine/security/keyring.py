@@ -8,8 +8,6 @@ file, and deletes it at its end. With these files, the commands `status`, `top` 
 There is no option for the secret itself, because other users of the host can read command lines. An invitation is hidden at the start.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -184,7 +182,7 @@ def keyrings_of_runs() -> list[Keyring]:
             found.append(Keyring(_parsed(path.read_text(), str(path))))
         except ProcessLookupError:
             path.unlink(missing_ok=True)  # the run was killed before it could delete its file
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
     return found
 

@@ -1,7 +1,5 @@
 """Check certificates against the X.509 certificate revocation list (CRL) in the folder of `--certificates`."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +23,7 @@ def read_lists(path: Path, authorities: bytes) -> list[x509.CertificateRevocatio
         lists = lists or [x509.load_der_x509_crl(content)]
     except OSError as error:
         raise ConfigError(f"can't read {path}: {error.strerror}") from None
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ConfigError(f"{path} is not a certificate revocation list; copy it again") from None
     try:
         issuers = x509.load_pem_x509_certificates(authorities)

@@ -4,8 +4,6 @@ Every host that has the secret can become a member of the cluster. Certificates 
 derived from the secret. This module imports only the standard library, because docker/join.py uses it before it imports anything else.
 """
 
-from __future__ import annotations
-
 import base64
 import errno
 import hashlib

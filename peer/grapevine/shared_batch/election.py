@@ -4,8 +4,6 @@ A peer that loses the leader broadcasts this with its next step number. Once a m
 takes over. If only one peer lost it, just their link is broken, and that peer waits to reconnect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

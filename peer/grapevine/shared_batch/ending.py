@@ -4,8 +4,6 @@ A task that reaches its limit ends the training of all peers. A script that ends
 Then the idle peers copy its model.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.shared_batch.events import (

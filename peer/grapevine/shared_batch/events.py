@@ -1,9 +1,7 @@
 """Events that `Steps` (steps.py) emits to its driver, to resume the training loop or to transfer large data between peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.shared_batch.messages import Done, Message, Origin
@@ -100,7 +98,7 @@ class Failed(NamedTuple):
     is_refusal: bool = True
 
 
-StepEvent: TypeAlias = Begin | Result | More | Transfer | Copy | Load | Rested | Donate | Ended | Failed
+StepEvent = Begin | Result | More | Transfer | Copy | Load | Rested | Donate | Ended | Failed
 
 
 class Mailbox:

@@ -1,7 +1,5 @@
 """The timers of a follower: when it sends a heartbeat, and when its leader counts as silent."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.balancing.silence import SilenceLimit

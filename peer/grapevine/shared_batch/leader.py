@@ -11,8 +11,6 @@ Large ones are all-reduced directly between the peers (`AllReducePlan`).
 Each event is recorded first. Then the step function of the current `Phase` runs. The leader's records are in leading/.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 NEW --> READY --> COMPUTING <--> WAITING
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, auto

@@ -3,9 +3,7 @@
 A message is a protobuf header, and possibly a vector of float32 after it. proto/grapevine/v1/shared_batches.proto declares the headers.
 """
 
-from __future__ import annotations
-
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -25,9 +23,9 @@ def _parts(parts: dict[int, ShardRange]) -> dict[int, ShardRange]:
 
 
 #: A tensor that is sent as raw bytes after the header.
-Vector: TypeAlias = Tensor | None
+Vector = Tensor | None
 #: Ranges of samples of a batch, each with its start and its stop.
-Rows: TypeAlias = tuple[tuple[Number, Number], ...]
+Rows = tuple[tuple[Number, Number], ...]
 
 
 class Origin(NamedTuple):
@@ -305,7 +303,7 @@ class Complete(NamedTuple):
     """The reply to `End`: the sender has the final model, and needs no other peer any more."""
 
 
-Message: TypeAlias = (
+Message = (
     Hello
     | Join
     | Probe

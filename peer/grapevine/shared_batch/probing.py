@@ -3,8 +3,6 @@
 With a large model, a single all-reduce over a slow link can cost more than sharding saves.
 """
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from statistics import median

@@ -4,8 +4,6 @@ If a step ended without the gradient of this peer, the replica keeps its result 
 as all others, only later. If it is too late, or if the peer was disconnected, it copies the state of another one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum, auto
 from typing import Final

@@ -9,8 +9,6 @@
 After a partition, two groups of peers can have a leader each. The group that has made fewer steps joins the other one.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

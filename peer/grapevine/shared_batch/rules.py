@@ -1,15 +1,13 @@
 """The options of a peer's protocol, which do not change while it runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 #: The straggler policy:
 #: - `wait`: wait as long as the straggler sends heartbeats. For scripts.
 #: - `redo`: after a deadline, the other peers compute its samples. For tasks with common data.
 #: - `sites`: wait as long as the straggler works, and give each peer samples in each step. For tasks whose peers have different data.
-Stragglers: TypeAlias = Literal["wait", "redo", "sites"]
+Stragglers = Literal["wait", "redo", "sites"]
 
 #: With `sites`, a connected peer is left out after this many seconds of silence. The transport detects a dead or frozen one sooner.
 SITE_SILENT_SECONDS: Final = 30.0

@@ -10,8 +10,6 @@ uses those below it:
     loop.py       the training loop: `LoopState`
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The all-reduces of one peer. The result of a step (`Done`) can arrive before or after its vector."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from grapevine.allreduce.decision import AllReducePlan

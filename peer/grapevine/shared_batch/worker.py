@@ -1,7 +1,5 @@
 """The work of a peer in any role: it sends the gradients of its loop to the leader, and executes the leader's decisions."""
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from grapevine.allreduce.decision import AllReducePlan

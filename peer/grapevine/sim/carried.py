@@ -4,8 +4,6 @@ Each end sends its vector when it opens the exchange. It votes when it has opene
 exchange ends with the arrival of the other end's vote.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -7,8 +7,6 @@ Votes need no events. A peer records its vote at the other end at once, with the
 end that is still in the future.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol

@@ -11,8 +11,6 @@ that the peer had when the round opened. With local steps, they are computed at 
 A pass is one chunk, or a whole batch (grapevine/training/chunks/passes.py). `Device` counts passes, and the `Accumulator` counts chunks.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterable

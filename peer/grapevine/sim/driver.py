@@ -1,7 +1,5 @@
 """A simulated peer, which executes the actions of its `RoundInterpreter` in virtual time and delivers its messages."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from copy import deepcopy

@@ -5,14 +5,12 @@ Devices of equal speed finish at the same time, so many events have the same tim
 dict contains the list of events for each time.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
-Callback: TypeAlias = tuple[Callable[..., None], tuple[Any, ...]]
+type Callback = tuple[Callable[..., None], tuple[Any, ...]]
 
 
 class EventQueue:

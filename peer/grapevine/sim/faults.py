@@ -1,7 +1,5 @@
 """Emulates the faulty peers of a scenario, which compute wrong gradients but follow the protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Charges a simulated gossip peer for encoding the vectors that it sends, and for mixing those that it receives."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.gossip.core.algorithm import Algorithm, Update

@@ -18,8 +18,6 @@ Peer i sends a message of s bytes to peer j at time t. It arrives at the time `a
   both ends close the connection, and the messages on the way are lost.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@
 This module only executes the protocol's actions, in virtual time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Simulates a training run and returns its report. `grapevine simulate`, `grapevine compare` and the benchmarks call this."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

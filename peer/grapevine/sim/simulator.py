@@ -1,8 +1,6 @@
 """Simulates a whole cluster in virtual time: creates and connects its peers, executes the crashes and interruptions of the scenario, and
 evaluates the mean model."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds out whether a simulated run ends without a common model. Unlike a real peer, the simulator knows the true graph."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Lets simulated peers read the sizes of each other's updates directly, because they send no heartbeats."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from grapevine.gossip.core.coordination import Coordination

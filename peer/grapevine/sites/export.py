@@ -1,7 +1,5 @@
 """`grapevine export` for a run of sites: save the mean of their snapshots as a state dict."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path
@@ -35,7 +33,7 @@ def write_mean(mean: Snapshot, num_peers: int, path: Path, reporter: Reporter) -
             # Each site counts its own batches, so the vector lacks this buffer of BatchNorm.
             if name.endswith(COUNTER) and name.removesuffix(COUNTER) + "running_mean" in weights:
                 weights[name] = torch.tensor(mean.position, device="cpu")
-    except (ValueError, LookupError, TypeError, AttributeError, RuntimeError):
+    except ValueError, LookupError, TypeError, AttributeError, RuntimeError:
         raise ConfigError("export: the state of the script is damaged") from None
     remark = f". They are the mean of {num_peers} peers" if num_peers > 1 and "sums" not in mean.optimizer else ""
     write_state_dict(weights, len(places), mean.position, num_peers, remark, path, reporter)

@@ -1,7 +1,5 @@
 """The private APIs of torch that a site uses. See system/torch_internals.py."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

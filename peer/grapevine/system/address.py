@@ -1,7 +1,5 @@
 """HOST:PORT, the address of a peer. An IPv6 host is in brackets, as in [::1]:7000."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

@@ -1,7 +1,5 @@
 """Controls when the C allocator returns unused memory to the operating system."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from typing import Final

@@ -4,8 +4,6 @@ No other process can import the caller's `__main__`. So cloudpickle stores the c
 it uses. A process that loads them makes them members of this module. Then plain pickle finds them, as DataLoader workers require.
 """
 
-from __future__ import annotations
-
 import linecache
 import marshal
 import os

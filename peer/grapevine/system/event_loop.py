@@ -1,7 +1,5 @@
 """The event loop of a process, the signals that stop it, and work that must not block it."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading
@@ -21,7 +19,7 @@ STOPPING: Final[tuple[signal.Signals, ...]] = tuple(
 )
 
 
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_loop[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a new event loop and return its result. Use only one event loop in a process, because grpc.aio fails with
     several."""
     try:
@@ -86,7 +84,7 @@ class Interrupted(Exception):
     """The work was stopped before it was finished."""
 
 
-def spawn(tasks: set[asyncio.Task[T]], work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
+def spawn[T](tasks: set[asyncio.Task[T]], work: Coroutine[Any, Any, T], name: str | None = None) -> asyncio.Task[T]:
     """Start a task, and keep it in this set until it ends. The event loop has only a weak reference to it."""
     tasks.add(task := asyncio.create_task(work, name=name))
     task.add_done_callback(tasks.discard)
@@ -100,7 +98,7 @@ async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def first_of(*works: Awaitable[T]) -> T:
+async def first_of[T](*works: Awaitable[T]) -> T:
     """Run awaitables concurrently until the first one finishes, and cancel the others. Return its result, or raise its error."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
@@ -110,7 +108,7 @@ async def first_of(*works: Awaitable[T]) -> T:
         await cancel_and_wait(tasks)
 
 
-async def unless_stopped(stop: asyncio.Event, work: Awaitable[T]) -> T:
+async def unless_stopped[T](stop: asyncio.Event, work: Awaitable[T]) -> T:
     """Return the result of `work`. If `stop` is set before `work` is finished, cancel it and raise Interrupted."""
 
     async def interrupt() -> T:

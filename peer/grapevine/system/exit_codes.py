@@ -1,7 +1,5 @@
 """The exit codes of the commands, and the exceptions that end a command with one of them (docs/reference/exit-codes.md)."""
 
-from __future__ import annotations
-
 import enum
 
 

@@ -1,7 +1,5 @@
 """Seeds random generators, also from secrets that a partner must not find by brute force."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 from typing import Final

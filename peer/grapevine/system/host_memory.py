@@ -1,7 +1,5 @@
 """Finds out how much main memory the processes of this host or container may use."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

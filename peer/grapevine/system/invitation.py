@@ -4,8 +4,6 @@ The secret moves to the environment, which other users can't read. Everything el
 pickle. Child processes, such as the daemon and the ranks that Lightning starts, find the secret with that text.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

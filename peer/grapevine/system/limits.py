@@ -1,7 +1,5 @@
 """The limits of users' inputs, which docs/reference/limits.md states. This module imports only the standard library."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from itertools import accumulate
@@ -36,7 +34,7 @@ def check_sizes(options: Mapping[str, object]) -> None:
     for name, value in options.items():
         try:
             text = str(value)
-        except (RecursionError, ValueError):  # Python refuses to print a number with thousands of digits
+        except RecursionError, ValueError:  # Python refuses to print a number with thousands of digits
             raise ConfigError(f"{name:.50}: the value is too large or too deeply nested") from None
         if (room := room - len(name) - len(ascii(text))) < 0:
             raise ConfigError(f"{name:.50}: all options together may have at most {MAX_OPTION_CHARACTERS:,} characters")

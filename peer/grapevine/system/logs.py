@@ -10,8 +10,6 @@ NaN and infinite values become null, because they are not valid JSON. No line is
 that write to the same pipe do not mix.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

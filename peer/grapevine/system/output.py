@@ -5,8 +5,6 @@ and reserves their space on the disk. Each file is written under a temporary nam
 incomplete file.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os
@@ -14,14 +12,14 @@ import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Final, TypeAlias
+from typing import IO, Final
 
 from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
 
 #: The maximum number of symlinks to follow in a path. Linux has the same limit.
 MAX_LINKS: Final = 40
 #: Gives a complete temporary file its final name. Raises OSError.
-Rename: TypeAlias = Callable[[Path, Path], object]
+type Rename = Callable[[Path, Path], object]
 
 
 class FileInUse(ConfigError):

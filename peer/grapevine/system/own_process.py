@@ -1,7 +1,5 @@
 """Start and end a process of Grapevine, and use its standard streams. `__main__` imports this module first, so it imports no library."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

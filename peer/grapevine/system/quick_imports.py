@@ -1,7 +1,5 @@
 """Shortens the imports at the start of a process."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@
   starts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

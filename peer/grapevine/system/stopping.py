@@ -1,7 +1,5 @@
 """Lets a process end although some of its threads hang, in the user's code or on a disk."""
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import ctypes
@@ -46,7 +44,7 @@ class _DaemonThreads(Executor):
         return result
 
 
-def detached(function: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
+def detached[T](function: Callable[..., T], *arguments: object) -> asyncio.Future[T]:
     """Call a function on a thread. Unlike with `asyncio.to_thread`, neither the event loop nor the interpreter waits for it at exit."""
     return asyncio.get_running_loop().run_in_executor(_DaemonThreads(), function, *arguments)
 

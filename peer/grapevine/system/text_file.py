@@ -3,8 +3,6 @@
 This module needs only the standard library, because docker/join.py uses it before it imports anything else.
 """
 
-from __future__ import annotations
-
 import csv
 import errno
 import io

@@ -5,8 +5,6 @@ UntestedTorch for the first one that is missing. So a name that only scripts use
 scripts/system/loader_internals.py uses others. Most aliases are torch's own objects or an `attrgetter`, so they add no Python call.
 """
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Callable
@@ -39,7 +37,7 @@ def find(path: str) -> Any:
     """Return the object at "module:attribute.attribute"."""
     try:
         return pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         raise missing(path) from None
 
 

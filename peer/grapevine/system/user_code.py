@@ -1,7 +1,5 @@
 """Decides whether a file belongs to the user, or to a library."""
 
-from __future__ import annotations
-
 import os
 import tokenize
 from functools import lru_cache

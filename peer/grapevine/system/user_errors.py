@@ -1,7 +1,5 @@
 """Describe an exception from the code of a task or a plug-in in one line, with its position in the user's files."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

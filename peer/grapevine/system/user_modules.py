@@ -1,7 +1,5 @@
 """Imports user modules that shadow another module, such as a `statistics.py` next to the script."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager

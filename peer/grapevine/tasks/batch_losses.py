@@ -4,8 +4,6 @@ A fault that is too small for a quarantine can still spoil a peer's evaluations,
 of all peers rise. No peer counts as faulty then, because its evaluation must reveal the collapse.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from statistics import median_low

@@ -3,8 +3,6 @@
 Its `Result` is the only source for the terminal, the page, the report and the metadata of the file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Connects the ledger of a task's samples (training/data/ledger.py) with the membership records."""
 
-from __future__ import annotations
-
 import asyncio
 
 from grapevine.daemon.control_links import ControlLinks

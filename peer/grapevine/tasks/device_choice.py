@@ -1,7 +1,5 @@
 """Chooses the device of a task's peer. `--device auto` tries the host's accelerator, and falls back to the CPU."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections.abc import Callable
@@ -28,7 +26,7 @@ def with_default_device(config: Config) -> Config:
     return config if is_decided else config.model_copy(update={"device": AUTO})
 
 
-def on_first_usable(config: Config, peer: int, build: Callable[[torch.device], T]) -> T:
+def on_first_usable[T](config: Config, peer: int, build: Callable[[torch.device], T]) -> T:
     """Return the result of `build` for the device of `--device`. With `auto`, return that for the CPU if the accelerator fails."""
     device = device_on_host(config, peer)
     if config.device != AUTO or not is_accelerator(device):

@@ -4,8 +4,6 @@ Such state can't be averaged. The peer that computes the final model takes the m
 updates. Each other peer copies it from the neighbour whose final model it follows.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Follows the training loss of the run's model, for `--target-loss` and for the curve of `grapevine up`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

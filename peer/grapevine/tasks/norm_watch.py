@@ -1,7 +1,5 @@
 """Feeds the `ShiftCheck` of a task's private site from its gradients and its model vector."""
 
-from __future__ import annotations
-
 import threading
 
 import torch

@@ -1,7 +1,5 @@
 """Builds the components of a task's peer from its options: the model, the data, the optimizer, the algorithm and the trainer."""
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The peer of a task. It adds validations, a final model that all peers agree on, and a checkpoint of the last round at a stop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -6,8 +6,6 @@ computes, with a warning, if the task has state that the two copies would not sh
 The peer's own model and its optimizer are on the accelerator if they fit, and otherwise on the host.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import os

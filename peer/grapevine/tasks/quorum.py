@@ -9,8 +9,6 @@ over. The values of another site begin a new series, which replaces the best mod
 With `--min-peers`, a run can begin without some sites. Each one counts as missing since then, and begins a new series when it is back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection

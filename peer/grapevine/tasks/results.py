@@ -2,8 +2,6 @@
 
 With `run`, the script itself decides when it ends, and what it writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -210,7 +208,7 @@ def code_of_task(when: str = "a model was evaluated") -> Iterator[None]:
     """A context that converts each error to a Fatal which says that the task failed, and when."""
     try:
         yield
-    except (Cancelled, Fatal):
+    except Cancelled, Fatal:
         raise
     except (Exception, SystemExit) as error:
         raise Fatal(ExitCode.TASK, f"the task failed when {when}: {describe_error(error)}") from error

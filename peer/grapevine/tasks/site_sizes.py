@@ -1,7 +1,5 @@
 """The size of an epoch with private data: the samples of all sites together."""
 
-from __future__ import annotations
-
 import asyncio
 
 from grapevine.daemon.control_links import ControlLinks

@@ -1,7 +1,5 @@
 """Adds the state of a task's replica to the snapshots of its peer: the integer buffers, and what is outside the model's vector."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -8,8 +8,6 @@ The integer buffers are those of the leader, because a mean of integers is no in
 Other state, such as an EMA teacher, is copied separately (final_state.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping

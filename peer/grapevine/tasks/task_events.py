@@ -4,8 +4,6 @@ With gossip, a peer trains on during a validation, and gets the events when the 
 entry, so all of them apply it before the same step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -228,7 +226,7 @@ class TaskEvents:
         try:
             length, *head = json.loads(question.removeprefix(QUESTION))
             is_prefix = length >= 0 and self.events.log.head_at(length) == tuple(head)
-        except (ValueError, TypeError, RecursionError):
+        except ValueError, TypeError, RecursionError:
             return None
         text = "+" + encode(self.events.log.entries[length:]) if is_prefix else "=" + encode(self.events.log.entries)
         return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)

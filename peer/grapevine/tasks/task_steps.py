@@ -6,8 +6,6 @@ All peers step with the same bits of the mean gradient. Different processors may
 keep getting the same gradients, so that difference is not amplified. At the end, all peers copy the model of one (task_end.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

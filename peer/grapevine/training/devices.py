@@ -1,7 +1,5 @@
 """Selects accelerators and uses their random generators, in the same way for all backends of torch."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress

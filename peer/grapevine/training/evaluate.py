@@ -4,8 +4,6 @@ A large data set is evaluated on a random subset of its samples. This subset is 
 all losses are comparable.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
@@ -184,7 +182,7 @@ class Evaluator:
             return self._metrics(vector, cancelled, on_cpu=True)
         try:
             return self._metrics(vector, cancelled, on_cpu=False)
-        except (Cancelled, LostChange):
+        except Cancelled, LostChange:
             raise
         except (
             Exception
@@ -354,7 +352,7 @@ def scalars_of(metrics: object) -> dict[str, float]:
             return
         try:
             yield name, float(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise TaskError(f"evaluate() returns a {type(value).__name__} for {name!r}; return a number.") from None
 
     if not callable(items := getattr(metrics, "items", None)):

@@ -4,8 +4,6 @@ Peers average the ranges of the observers. `scale` and `zero_point` follow from 
 overwrites it, and gossip would amplify such changes. The modules are recognized by their attributes, as torch and torchao both define them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -6,8 +6,6 @@ Freezing the statistics restores it, but hurts with many layers or a rising lear
 `FeatureShift` decides whether a script asks its ring to freeze. Every other site has a `ShiftCheck`, which stops it early.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from functools import partial

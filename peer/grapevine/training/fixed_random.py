@@ -4,8 +4,6 @@ The replacement still depends on the distribution's parameters, so the check det
 random, which makes the check fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

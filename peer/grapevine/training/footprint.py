@@ -1,7 +1,5 @@
 """Measures a model for the estimate of options/memory.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import torch
@@ -49,5 +47,5 @@ def total_bytes(device: torch.device) -> int:
     """Return all memory of an accelerator. Return 0 for the CPU, or if the backend does not report it."""
     try:
         return int(torch.get_device_module(device).mem_get_info(device)[1]) if is_accelerator(device) else 0
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return 0

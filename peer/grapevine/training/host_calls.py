@@ -1,7 +1,5 @@
 """Lets code that was written for the CPU call a module on an accelerator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Imports and instantiates a task, given its name and its options on the command line."""
 
-from __future__ import annotations
-
 import copy
 import importlib
 import inspect

@@ -4,8 +4,6 @@ The scale follows the rule of torch's `GradScaler`. But a pass whose gradient ov
 So no step is lost, and neither other peers nor checkpoints need the scale.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

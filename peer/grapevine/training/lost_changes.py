@@ -4,8 +4,6 @@ Only one peer evaluates, and its changes to the model are undone. A log, a timer
 something, a few samples show whether the loss or the gradient depends on it. The code of steps and hooks is read instead.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import random

@@ -1,7 +1,5 @@
 """Lets the mixing wait for device memory, which a concurrent pass needs most of only at its peak."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Moves the tensors in batches and outputs between devices, and keeps the types of the objects around them."""
 
-from __future__ import annotations
-
 import copy
 from collections import UserDict, deque
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The probe must agree between a CPU and a GPU, and between float32 and bfloat16. 
 takes the gradient of only the last parameters. That also makes its backward pass short, and needs no memory for a whole gradient.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

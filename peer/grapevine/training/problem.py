@@ -4,8 +4,6 @@ A wrong refusal stops a correct run, so the summary leaves out whatever may diff
 one read to the next, and anything that can't be read quickly and without side effects.
 """
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import io

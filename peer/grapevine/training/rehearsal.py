@@ -3,8 +3,6 @@
 An untrained model may cause errors that a trained one does not, such as a division by zero. Those only get a warning.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Seeds the global generators of `random`, numpy and torch for the code of a task."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Iterator

@@ -19,8 +19,6 @@ If a peer has several effects, their factors are multiplied, and all pauses appl
 factors depend only on (seed, peer, batch, chunk), so every run with the same seed has the same delays.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

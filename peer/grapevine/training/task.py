@@ -4,8 +4,6 @@ A task defines the model, the data and the loss. It does not depend on the peers
 and how gradients are used. `examples/my_task.py` is a complete task.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from abc import ABC, abstractmethod
@@ -13,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from numbers import Integral
 from types import MappingProxyType
-from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -28,7 +26,7 @@ from grapevine.training.moving import moved
 from grapevine.training.seeding import preserved_generators, seed_accelerators, seeded
 from grapevine_topology.suggestion import closest_name
 
-Optimizer: TypeAlias = torch.optim.Optimizer
+Optimizer = torch.optim.Optimizer
 
 OPTIMIZERS: Mapping[str, Callable[[list[nn.Parameter], float], Optimizer]] = MappingProxyType(
     {

@@ -5,8 +5,6 @@ syntax tree. So comments, docstrings, annotations, formatting, `print`, logging,
 Strings have hashes of their own, so that a path can match any other string.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import inspect
@@ -20,7 +18,7 @@ from contextlib import suppress
 from importlib.util import resolve_name
 from pathlib import Path
 from types import FunctionType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from grapevine.options.problem import PATH, Sketch
 from grapevine.system.user_code import file_of_module, is_user_code, origin_of
@@ -48,7 +46,7 @@ _FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _IMPORTS: Final = (ast.Import, ast.ImportFrom)
 
 #: The file of a definition, or "" for a member of the task, and its name.
-_Name: TypeAlias = tuple[str, str]
+type _Name = tuple[str, str]
 
 
 class _Piece(NamedTuple):

@@ -1,7 +1,5 @@
 """The private APIs of torch that the training of a task uses. See system/torch_internals.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from types import FrameType

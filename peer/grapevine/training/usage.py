@@ -6,8 +6,6 @@ survives sums and means over chunks and peers, and needs no room in the messages
 DDP's `find_unused_parameters=True`. Lossy compression may erase the mark; a gradient that is exactly zero then counts as unused.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

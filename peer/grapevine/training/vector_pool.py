@@ -1,7 +1,5 @@
 """The memory for a peer's gradients, which its passes and its accumulator hand to each other instead of copying them."""
 
-from __future__ import annotations
-
 import threading
 from typing import Final
 

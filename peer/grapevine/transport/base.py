@@ -3,8 +3,6 @@
 A link is a connection on which both peers have accepted each other. There is at most one to each peer. It carries control messages and
 exchanges, in which two peers send each other a vector at the same time. README.md has the rules that hold for every transport."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """`PeerClient`: requests the status of a peer, or a copy of its training state."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable

@@ -6,8 +6,6 @@
 position of the piece in it. A frame has no checksum, because it is sent over TLS or through the memory of one host.
 """
 
-from __future__ import annotations
-
 import enum
 import struct
 from collections.abc import Iterator

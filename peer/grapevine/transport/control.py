@@ -7,8 +7,6 @@ the remote peer confirms the arrival.
 
 A peer that has sent GOODBYE needs no more vectors. So two peers that stop at the same time do not wait for each other's answer."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

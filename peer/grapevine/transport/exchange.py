@@ -14,8 +14,6 @@ the two peers differ only if that vote is lost with the link or arrives after th
 generals' problem).
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import math

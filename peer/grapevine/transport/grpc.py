@@ -9,8 +9,6 @@ gRPC passes the messages of both streams on as bytes, without parsing them. So t
 the messages, an invalid one would end the stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -20,7 +18,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol
 
 import grpc
 import grpc.aio
@@ -70,7 +68,7 @@ SNAPSHOT_WRITE_SECONDS: Final = 60.0
 ROUTING_SECONDS: Final = 0.25
 """How often a peer renews its registrations at forwarders, and looks for routes that can replace missing links."""
 
-ExpectedStreams: TypeAlias = dict[int, "asyncio.Future[GrpcStream | LocalConnection]"]
+type ExpectedStreams = dict[int, "asyncio.Future[GrpcStream | LocalConnection]"]
 """The streams for vectors that remote peers will open after their handshakes, by session token."""
 
 _TOKEN = struct.Struct("<Q")

@@ -3,8 +3,6 @@
 This module must not import torch, because commands such as `grapevine status` use it and must start quickly.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import Final

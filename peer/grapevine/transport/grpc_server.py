@@ -1,7 +1,5 @@
 """Starts a gRPC server that accepts only clients of its own cluster, and counts the others."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

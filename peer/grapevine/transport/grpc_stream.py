@@ -1,19 +1,17 @@
 """Helpers for gRPC calls: a byte-stream wrapper, access to the client's certificate, and aborting with an error."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 import grpc
 import grpc.aio
 
 from grapevine.transport.message_stream import Bytes, StreamClosed
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+type Context = grpc.aio.ServicerContext[Any, Any]
 
-Call: TypeAlias = grpc.aio.StreamStreamCall[bytes, bytes]
+type Call = grpc.aio.StreamStreamCall[bytes, bytes]
 
 
 def _is_error(record: logging.LogRecord) -> bool:

@@ -5,8 +5,6 @@ Each peer sends a `Hello`, and answers that of the remote peer with a `Verdict`.
 Both peers run the same check on the same two messages. But only one of them can detect some problems, for instance a second process with
 the same id. The other one then reports the reason in the verdict. So neither closes the connection before the other one has read it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ With heartbeats, each end always receives something: a heartbeat, or the data th
 gRPC can't ping while its socket is full, and the system of a frozen peer goes on sending buffered data. So a direct link to another host
 has a second connection, the watch, with nothing but heartbeats. It detects a lost peer in the middle of a transfer."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator

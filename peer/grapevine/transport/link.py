@@ -25,8 +25,6 @@ streams: an ABORT message can arrive before the frames of its exchange. If the e
 these frames, and lets the exchange fail when it is opened. The link also stores votes that arrive before their exchange is opened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Coroutine, Sequence

@@ -13,8 +13,6 @@ segment of the other one through /proc, which Linux allows only for processes of
 host, container, user or operating system), frames use gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import mmap
@@ -93,7 +91,7 @@ class LocalConnection:
                     await self._arrived.put(await self._reader.readexactly(number))
                 elif not self.frames.handle(kind, number):
                     break
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             end = StreamClosed("the remote peer closed the connection")
         await self._arrived.put(end)  # the link then ends all its streams
 
@@ -194,7 +192,7 @@ class LocalSocket:
                     segments = await _share_memory(reader, writer, token)
                     if is_accepted := not link.done():
                         link.set_result(LocalConnection(reader, writer, *segments))
-        except (OSError, RuntimeError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, RuntimeError, TimeoutError, asyncio.IncompleteReadError:
             pass
         finally:
             if not is_accepted:
@@ -213,7 +211,7 @@ async def connect_local(name: str, token: int) -> LocalConnection | None:
             reader, writer = await asyncio.open_unix_connection(sock=sock)
             writer.write(_TOKEN.pack(token))
             connection = LocalConnection(reader, writer, *await _share_memory(reader, writer, _TOKEN.pack(token)))
-    except (OSError, RuntimeError, TimeoutError, asyncio.IncompleteReadError):
+    except OSError, RuntimeError, TimeoutError, asyncio.IncompleteReadError:
         pass
     finally:
         if connection is None:

@@ -1,16 +1,14 @@
 """`MessageStream`: messages to and from another peer, over any kind of connection. `SlowStream` emulates a slow network on one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
 import struct
 import time
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
-Bytes: TypeAlias = bytes | memoryview
+type Bytes = bytes | memoryview
 
 
 class StreamClosed(Exception):

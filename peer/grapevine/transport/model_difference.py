@@ -1,7 +1,5 @@
 """Finds the first tensor in which the models of two peers differ, so that the refusal of their link can name it."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Sequence
@@ -36,7 +34,7 @@ def unpack(packed: bytes) -> list[TensorFacts]:
     try:
         rows = json.loads(zlib.decompressobj().decompress(packed, MAX_TEXT_BYTES))
         return [TensorFacts(str(name), tuple(map(int, shape)), str(dtype)) for name, shape, dtype in rows]
-    except (zlib.error, ValueError, TypeError, OverflowError, RecursionError):
+    except zlib.error, ValueError, TypeError, OverflowError, RecursionError:
         return []
 
 

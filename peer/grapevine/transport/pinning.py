@@ -3,8 +3,6 @@
 The Python API of gRPC supports no revocation lists, and does not show the server's certificate to a client. So the client first fetches the
 certificate in a TLS handshake of its own. The gRPC channel then trusts only this certificate, so the server can't switch to another one."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Converts membership records (grapevine/members/records.py) to protobuf messages and back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
@@ -83,7 +81,7 @@ def _to_dict(record: Any, **converted: object) -> dict[str, Any]:
     return {**record._asdict(), **converted}
 
 
-def _to_tuple(kind: type[T], message: object, **converted: object) -> T:
+def _to_tuple[T](kind: type[T], message: object, **converted: object) -> T:
     """Return a message as a named tuple. `converted` has the fields that are neither scalars nor repeated scalars."""
     for name in kind._fields:  # type: ignore[attr-defined]
         if name not in converted:

@@ -4,8 +4,6 @@ An end sends RELEASE when it stops needing the link. The other end closes the li
 message, and sends its own later. So one end alone can keep a link open, for instance because it is in another round.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

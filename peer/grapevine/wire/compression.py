@@ -30,8 +30,6 @@ If the vector of the sender is not finite, its payload is not valid.
 Payloads are in host memory. Encoding and decoding run on the device of the vector.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from abc import ABC, abstractmethod

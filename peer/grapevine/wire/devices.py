@@ -1,7 +1,5 @@
 """Lets the formats compute on the device of a model, while their payloads are in host memory. Nothing here waits for the device."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from numpy.typing import NDArray

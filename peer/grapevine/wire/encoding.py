@@ -3,11 +3,9 @@
 pydantic validates, but `json` reads and writes the text, because pydantic's JSON rejects the file names that are not valid UTF-8.
 """
 
-from __future__ import annotations
-
 import json
 import math
-from typing import Annotated, Any, Final, Generic, TypeAlias, TypeVar, get_args
+from typing import Annotated, Any, Final, TypeVar, get_args
 
 from pydantic import AfterValidator, ConfigDict, FailFast, PlainValidator, TypeAdapter
 
@@ -21,20 +19,20 @@ def valid(value: Any, is_valid: object) -> Any:
 MAX_NUMBER: Final = (1 << 53) - 1
 
 #: The id of a step, term, batch or peer; -1 for none. `ProtobufEncoding` calls the function of a validator too.
-Number: TypeAlias = Annotated[int, AfterValidator(lambda value: valid(value, -1 <= value <= MAX_NUMBER))]
-Amount: TypeAlias = Annotated[float, AfterValidator(lambda value: valid(value, 0 <= value < math.inf))]
+Number = Annotated[int, AfterValidator(lambda value: valid(value, -1 <= value <= MAX_NUMBER))]
+Amount = Annotated[float, AfterValidator(lambda value: valid(value, 0 <= value < math.inf))]
 #: A bit mask of any length, for fields named `present`. JSON limits the length of numbers, so it is encoded as a hexadecimal string.
-Bits: TypeAlias = Annotated[int, PlainValidator(lambda text: int(valid(text, "-" not in text), 16))]
+Bits = Annotated[int, PlainValidator(lambda text: int(valid(text, "-" not in text), 16))]
 T = TypeVar("T")
 #: A tuple from another peer. Its validation stops at the first error, because each error takes far more memory than its element.
-Items: TypeAlias = Annotated[tuple[T, ...], FailFast()]
+Items = Annotated[tuple[T, ...], FailFast()]
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=lambda _: None)
 
 M = TypeVar("M", bound=tuple[Any, ...])
 
 
-class Encoding(Generic[M]):
+class Encoding[M: tuple[Any, ...]]:
     """Encodes a message as the JSON array [type index, fields]. A tensor becomes None.
 
     Args:
@@ -56,6 +54,6 @@ class Encoding(Generic[M]):
         try:
             number, fields = json.loads(data)
             message: M = self._adapters[number].validate_python(fields)
-        except (ValueError, TypeError, IndexError, OverflowError, RecursionError):
+        except ValueError, TypeError, IndexError, OverflowError, RecursionError:
             raise ValueError("invalid message") from None
         return message

@@ -3,8 +3,6 @@
 protoc could generate this module instead. But generated code refuses each protobuf that is older than its generator, or two major versions
 newer, and other packages of the user may need such a version. gossip_pb2.pyi has the types."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet

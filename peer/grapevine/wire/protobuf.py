@@ -13,8 +13,6 @@ A tuple and its message have the same name and the same field names. The annotat
 
 To add a field, add it to the tuple and, with an unused number, to the message. Then run `make proto` and increase `PROTOCOL`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property
 from operator import call
@@ -24,7 +22,6 @@ from typing import (
     Annotated,
     Any,
     Final,
-    Generic,
     Literal,
     NamedTuple,
     TypeVar,
@@ -42,7 +39,7 @@ _SCALARS: Final = {bool: "TYPE_BOOL", int: "TYPE_SINT64", float: "TYPE_DOUBLE", 
 M = TypeVar("M", bound=tuple[Any, ...])
 
 
-class ProtobufEncoding(Generic[M]):
+class ProtobufEncoding[M: tuple[Any, ...]]:
     """Converts between named tuples and a protobuf message that has a `oneof` with one field for each of their classes.
 
     Args:
@@ -90,7 +87,7 @@ class ProtobufEncoding(Generic[M]):
         schema = self._schema
         try:
             envelope = schema.envelope.FromString(data)
-        except (schema.error, RecursionError):
+        except schema.error, RecursionError:
             raise ValueError("invalid message") from None
         # The parser tolerates unknown fields, duplicates and wrong types. Detect them by size: the parsed message is then shorter.
         envelope.DiscardUnknownFields()

@@ -10,8 +10,6 @@ exact in float32, and gives the same bits on every device.
 Small buffers are not quantized. BatchNorm's variances can differ by many orders of magnitude within one tensor, and must stay positive.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """The header of an exchange in which two neighbours swap a slice of their models (gossip/exchange/slices.py)."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -1,7 +1,5 @@
 """The value of the option `--wire-dtype`. Unlike compression.py, it does not import torch, so that the command line starts quickly."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Tests that the texts of `--help` are those of help.txt. If they must change, run this test with WRITE_SEEN=1."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -3,8 +3,6 @@
 The expected names are in the files beside this one. If they must change, run these tests with WRITE_SEEN=1, and look at the difference.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

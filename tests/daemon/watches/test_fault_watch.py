@@ -1,7 +1,5 @@
 """What the operator sees of a faulty peer, and which checkpoints are kept."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Peers with a hung trainer or a failing checkpoint disk report it, recover, and can be stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Tests that the user sees whether each link is direct, forwarded or missing. Real peers run in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests which runs end without a common model, with daemons in virtual time and with the simulator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Read the PromQL queries of the Grafana dashboards from their JSON files."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

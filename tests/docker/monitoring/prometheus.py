@@ -1,8 +1,6 @@
 """Run a Prometheus server for tests. It uses the configuration and the rules in docker/prometheus. But all durations in them are divided by
 SPEEDUP, so that a test does not need to wait for minutes."""
 
-from __future__ import annotations
-
 import json
 import re
 import select
@@ -125,7 +123,7 @@ def _ready(listen: str, process: subprocess.Popen[bytes], log: Path) -> str:
             select.select([], [], [], 0.05)
 
 
-def wait_until(read: Callable[[], T], condition: Callable[[T], bool]) -> None:
+def wait_until[T](read: Callable[[], T], condition: Callable[[T], bool]) -> None:
     """Call `read` again and again, until the condition is true for its result. The pause between two calls is the interval in which
     Prometheus reads metrics."""
     end = time.monotonic() + TIMEOUT_SECONDS

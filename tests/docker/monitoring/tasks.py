@@ -1,7 +1,5 @@
 """A task for the tests of the monitoring. Some of its losses are NaN, so that the alert for this problem fires."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 import torch

@@ -1,7 +1,5 @@
 """Tests the JSON files of the Grafana dashboards: they are up to date and valid, their panels are complete, and each metric has a panel."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import cache

@@ -4,8 +4,6 @@ A small DNS server takes the place of that of the Docker engine. So that only Pr
 namespace, in which /etc/resolv.conf names this server.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

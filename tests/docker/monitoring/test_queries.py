@@ -4,8 +4,6 @@ In the main test, one cluster runs D-PSGD with a slow peer, and another peer is 
 durations of Prometheus are divided by 12 (prometheus.py), so a rate over one minute needs five seconds.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests the configuration and the rules of Prometheus in docker/prometheus, and the settings of Grafana that must match them."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

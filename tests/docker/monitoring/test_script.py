@@ -1,7 +1,5 @@
 """Tests the dashboard "Script", the alerts of scripts and the read token with a real Prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """A user's task for test_unattended.py: an MLP on the Fashion-MNIST files in /data."""
 
-from __future__ import annotations
-
 import gzip
 import time
 from pathlib import Path

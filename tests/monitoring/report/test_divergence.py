@@ -1,7 +1,5 @@
 """A run fails if its loss has exploded, but not because a healthy loss is unusual."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No command loses the model in a file that it replaces."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests the exchange rate and the staleness of edges against closed forms."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the event log on the web page of a peer: which events it shows, how it counts repeated events, and its size limit."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from grapevine.members.records import Member, State

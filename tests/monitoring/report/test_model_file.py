@@ -1,7 +1,5 @@
 """Tests the content of the saved model, and that it is written without a copy of the model."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

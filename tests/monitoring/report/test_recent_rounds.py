@@ -1,7 +1,5 @@
 """Tests the digest (a short summary of recent rounds that a peer sends to the others), and the loss curve on the web page of a peer."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

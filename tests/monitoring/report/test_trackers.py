@@ -1,8 +1,6 @@
 """Tests that the training continues without delay if an experiment tracker fails or hangs, and how trackers are started. The tests replace
 the libraries of the trackers."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Mapping

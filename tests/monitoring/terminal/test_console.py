@@ -1,7 +1,5 @@
 """Names and messages of users reach the terminal as text."""
 
-from __future__ import annotations
-
 import io
 import logging
 

@@ -3,8 +3,6 @@ connections.
 
 Some peers send wrong answers, answer late or do not answer. This must not disturb the requests to the others."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

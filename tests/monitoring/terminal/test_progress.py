@@ -1,7 +1,5 @@
 """Tests the progress of a run as the terminal shows it."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the table that `grapevine up` and `grapevine top` show in the terminal, with one row for each peer."""
 
-from __future__ import annotations
-
 import io
 import math
 import re

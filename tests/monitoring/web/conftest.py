@@ -1,8 +1,6 @@
 """Run the tests in this folder with the event loop of real peers, uvloop. With another event loop, buffers and closed connections would
 behave differently."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 

@@ -1,8 +1,6 @@
 """Run the web server of a peer for tests, with the state of an example cluster. Also provide HTTP clients, some of which do not read the
 answer."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

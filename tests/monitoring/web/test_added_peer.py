@@ -1,7 +1,5 @@
 """Tests the page of a run that has grown beyond `--peers`."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock, patch
 
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor

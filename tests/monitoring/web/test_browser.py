@@ -1,7 +1,5 @@
 """Tests the web page of a peer in a real browser, mostly with the data of real clusters."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,8 +1,6 @@
 """Tests the web server of a peer with real connections: its responses, who may read them, and what happens with slow clients and invalid
 requests."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Tests that every engine gives the variables and files of an uninterrupted run, after a resume and after a late join."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -8,8 +8,6 @@ The variable PACE names a folder in which the file `slow` slows the script down 
 
 # ruff: noqa: T201
 
-from __future__ import annotations
-
 import copy
 import io
 import json

@@ -1,7 +1,5 @@
 """Runs each test of the file layer in an empty folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

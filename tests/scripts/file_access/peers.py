@@ -1,7 +1,5 @@
 """Runs the file layer in the process of a test, with a simulated engine."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import time

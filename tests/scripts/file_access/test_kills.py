@@ -1,7 +1,5 @@
 """Kills a script at seeded random moments, and compares its files with those of plain Python."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

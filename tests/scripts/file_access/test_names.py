@@ -1,7 +1,5 @@
 """Tests the paths that a resumed script sees, and logs whose names change."""
 
-from __future__ import annotations
-
 import io
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Compares random file operations that are interrupted and replayed with the same operations in a plain folder."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

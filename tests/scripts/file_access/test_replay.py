@@ -1,7 +1,5 @@
 """Tests a resume with foreign files, large folders, open files and the journal of version 0.3.0."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

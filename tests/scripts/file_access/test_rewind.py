@@ -1,7 +1,5 @@
 """Tests that a script which resumes from its own checkpoint rejoins its run, and that the newest checkpoint survives this."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that no file gets the weights of a fast-forward."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Tests that a file which a replay can't isolate or verify is kept and named."""
 
-from __future__ import annotations
-
 import io
 import os
 import sqlite3

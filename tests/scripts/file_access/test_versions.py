@@ -1,7 +1,5 @@
 """Tests that a binary history, which the script loads and extends, has each row once after a kill."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import shutil

@@ -1,7 +1,5 @@
 """A cluster of two machines inside one process, without a daemon. It divides every call that can be divided."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import time

@@ -1,12 +1,10 @@
 """The layers from which programs.py composes models. Each is a linear layer and an effect from one of the tables below."""
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy
 import torch
@@ -135,7 +133,7 @@ def _initialize(layer: Layer, x: Tensor, _: int) -> None:
 
 
 #: Effects by their names. They get the layer, its activations and the number of the step.
-Effects: TypeAlias = dict[str, Callable[[Layer, Tensor, int], Any]]
+type Effects = dict[str, Callable[[Layer, Tensor, int], Any]]
 
 HARMLESS: Final[Effects] = {
     "plain": lambda m, x, _: x,
@@ -232,7 +230,7 @@ OTHER_GENERATORS: Final[Effects] = {
 EFFECTS: Final[Effects] = HARMLESS | MIXING | KEEPING | KEEPING_GRADIENTS | OTHER_GENERATORS
 
 #: How to draw numbers from torch's generator, and how to apply them. They may differ from those of one machine, so the layer returns them.
-Noises: TypeAlias = dict[str, tuple[Callable[[Layer, Tensor], Tensor], Callable[[Tensor, Tensor], Tensor]]]
+type Noises = dict[str, tuple[Callable[[Layer, Tensor], Tensor], Callable[[Tensor, Tensor], Tensor]]]
 
 HARMLESS_NOISES: Final[Noises] = {
     "dropout": (lambda m, x: F.dropout(torch.ones_like(x), 0.2, m.training), torch.mul),

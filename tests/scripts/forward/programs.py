@@ -1,7 +1,5 @@
 """Composes a short training program from a seed: its layers, the summary that its model returns, and how it takes gradients."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple

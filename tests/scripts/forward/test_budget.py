@@ -1,7 +1,5 @@
 """Tests that further shardability checks keep to their time budget, and that a postponed check never changes the result."""
 
-from __future__ import annotations
-
 import re
 import time
 from array import array

@@ -1,7 +1,5 @@
 """If sharding does not pay, the calls go straight to the model. Also tests how the steps of a script without an optimizer are counted."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

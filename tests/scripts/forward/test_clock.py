@@ -1,7 +1,5 @@
 """All peers get the same clock readings where these decide something."""
 
-from __future__ import annotations
-
 import pickle
 import re
 import runpy

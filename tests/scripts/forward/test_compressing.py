@@ -1,7 +1,5 @@
 """Tests `--compress` with shared calls inside one process."""
 
-from __future__ import annotations
-
 from itertools import count
 from unittest.mock import patch
 

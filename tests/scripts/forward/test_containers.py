@@ -1,7 +1,5 @@
 """Changes of watched containers are noticed and undone."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial

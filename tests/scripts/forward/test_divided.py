@@ -1,7 +1,5 @@
 """Tests that divided calls give the results of whole ones, for each habit in programs/habits.py."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import pytest

@@ -1,7 +1,5 @@
 """A fast-forwarded step runs no operator on a tensor of the model's size, and the training still has the result of `python`."""
 
-from __future__ import annotations
-
 import gc
 import math
 import weakref

@@ -1,7 +1,5 @@
 """The guards of a steady forward pass agree with a full analysis, and their function calls don't grow with the model."""
 
-from __future__ import annotations
-
 import cProfile
 import random
 import weakref

@@ -1,7 +1,5 @@
 """Outputs that the script keeps: in attributes of its model, or in variables that outlive the optimizer step."""
 
-from __future__ import annotations
-
 import runpy
 import weakref
 from pathlib import Path

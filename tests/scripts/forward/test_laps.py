@@ -1,7 +1,5 @@
 """The stopwatch for shared and whole calls."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.scripts.forward.hooks.profile.call_timer import CallMode, CallTimer

@@ -1,7 +1,5 @@
 """Tests that divided calls keep their meaning: gradients between results, repeated random numbers, and BatchNorm on ordered batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any

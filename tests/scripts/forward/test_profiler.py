@@ -1,7 +1,5 @@
 """Tests the totals that a script reports to its daemon."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests the progress of a fast-forward, with and without a terminal."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -2,8 +2,6 @@
 
 TEST_ROUNDS=16 combines each layer with each gradient mode. A failure prints its `Program`, which also runs with fewer layers."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The reads and the variables in a checkpoint do not depend on the version of Python."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from collections.abc import Callable

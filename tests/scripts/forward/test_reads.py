@@ -1,7 +1,5 @@
 """A script that has got zeros reads the logged values, or its own ones if a checksum confirms them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import takewhile
 from typing import Any

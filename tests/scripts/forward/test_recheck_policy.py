@@ -1,7 +1,5 @@
 """Tests when a divided call gets further trials, and what happens if one fails."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Any

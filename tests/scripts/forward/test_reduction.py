@@ -1,7 +1,5 @@
 """Tests the reuse of gradient layouts, and the setup of NCCL with a stand-in for its backend."""
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

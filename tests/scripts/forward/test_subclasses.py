@@ -1,7 +1,5 @@
 """Tensor subclasses and tensors with attributes keep their type, attributes and gradients, or the forward pass is replicated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests what a trial finds out about a call, and that it leaves no trace."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import Any

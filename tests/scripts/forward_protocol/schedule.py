@@ -1,7 +1,5 @@
 """Random clusters with random faults, and the oracle: each script that lives to its end has the weights and figures of one machine."""
 
-from __future__ import annotations
-
 import random
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A training script for the simulation. It uses the real client of the protocol, and a model of integers, so that all results are exact."""
 
-from __future__ import annotations
-
 import struct
 import time
 from collections.abc import Callable, Iterator, Sequence

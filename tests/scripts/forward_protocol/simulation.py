@@ -2,8 +2,6 @@
 
 Each script is a greenlet, which runs until it sleeps or waits for its daemon. All else is a queue of events."""
 
-from __future__ import annotations
-
 import heapq
 import io
 import itertools

@@ -1,7 +1,5 @@
 """`grapevine run --checkpoint` and `grapevine export` with real processes."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

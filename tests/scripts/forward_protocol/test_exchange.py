@@ -1,7 +1,5 @@
 """The leader's side of one entry, and the fingerprints by which it finds the majority."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 

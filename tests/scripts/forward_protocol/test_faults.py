@@ -1,7 +1,5 @@
 """Scripts with faults in virtual time. `python -m tests.virtual --scripts` tries more seeds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

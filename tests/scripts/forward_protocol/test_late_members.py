@@ -1,7 +1,5 @@
 """Tests when a machine that is behind may give up its weights for a fast-forward."""
 
-from __future__ import annotations
-
 from multiprocessing import Pipe
 
 import pytest

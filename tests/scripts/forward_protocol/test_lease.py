@@ -1,7 +1,5 @@
 """During a lease, an exchange takes one network hop. However it ends, all peers use and log the same entries."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

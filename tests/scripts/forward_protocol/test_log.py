@@ -1,7 +1,5 @@
 """The log with its store: bounded memory, what it keeps, a failing disk, and how a replica completes it."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Messages survive their encoding, and invalid ones raise ValueError and nothing else."""
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 from typing import get_args

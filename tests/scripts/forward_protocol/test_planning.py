@@ -1,7 +1,5 @@
 """The plan for cases whose best team is known."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import pytest

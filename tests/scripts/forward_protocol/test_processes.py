@@ -1,7 +1,5 @@
 """Real processes with a gradient that is too large for the log: faults and late machines leave the result of `python`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Sharing that was slower than whole calls is tried again, soon and cheaply."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

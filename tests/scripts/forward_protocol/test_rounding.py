@@ -1,7 +1,5 @@
 """Gradients travel with 8 bits only on a link that is slow itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.scripts.forward.protocol.encoding import Message

@@ -1,7 +1,5 @@
 """The leader selects the process group between hosts only if exactly its members take part, and all of them are ready."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.allreduce.decision import AllReducePlan

@@ -1,7 +1,5 @@
 """Steady followers talk only to their leader, and still know each other when it is lost."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.scripts.forward_protocol.schedule import Fault, Schedule, check, prepare

@@ -1,7 +1,5 @@
 """The duration of whole steps decides about sharding. The real timer and planner get the times of an imagined script."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Healthy machines stay together, in virtual time: they divide the same calls, and drift is healed without a line."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Container
 from dataclasses import replace

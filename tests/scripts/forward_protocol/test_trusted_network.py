@@ -1,7 +1,5 @@
 """`--trusted-network` with real processes and gloo: faults leave the result of `python`, and the group is formed again."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

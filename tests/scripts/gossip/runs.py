@@ -1,7 +1,5 @@
 """Starts train.py with a gossip algorithm, and reads what it prints."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Tests that a script is one more trainer of the algorithms, with real processes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

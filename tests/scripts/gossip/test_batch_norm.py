@@ -1,7 +1,5 @@
 """Tests --freeze-batch-norm."""
 
-from __future__ import annotations
-
 import pickle
 import re
 from pathlib import Path

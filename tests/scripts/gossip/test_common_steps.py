@@ -1,7 +1,5 @@
 """Tests at which point of a step a script with all-reduced gradients saves its state."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import MagicMock
 

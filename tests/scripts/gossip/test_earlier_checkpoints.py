@@ -1,7 +1,5 @@
 """Follows the guide's steps to return to the checkpoints from before a fault."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

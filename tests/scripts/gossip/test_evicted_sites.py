@@ -1,7 +1,5 @@
 """Tests `grapevine evict` with scripts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests scripts with gossip whose machines are lost, late, paused or restarted. tests/virtual/gossip has the combinations."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests federated scripts of which one is misconfigured."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests gossip with what scripts do besides one loop with one optimizer."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

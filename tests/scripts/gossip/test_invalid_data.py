@@ -1,7 +1,5 @@
 """Tests that invalid data of a member cause no traceback, no NaN and no unbounded queue."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the state of a gossip script reaches its daemon in pieces, and that its deadlines measure progress."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

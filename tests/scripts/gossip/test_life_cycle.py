@@ -1,7 +1,5 @@
 """Tests the transitions of a gossip script's life cycle, with prepared replies in place of a daemon."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock
 
 import pytest

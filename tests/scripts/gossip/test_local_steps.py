@@ -1,7 +1,5 @@
 """Tests `grapevine run --local-steps` without another option of gossip, with real processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests which line of a script counts as the first one after its training loop."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext, suppress
 from threading import Thread

@@ -1,7 +1,5 @@
 """Tests that a run which ends without one of its sites writes the model and fails, also after a revocation."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Tests that neighbours average the gradients of their scripts before the optimizer: with common data before clipping, else after it."""
 
-from __future__ import annotations
-
 import math
 import runpy
 from functools import partial

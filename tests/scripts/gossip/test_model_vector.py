@@ -1,7 +1,5 @@
 """Tests which tensors of a script travel with gossip."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a site sends nothing from before its script's noise: with other secret gradients, it must send the same bytes."""
 
-from __future__ import annotations
-
 import re
 import runpy
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that the commands save their models and then fail, if a user's graph loses the peer between its two parts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

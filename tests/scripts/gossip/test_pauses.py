@@ -1,7 +1,5 @@
 """Tests that a gossip script evaluates and saves the mean of all replicas inside its loops."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that sites make one training: with frozen weights, in several phases, and if a site makes no step."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that with `--partition own` nothing but the model or its gradient tells another machine about the data."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests seeded random combinations of algorithms, closing policies and data. Each run must end, with the same model on all machines."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a resumed gossip run has the history of all its phases, and notices a changed script."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

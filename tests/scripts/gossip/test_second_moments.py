@@ -1,7 +1,5 @@
 """Tests that neighbours average the second moments of their scripts' Adam. tests/virtual/gossip/test_moments.py tests the daemons."""
 
-from __future__ import annotations
-
 import runpy
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """A site's noise is private and never repeats, its split survives a restart, and all sites build the same modules."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

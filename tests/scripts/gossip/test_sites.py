@@ -1,7 +1,5 @@
 """Tests sites with their own data against one process that calculates their steps."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that sites of all sizes count the same steps."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that an unchanged script sees the numbers of one machine under gossip, also as a straggler and after a resume."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ site: its number. more: further batches for each number of a site. seeds: each s
 slow: the site that is ten times slower. fixed: the same, but however small its batches are. The training also ends
 with the epoch in which the file of the variable END appears."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

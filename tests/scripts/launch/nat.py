@@ -1,7 +1,5 @@
 """Public hosts, and hosts behind routers with NAT, in network namespaces. This needs root, iproute2 and iptables."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Tests how a machine finds its place in a cluster of scripts. No test connects to another machine."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Sequence

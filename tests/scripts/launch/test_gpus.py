@@ -1,7 +1,5 @@
 """Tests which GPU each process of `grapevine run` and each peer of a task gets."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

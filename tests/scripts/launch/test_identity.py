@@ -1,7 +1,5 @@
 """Tests how a restarted machine finds its run and its slot. Prepared answers replace the other machines."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Tests scripts and tasks on hosts behind real NAT. The reference for scripts is plain Python."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Tests the private copies in which further processes run, and how machines that share a folder select the one that writes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

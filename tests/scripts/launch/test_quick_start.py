@@ -1,7 +1,5 @@
 """`grapevine run` starts its scripts before it loads the daemon, and does not wait at its end."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

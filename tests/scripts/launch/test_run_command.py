@@ -1,7 +1,5 @@
 """Tests how `grapevine run` starts the copies of a script. Here they run short programs without torch."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Tests the names of the runs of scripts."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from urllib.request import urlopen

@@ -1,7 +1,5 @@
 """Tests what a script of `grapevine run` waits for and inherits. The command has a new interpreter, as it has for users."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests how the variables of Slurm become a cluster. tests/scripts/launch/ssh/test_clusters.py runs the real Slurm."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

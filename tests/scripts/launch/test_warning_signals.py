@@ -1,7 +1,5 @@
 """Tests that a script gets the signals with which a scheduler warns its job, once, and trains on."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

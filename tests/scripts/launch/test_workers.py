@@ -1,7 +1,5 @@
 """Tests the worker processes that `grapevine run` starts for a script. Here they run short programs without torch."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

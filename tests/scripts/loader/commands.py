@@ -1,7 +1,5 @@
 """How the tests start a script whose loader is split."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

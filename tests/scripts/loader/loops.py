@@ -2,8 +2,6 @@
 
 The machines run one after the other in this process. Between two batches, each of them uses another amount of random numbers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

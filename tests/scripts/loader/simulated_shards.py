@@ -1,7 +1,5 @@
 """Compares the weighted gradients of simulated peers with the gradient of the full batch, in one process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Tests that machines share the batches of an unmodified training loop: together, they use the samples that one machine alone would use."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Tests which Python numbers a script that skips steps takes from the run."""
 
-from __future__ import annotations
-
 import gc
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Tests the shared gradients with machines that differ, skipped steps, other threads, and after the end."""
 
-from __future__ import annotations
-
 import io
 import threading
 from functools import partial

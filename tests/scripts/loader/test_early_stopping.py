@@ -1,7 +1,5 @@
 """Tests that a script that skips steps decides as the undisturbed run about early stopping and its best model."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

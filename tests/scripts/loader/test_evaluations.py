@@ -1,7 +1,5 @@
 """Tests that only the batches of the training are divided, and not those of evaluations or of other threads."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

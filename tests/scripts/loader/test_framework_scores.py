@@ -1,7 +1,5 @@
 """Tests that a framework's trainer gets the best score of the run, also if its skipped evaluations had other results."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the shared gradients with the optimizers and loops of other frameworks, if these are installed."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Two processes that share each batch must train the same model as one process with whole batches, up to rounding."""
 
-from __future__ import annotations
-
 import copy
 import io
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests `grapevine.join` with real processes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests `grapevine run --join` with a machine that starts late or ends early."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

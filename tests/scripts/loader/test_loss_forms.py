@@ -1,7 +1,5 @@
 """Tests that the shards of many forms of loss give the gradient of the full batch, or a warning."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from unittest.mock import Mock

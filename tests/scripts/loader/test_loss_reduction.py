@@ -1,7 +1,5 @@
 """Tests the inferred reduction of losses whose true reduction is known, under changing shard sizes."""
 
-from __future__ import annotations
-
 import ast
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests that each machine gets the loss of the whole batch, or a warning if that is impossible."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

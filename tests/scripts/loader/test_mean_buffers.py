@@ -1,7 +1,5 @@
 """Tests which large buffers travel with a gradient."""
 
-from __future__ import annotations
-
 import weakref
 
 import torch

@@ -1,7 +1,5 @@
 """Tests parts of batches that are empty or change, also those of a late machine and at the end of the training."""
 
-from __future__ import annotations
-
 import copy
 import gc
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests the order of the samples and the random numbers of machines that share batches."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tests that a late peer and a resumed run continue at the right step with `--split loader`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

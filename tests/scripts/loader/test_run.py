@@ -1,7 +1,5 @@
 """Tests `grapevine run` with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

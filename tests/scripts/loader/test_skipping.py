@@ -1,7 +1,5 @@
 """Tests that a loop gets placeholders up to a saved position, and the batches of the undisturbed loop after it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, pairwise
 from typing import Any

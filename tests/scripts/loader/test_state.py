@@ -1,7 +1,5 @@
 """Tests the training state that a late machine copies: weights, optimizers and schedules."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests that peers with whole batches read all data in each epoch, each in an order of its own."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

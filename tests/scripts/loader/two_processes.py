@@ -1,7 +1,5 @@
 """Runs a scenario in two processes that share each batch, and in one process with whole batches."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -2,8 +2,6 @@
 
 The secret sets the gradients. The "noise" replaces them by public values, so nothing that leaves the site may depend on the secret."""
 
-from __future__ import annotations
-
 import sys
 from itertools import count
 

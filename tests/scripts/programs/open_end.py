@@ -5,8 +5,6 @@ runs read the decision. The environment variable OPEN_END has the path of the fo
 
 A script that calls `reach` also tells its `Machine` how far it is. The test can hold it at a step, and cause a fault there."""
 
-from __future__ import annotations
-
 import os
 import posix  # during a fast-forward, the functions of `os` use a private copy
 import time

@@ -7,8 +7,6 @@ After so many steps, site 1 does the following. pause: it waits until site 0 has
 stop: it leaves its first loop. lower: it lowers its learning rate. change: it changes its weights. overflow: its loss is infinite.
 From this step on, the last site is faulty. pixels: its inputs are too large. nan: its loss is NaN. rate: its learning rate is too high."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -2,8 +2,6 @@
 
 Each loaded batch appends the name of its dataset to the file in LOADS. The training ends as described in open_end.py."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import posix  # Grapevine redirects `open`

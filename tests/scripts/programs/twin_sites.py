@@ -2,8 +2,6 @@
 
 The arguments are site=NUMBER and steps=NUMBER. The checkpoints in tests/scripts/gossip/format-1 belong to this script."""
 
-from __future__ import annotations
-
 import sys
 
 import torch

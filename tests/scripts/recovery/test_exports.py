@@ -1,7 +1,5 @@
 """Tests which tensor reads count as exports, whose values a replay does not need."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

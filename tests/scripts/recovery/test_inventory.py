@@ -1,7 +1,5 @@
 """A tensor that outlives a replay is restored or verified. Otherwise the error names its variable."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

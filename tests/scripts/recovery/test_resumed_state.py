@@ -1,7 +1,5 @@
 """Real commands restore registered objects and variables, also from the checkpoints of an earlier release."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests the recorded reads of the engines that skip steps."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a script with a time limit gets this time for new steps in each job."""
 
-from __future__ import annotations
-
 import pickle
 import re
 from pathlib import Path

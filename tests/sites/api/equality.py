@@ -1,7 +1,5 @@
 """With a barrier and SGD, two sites compute what one process computes from their batches, each weighted by its size."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

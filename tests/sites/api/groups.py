@@ -1,7 +1,5 @@
 """Starts the ranks of a site as forked processes, and has the model that most tests of `grapevine.Gossip` train."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle
@@ -13,7 +11,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 import torch.distributed as dist
@@ -70,7 +68,7 @@ class Group:
             each.join()
 
 
-StartGroup: TypeAlias = Callable[..., Group]
+type StartGroup = Callable[..., Group]
 
 
 @contextmanager

@@ -1,7 +1,5 @@
 """A loop trains while its daemon mixes, and each of its steps is in the model exactly once."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

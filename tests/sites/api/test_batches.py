@@ -1,7 +1,5 @@
 """The samples that sites and ranks get, without a daemon. A plain pass over the data is the oracle."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing

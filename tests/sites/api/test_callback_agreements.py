@@ -1,7 +1,5 @@
 """A fast and a slow site end with the same weights, whatever their frameworks load after the last step."""
 
-from __future__ import annotations
-
 import os
 import time
 from copy import deepcopy

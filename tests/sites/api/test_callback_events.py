@@ -1,7 +1,5 @@
 """How the callbacks react to the events of their frameworks. A stand-in for `Gossip` makes the steps jump, so no daemon runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A Hugging Face Trainer and a Lightning Trainer are two sites of one run."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """The gradients after `Gossip.chunks` equal those of one process that computes exactly the finished chunks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress

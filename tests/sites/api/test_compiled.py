@@ -1,7 +1,5 @@
 """A site makes `torch.compile` do no more work than the same loop without it."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Other copies of the weights in a `Gossip` loop: those of an optimizer, and moving averages."""
 
-from __future__ import annotations
-
 import copy
 import time
 from collections.abc import Callable, Iterator

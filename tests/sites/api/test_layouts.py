@@ -1,7 +1,5 @@
 """Gathers and scatters the tensors of four ranks without a daemon. torch's `full_tensor` is the oracle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial

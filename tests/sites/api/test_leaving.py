@@ -1,7 +1,5 @@
 """Ends the loop of one site early, with real daemons."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Lightning's schedulers, limits and finetuning follow the run. The site has no daemon, and jumps by a fixed number of steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any, Final

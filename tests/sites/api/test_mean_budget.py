@@ -1,7 +1,5 @@
 """The callbacks wait only for the means that their budget allows, and save no other model as the best one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

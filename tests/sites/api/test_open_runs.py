@@ -1,7 +1,5 @@
 """Sites open and join runs with an invitation."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import re

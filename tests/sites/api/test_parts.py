@@ -1,7 +1,5 @@
 """Tests the parts of `grapevine.Gossip` that need neither a daemon nor a second process."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

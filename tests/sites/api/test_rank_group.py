@@ -1,7 +1,5 @@
 """The ranks of a site find each other on several nodes and after a restart, and wait as long as the script's own group."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests which sites get the weights and the factor of tasks, and how these reach the optimizer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

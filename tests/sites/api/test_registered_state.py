@@ -1,7 +1,5 @@
 """`grapevine.register_state` in a `Gossip` loop."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """A site fails and returns as a unit, and a run resumes with other layouts."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """`Gossip.every`, `Gossip.log_metrics`, and a mean that only some ranks ask for."""
 
-from __future__ import annotations
-
 import math
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Sites that all-reduce their gradients, with real daemons."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,12 +1,10 @@
 """Schedulers and optimizers follow the run. The loops here have the real hooks, and a leader that replays the records of a faster site."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -29,7 +27,7 @@ from grapevine.sites.protocol.site_standing import scheduled_ahead
 from tests.sites.api.groups import network, train_on
 
 TOTAL, EPOCH = 120, 20
-Records: TypeAlias = dict[int, tuple[int, ...]]
+type Records = dict[int, tuple[int, ...]]
 
 
 class Site:
@@ -52,7 +50,7 @@ class Site:
     ) -> None:
         model = nn.ModuleList(nn.Linear(1, 1) for _ in range(num_optimizers))
         self.optimizers = [SGD(each.parameters(), 1.0) for each in model]
-        self.schedulers, self.records, self.rates = make(self.optimizers), Records(), dict[int, float]()
+        self.schedulers, self.records, self.rates = make(self.optimizers), dict[int, tuple[int, ...]](), dict[int, float]()
         self._others, self._pace, self._run_step = records or {}, pace, first
         self.position = Position(0, Schedule(self.schedulers if is_passed else ()))
         self.position.schedule.complete(self.optimizers)

@@ -1,7 +1,5 @@
 """Both callbacks with FSDP2. Two sites with different classes and full batches equal one process."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sites with equal seeds train on different samples, with real daemons."""
 
-from __future__ import annotations
-
 import os
 import time
 from itertools import islice

@@ -1,7 +1,5 @@
 """Trains sites with different layouts together, with real daemons."""
 
-from __future__ import annotations
-
 import re
 import time
 import urllib.request

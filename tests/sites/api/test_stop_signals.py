@@ -1,7 +1,5 @@
 """Delivers a held signal, without a daemon."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

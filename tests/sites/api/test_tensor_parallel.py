@@ -1,7 +1,5 @@
 """A site whose tensor-parallel plan leaves some layers to FSDP2 alone, so that its parameters are on different meshes."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedulers that count epochs, optimizers that take turns, and unfrozen backbones, with real daemons."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Optimizers that keep other copies of the weights, and compute the parameters from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

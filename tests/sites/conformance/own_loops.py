@@ -1,7 +1,5 @@
 """Recipes with `grapevine.Gossip`."""
 
-from __future__ import annotations
-
 import itertools
 
 import torch

@@ -1,12 +1,10 @@
 """Where a recipe runs, and what it returns."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -92,7 +90,7 @@ class Place:
         return Outcome(flat(model), accuracy(model), self._rates, facts)
 
 
-Recipe: TypeAlias = Callable[[Place], Outcome]
+type Recipe = Callable[[Place], Outcome]
 
 
 @torch.no_grad()

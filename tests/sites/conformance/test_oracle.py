@@ -1,7 +1,5 @@
 """The recipes can tell whether sites learn from each other."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sites.conformance import own_loops

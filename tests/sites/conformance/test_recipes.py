@@ -1,7 +1,5 @@
 """Two sites with different classes get the result of one process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Recipes with the Hugging Face `Trainer`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

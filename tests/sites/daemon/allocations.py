@@ -1,7 +1,5 @@
 """Counts the large tensors that a block of code allocates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Tests the agreements after the final mean, with links and records in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Any

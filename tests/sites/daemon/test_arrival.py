@@ -1,7 +1,5 @@
 """Tests how a guest of `grapevine.Gossip` waits for its run, and what it does with the reply."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests that the gradients and settings of a faulty script have a limited influence on the others' steps, without processes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the ring all-reduce of scripts against the weighted mean, without processes."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 from unittest.mock import AsyncMock, Mock

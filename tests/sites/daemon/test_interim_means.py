@@ -1,7 +1,5 @@
 """Tests the means that scripts request inside their loops, with links in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Tests the daemon's end of the connection to a script."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

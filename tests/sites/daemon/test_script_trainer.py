@@ -1,7 +1,5 @@
 """Tests that each step of a script is in the model exactly once, whenever the rounds close."""
 
-from __future__ import annotations
-
 import math
 import random
 from contextlib import nullcontext

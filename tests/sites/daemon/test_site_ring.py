@@ -1,7 +1,5 @@
 """How long a round of `grapevine.Gossip` waits for a site."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

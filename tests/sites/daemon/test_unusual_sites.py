@@ -1,7 +1,5 @@
 """Trains a linear classifier over the gradient ring, without processes. Sites with unusual data count, and a faulty one does no harm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

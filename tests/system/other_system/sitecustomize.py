@@ -2,8 +2,6 @@
 
 Python itself needs some of it to start child processes, for instance SIGKILL. That stays."""
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 import os

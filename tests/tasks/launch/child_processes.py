@@ -1,8 +1,6 @@
 """Processes that take the place of peers in the tests of the launcher, to test how it handles unusual behaviour. Each function here is the
 main function of such a process. Each process imports this module, so the import must be fast."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import time

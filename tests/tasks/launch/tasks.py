@@ -1,8 +1,6 @@
 """Tasks for the tests in this folder. Some are slow, to test whether a run can be stopped meanwhile. One has a model with every kind of
 parameter and buffer, to test how models are saved."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests how `grapevine up --open` opens the web page of a peer: the address of the page, and what happens without a usable browser."""
 
-from __future__ import annotations
-
 import webbrowser
 
 import pytest

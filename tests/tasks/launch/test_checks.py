@@ -1,7 +1,5 @@
 """Tests the checks at the start of `grapevine up`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.scripts.conftest import machine

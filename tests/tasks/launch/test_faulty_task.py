@@ -1,7 +1,5 @@
 """Follows the guide "Faulty peers" with `grapevine up`."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests the files that a run writes: the final model (--save) and the report (--report)."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

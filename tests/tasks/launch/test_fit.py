@@ -1,7 +1,5 @@
 """Tests `grapevine.fit` in a real notebook kernel, in a plain script, and with bad input."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the JSON log of `grapevine up`, and that `grapevine top` shows the same cluster. The peers are real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

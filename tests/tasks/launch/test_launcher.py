@@ -1,8 +1,6 @@
 """Tests the launcher, which starts, watches and stops the processes of the peers. In most tests, simple processes take the place of peers
 (child_processes.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests that the terminal, the ended page, the report and the files of `up` agree. tests/monitoring/web/test_browser.py draws the page."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

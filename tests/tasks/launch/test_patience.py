@@ -1,7 +1,5 @@
 """Tests how the launcher of `up` treats slow, silent and dying peers. They are objects in this process, behind real channels."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

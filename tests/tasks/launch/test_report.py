@@ -1,7 +1,5 @@
 """Tests the report and the summary of a run. They must also be right if peers stop answering, or if the run fails."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Tests scenarios of `grapevine up`, which emulate failures and slow networks with real processes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

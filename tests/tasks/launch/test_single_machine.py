@@ -1,7 +1,5 @@
 """Tests `grapevine up --alone`, which compares a cluster with one machine alone. The launcher emulates this machine."""
 
-from __future__ import annotations
-
 import pytest
 
 from grapevine.monitoring.report.observation import Observation, compare

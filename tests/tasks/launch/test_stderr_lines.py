@@ -1,7 +1,5 @@
 """Tests that text on standard error appears above the live table in the terminal, and does not overwrite it."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

@@ -3,8 +3,6 @@ closed, the run must continue.
 
 The tasks in these tests have functions that take an hour, so a run that waits for them fails the test."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

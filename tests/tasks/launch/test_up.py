@@ -3,8 +3,6 @@ the start.
 
 After each run, none of its processes may be left."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

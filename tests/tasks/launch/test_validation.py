@@ -1,7 +1,5 @@
 """Tests what `grapevine up` reports and saves after validations. tests/docker/test_tutorial.py tests early stopping."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests what the status and the page of each peer have about the best value and the patience, with real peers in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how often a peer evaluates, and the thread on which it does."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

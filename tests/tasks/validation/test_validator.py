@@ -1,7 +1,5 @@
 """Tests the periodic validation, the best model and early stopping, with real peers in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

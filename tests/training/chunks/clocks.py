@@ -1,7 +1,5 @@
 """Clocks that replace the real time in tests of the trainer."""
 
-from __future__ import annotations
-
 import queue
 import threading
 

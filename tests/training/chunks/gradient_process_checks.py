@@ -4,8 +4,6 @@ thread starts.
 If an assertion fails, the exit code of that process is not 0. This module imports only what it needs, to keep the processes small.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Small tasks for the split check. `EQUAL`, `DIFFERENT` and `DOUBTFUL` list them by its correct result."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any, ClassVar, cast

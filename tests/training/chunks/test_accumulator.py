@@ -4,8 +4,6 @@ When a round ends, a peer may still be computing a chunk. Depending on `--in-fli
 finished first. No sample may be lost or counted twice.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 from hypothesis import given, settings

@@ -3,8 +3,6 @@
 Buffers must change as with one large batch, and infinite values must be reported.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Tests that chunks and shards give the gradient of a plain backward pass over their samples, whatever their loss counts."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tests `GradientProcess`, which computes gradients in a process of its own. Each check runs in a new process, which has no threads yet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

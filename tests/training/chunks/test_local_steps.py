@@ -3,8 +3,6 @@
 The tests check which chunks make a step, at which parameters they are computed, and how far a round moves the model (its displacement).
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 from collections.abc import Iterator

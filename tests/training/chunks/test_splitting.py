@@ -1,7 +1,5 @@
 """Tests that by default a batch is split only if that keeps its gradient, and that a forced split causes a warning."""
 
-from __future__ import annotations
-
 import statistics
 import threading
 from contextlib import nullcontext

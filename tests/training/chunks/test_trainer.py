@@ -4,8 +4,6 @@ It must use the right parameters and samples, and count each chunk in the right 
 pass on a busy machine.
 """
 
-from __future__ import annotations
-
 import queue
 import random
 import threading

@@ -3,8 +3,6 @@
 As a program, it compares the cases in its arguments with one peer and with a ring of two. Its process is rank 0 of DDP, and forks rank 1.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import multiprocessing
@@ -13,7 +11,7 @@ import tempfile
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -43,7 +41,7 @@ UNFUSED: dict[str, Callable[..., torch.optim.Optimizer]] = {
 }
 
 
-State: TypeAlias = dict[str, Tensor]
+type State = dict[str, Tensor]
 
 
 def spec_of(task: type[Task]) -> str:

@@ -1,7 +1,5 @@
 """The task `idioms.ClipsSelfNet`, with its model in a global variable."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import nn

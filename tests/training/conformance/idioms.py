@@ -1,9 +1,7 @@
 """Tasks whose code keeps state, or writes to its own model or optimizer. Their `saved_state` includes that state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -13,7 +11,7 @@ import grapevine
 from grapevine.training.task import Batch
 from tests.training.conformance.tasks import Classifier
 
-Params: TypeAlias = Mapping[str, nn.Parameter]
+type Params = Mapping[str, nn.Parameter]
 #: OneCycleLR raises an error after this many steps.
 STEPS = 6
 

@@ -1,7 +1,5 @@
 """Tasks that use the features of a plain training loop. All their samples are distinct."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that a task can do what a plain loop does, with the same result."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compares epochs, schedulers, hooks and samplers with a plain loop over a DataLoader."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Compares tasks that keep numbers and flags in attributes with a plain loop that is never interrupted."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import json

@@ -1,7 +1,5 @@
 """Tests that code which can't keep its meaning ends the run with an error that names the tensor or the optimizer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

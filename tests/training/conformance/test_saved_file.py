@@ -1,7 +1,5 @@
 """Tests that one peer saves the file of a plain loop: in real runs and simulations, after a resume, and with `export`."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests that a task with Muon and AdamW trains like a plain loop that steps both, and their schedulers."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Tests what happens to the state of a task when several peers train it."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """With shared IID data, no sample depends on one peer, and equally fast peers use each sample once per epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

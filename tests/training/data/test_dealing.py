@@ -1,7 +1,5 @@
 """Peers get different places, whenever they join, leave or resume. The ledgers exchange their readings one tick late."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Tests that peers get each sample once per epoch from streams, shards and DataLoader workers, with reads of any size."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a map-style dataset gets `set_epoch` as in a plain loop."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A real friend joins a host that has long trained alone on a sharded stream with loader workers."""
 
-from __future__ import annotations
-
 import signal
 import time
 from contextlib import ExitStack

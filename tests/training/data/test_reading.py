@@ -3,8 +3,6 @@
 The worker processes of a DataLoader must also be able to read them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, ClassVar

@@ -1,7 +1,5 @@
 """A task's sampler selects the samples of all peers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Each sample must belong to exactly one peer, which is the same on every machine.
 again.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

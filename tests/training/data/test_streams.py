@@ -1,7 +1,5 @@
 """Tests that streams get `set_epoch` as in a plain loop, and that checks and evaluations leave their order unchanged."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests the lock with which threads take turns at the objects of a task."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -3,8 +3,6 @@
 A change of the vector changes the model, because they share their memory. Models with unsupported tensors are refused.
 """
 
-from __future__ import annotations
-
 import copy
 
 import pytest

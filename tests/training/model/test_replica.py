@@ -1,7 +1,5 @@
 """Tests that checks, evaluations and snapshots, which share a replica's one module, do not disturb each other."""
 
-from __future__ import annotations
-
 import threading
 import warnings
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Tests that `Rollback` undoes the changes of a task's code, and that `is_held` finds its references to a module."""
 
-from __future__ import annotations
-
 import copy
 import random
 import weakref

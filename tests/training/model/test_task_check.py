@@ -1,7 +1,5 @@
 """Tests which changes of a parameter the check of a task counts as writes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -3,8 +3,6 @@
 One step with the gradients of several chunks must equal one step of torch.optim with the whole batch.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 

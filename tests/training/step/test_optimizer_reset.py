@@ -1,7 +1,5 @@
 """A reset optimizer takes the same step as a new one."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

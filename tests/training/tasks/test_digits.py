@@ -1,7 +1,5 @@
 """Tests that the built-in data set of digits is complete, and that models learn it."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

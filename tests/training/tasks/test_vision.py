@@ -1,7 +1,5 @@
 """Tests the tasks for Fashion-MNIST and CIFAR. No test downloads from another host."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import subprocess

@@ -3,8 +3,6 @@
 test_vision.py runs this in a separate process and an empty folder. Only the URLs and checksums of torchvision's datasets are replaced.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import importlib

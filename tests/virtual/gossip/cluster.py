@@ -1,7 +1,5 @@
 """Starts a `GossipPeer` and a model of its script for each peer, and injects faults when a script reaches a step."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import tempfile

@@ -1,7 +1,5 @@
 """A problem whose weights record how it was trained, and plain loops that train it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Draws a run with several faults from a seed, and checks what must hold after any faults."""
 
-from __future__ import annotations
-
 import math
 import random
 from typing import Any, Final

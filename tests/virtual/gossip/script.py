@@ -1,7 +1,5 @@
 """A model of grapevine/scripts/gossip/hooks: one training loop with momentum SGD or Adam. All sites have equally many batches."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests the drift correction with the daemons of scripts, whose data pull their models towards different points."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the daemons of gossip scripts that are lost, late, paused, disconnected or restarted."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Ends the loop of one unchanged script early, with real daemons. The others must train to their end."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the daemons of scripts that average Adam's second moments."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Trains unequal sites of `grapevine.Gossip` with real daemons, and compares the model with that of the fastest site alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, cast

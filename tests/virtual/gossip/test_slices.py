@@ -1,7 +1,5 @@
 """Tests the daemons of scripts whose links need many steps for a model."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

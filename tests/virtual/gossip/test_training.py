@@ -1,7 +1,5 @@
 """Tests the daemons of gossip scripts without a loss: algorithms, stragglers, and the lockstep of sites."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

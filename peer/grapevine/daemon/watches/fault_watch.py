@@ -1,7 +1,5 @@
 """Reports when a peer of the cluster has large updates, becomes faulty, recovers or is evicted."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Mapping

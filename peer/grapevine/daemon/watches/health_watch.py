@@ -1,7 +1,5 @@
 """Reports hung work and unhealthy checkpoints of one peer. It never stops anything, because a long compilation looks like a hang."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

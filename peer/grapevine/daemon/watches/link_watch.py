@@ -1,7 +1,5 @@
 """Finds out whether each link of a peer is direct, forwarded or missing, and reports changes to the user."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

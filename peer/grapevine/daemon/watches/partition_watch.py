@@ -4,8 +4,6 @@ The records can't tell a dead peer from one that trains on behind a cut. So this
 after the loss, because the other part may have finished and exited by the end of the training.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Notices that this process was suspended, and that the others may have finished the run meanwhile (`Pause` in gossip/partitions.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

@@ -4,8 +4,6 @@ All peers of a ring wait about equally long, so their waits do not show the slow
 with a control message. The receiver counts only the time after the announcement, which excludes the wait for peers further up the ring.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import struct

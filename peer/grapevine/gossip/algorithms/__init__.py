@@ -1,7 +1,5 @@
 """The built-in training algorithms. `METHODS` in grapevine/options/methods.py lists their names, and each has a module of that name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import import_module
 

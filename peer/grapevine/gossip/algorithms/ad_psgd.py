@@ -30,8 +30,6 @@ Messages are [x_i | counts], d + N float32 values in both directions, so 8 (d + 
 addition to the model and the gradient of every peer: the message, a received vector for each neighbour of lower id, and the answer.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

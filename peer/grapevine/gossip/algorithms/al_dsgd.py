@@ -24,8 +24,6 @@ Peers send the result of their own step, so they can't exchange models while the
 degree], d + 2 float32 values, to each neighbour per round. Memory in addition to D-PSGD: this vector.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

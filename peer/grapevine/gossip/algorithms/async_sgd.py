@@ -27,8 +27,6 @@ Memory in vectors of d floats, in addition to the model and the gradient of ever
 worker, which also holds the answer. It also has one for the gradient that it applies, and tau for the gradients that wait in the queue.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -21,8 +21,6 @@ Each peer sends one payload of the format and 8 bytes to each neighbour per roun
 [d] and two payloads instead of an inbox, and one vector with the start values of the replicas.
 """
 
-from __future__ import annotations
-
 from grapevine.gossip.core.algorithm import RoundGenerator
 from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, adapt_then_combine

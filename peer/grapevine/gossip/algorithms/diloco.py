@@ -13,8 +13,6 @@ inner optimizer is `--optimizer`, and AdamW in the paper. It keeps its state fro
 `OuterAlgorithm` describes traffic and memory.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from grapevine.gossip.allreduce.ring import OuterAlgorithm

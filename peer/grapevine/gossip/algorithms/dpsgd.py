@@ -11,8 +11,6 @@ Tasks and scripts run the same round, which MATCHA shares (`run_round` in gossip
 step on its own copy of the model, so the round adds its displacement.
 """
 
-from __future__ import annotations
-
 from grapevine.gossip.core.algorithm import RoundGenerator
 from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round

@@ -25,8 +25,6 @@ twice the length. d is the number of parameters and buffers, p the number of par
 are on the host, also if the model is on an accelerator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final

@@ -12,8 +12,6 @@ drawn independently and each active edge has the weight alpha, as in the paper. 
 The plan of a round contains the weights. A peer without an active edge makes only its own step and sends nothing.
 """
 
-from __future__ import annotations
-
 from grapevine.gossip.core.algorithm import RoundGenerator, ScheduleOptions
 from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.mixing.gossip_round import GossipAlgorithm, run_round

@@ -27,8 +27,6 @@ Each peer sends 8 d bytes per round for any N, of which 4 d overlap with the com
 the model y [d] during the local steps. Connections to all N - 1 others stay open.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

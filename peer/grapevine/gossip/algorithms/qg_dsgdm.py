@@ -18,8 +18,6 @@ Only parameters have momentum. Float buffers are mixed and change as in D-PSGD. 
 Memory in addition to D-PSGD: m_i [p].
 """
 
-from __future__ import annotations
-
 from grapevine.gossip.core.algorithm import PeerState, RoundGenerator, scaled
 from grapevine.gossip.core.catching_up import mixing_rate
 from grapevine.gossip.core.effects import Accumulate, Accumulated

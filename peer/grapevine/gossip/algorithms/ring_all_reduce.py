@@ -10,8 +10,6 @@ of gradients. With the weighting `samples`, x <- x + sum D / N, because a peer t
 `peers`, the divisor is the number of peers that finished any samples. The displacement of the others is 0.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -5,8 +5,6 @@ The protocol is in shared_batch. With common data, the others compute the sample
 of one machine.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from grapevine.gossip.core.algorithm import (

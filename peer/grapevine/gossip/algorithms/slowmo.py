@@ -15,8 +15,6 @@ x <- x + alpha v. Any `--optimizer` can make the local steps. It keeps its state
 `OuterAlgorithm` describes traffic and memory.
 """
 
-from __future__ import annotations
-
 from torch import Tensor
 
 from grapevine.gossip.allreduce.ring import OuterAlgorithm

@@ -29,8 +29,6 @@ Memory in vectors of d floats, in addition to the model and the gradient of ever
 worker, and the sum).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from torch import Tensor

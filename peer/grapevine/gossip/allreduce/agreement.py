@@ -1,7 +1,5 @@
 """The part of a round that waits until the peers agree on the members of the ring (views.py), and copies their state if necessary."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

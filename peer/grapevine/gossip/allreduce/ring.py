@@ -16,8 +16,6 @@ faster. This is the usual choice between latency and bandwidth (Thakur, Rabensei
 operations in MPICH"). A peer sends at most WHOLE_BYTES in this way. Bytes: 4 (d + 1) (N - 1). Memory: N + 1 vectors [d + 1].
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping
 from typing import ClassVar

@@ -5,8 +5,6 @@ connected. But a view can also skip live peers, and can't wait for the healer's 
 before it proposes that view.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 

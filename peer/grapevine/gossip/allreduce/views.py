@@ -17,8 +17,6 @@ groups have different states. All members then continue with the state that cont
 A member makes no proposal during an all-reduce or while it copies a state, because its state may change at any moment then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The Prometheus metrics that a plug-in algorithm declares. They hold plain numbers, so a scrape never runs the plug-in's code."""
 
-from __future__ import annotations
-
 import math
 from typing import Self, SupportsFloat
 

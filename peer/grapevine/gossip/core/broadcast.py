@@ -27,15 +27,13 @@ number has 8 bytes, big-endian.
     Gap       [6 | origin | number | rank]    the sender does not store this message any more; number 0: the receiver must copy its state
 """
 
-from __future__ import annotations
-
 import math
 import struct
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 #: After this time, a process announces its new messages to a neighbour.
 ANNOUNCE_SECONDS: Final = 0.1
@@ -94,7 +92,7 @@ class Gap(NamedTuple):
     rank: Rank
 
 
-BroadcastFrame: TypeAlias = Data | Received | Graft | Prune | Ack | Gap
+BroadcastFrame = Data | Received | Graft | Prune | Ack | Gap
 
 _ENTRY: Final = struct.Struct(f">{ORIGIN_BYTES}sQ")
 _GAP: Final = struct.Struct(f">{ORIGIN_BYTES}sQQ{ORIGIN_BYTES}s")

@@ -18,8 +18,6 @@ Instead it takes until the old momentum has decayed.
 A script continues at its own step, so its learning-rate schedule stays late. It is behind again once the others lower their rate.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import Counter, deque

@@ -8,8 +8,6 @@ The daemon and the simulator pass in each event with the time, and a `Sender` fo
 - Tallies of samples (sample_clock.py).
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Describes how an optimizer turns a gradient into a step, as far as the algorithms need that."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Final, NamedTuple
 

@@ -17,12 +17,10 @@ answer back into the generator. So an algorithm needs no clock, socket or thread
     GetSeconds                Seconds
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Generator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -295,7 +293,7 @@ class GetSeconds:
     """Effect: read how long the parts of this round have taken. The answer comes at once."""
 
 
-Effect: TypeAlias = (
+Effect = (
     Accumulate
     | StartTrainer
     | FinishStep
@@ -447,7 +445,7 @@ class Seconds(NamedTuple):
     calculating: float
 
 
-Answer: TypeAlias = (
+Answer = (
     Accumulated
     | BatchGradient
     | ExtraSamples
@@ -461,4 +459,4 @@ Answer: TypeAlias = (
 
 T = TypeVar("T")
 #: A part of a round: it yields effects, gets their answers, and returns a T.
-Effects: TypeAlias = Generator[Effect, Any, T]
+Effects = Generator[Effect, Any, T]

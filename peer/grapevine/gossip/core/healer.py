@@ -10,8 +10,6 @@ A firewall may let each host reach only the two next ids. So on the default grap
 to these two. Such a link is a detour. It is an edge while one of its ends has no link to a live neighbour.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect
 from collections.abc import Collection, Iterable, Sequence

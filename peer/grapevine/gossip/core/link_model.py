@@ -10,8 +10,6 @@ An exchange is *short* if the model expects its end within `short_seconds` after
 All others overlap the computation of later rounds, as does a short one that jitter or a late neighbour delays beyond `longest_wait`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

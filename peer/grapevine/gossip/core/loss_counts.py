@@ -4,8 +4,6 @@ The count of a loss is the number by which it divides. A part with b samples has
 has the weight of its count. A count of None means that it is unknown, and the samples then count equally.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ A host that wakes may already train a newer state, which has another start. Goss
 So the others start again too, and copy its state.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.gossip.core.catching_up import far_rounds

@@ -25,8 +25,6 @@ refusal, both ends add the weight of the edge to their own weight, and the mean 
 it is the odd one out: it is quarantined, or at least two healthy neighbours refuse it and none accepts it.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable

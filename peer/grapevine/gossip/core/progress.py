@@ -7,8 +7,6 @@ any peer, because its neighbour may in turn wait for a distant one. A hang stops
 Rounds that end before the first check need no reports.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Final

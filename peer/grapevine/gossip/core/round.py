@@ -1,7 +1,5 @@
 """The report of a finished round, which feeds the metrics, log, web page and summary, and `advance`, which steps through a round."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from types import MappingProxyType

@@ -4,8 +4,6 @@ A limit in epochs is a limit in samples. A time limit is divided into TICKS. Eac
 use the same rate. So their all-reduce also combines the ticks that they propose, and they all use the result.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass

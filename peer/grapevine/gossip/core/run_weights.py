@@ -19,8 +19,6 @@ and masses are 1, and the factor is n divided by the samples of an average peer.
 their number, which is how much shorter a mean of independent steps is.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -9,8 +9,6 @@ A tally takes effect one round after it was sent, also at its sender. So all pee
 A tally also has the `Pace` of its sender, from which all peers compute the weights of the run (run_weights.py).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A task's peer makes at most one step in a round. A site makes any number, with i
 run instead of a round: a step of the site that supplies the most samples. The run's model then moves as fast as that site's would alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Keeps an algorithm's vectors on the accelerator while that has ample memory, and otherwise on the host."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

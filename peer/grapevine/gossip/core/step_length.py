@@ -9,8 +9,6 @@ also near 1 if the links are too slow to average the steps.
 Both lengths are those of moving averages, on a fixed sample of the parameters. They are in no checkpoint.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Measures the `Pace` of one peer, and keeps the weights in its `PeerState` up to date. run_weights.py has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Final

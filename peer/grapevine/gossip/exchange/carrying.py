@@ -18,8 +18,6 @@ also answers an exchange that only its neighbour has planned.
 a copy of the sent vector. A peer with L links starts an exchange only while fewer than L are open, and answers up to L more.
 """
 
-from __future__ import annotations
-
 import math
 import mmap
 from collections import defaultdict

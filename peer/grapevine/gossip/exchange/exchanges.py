@@ -4,8 +4,6 @@
 The daemon or the simulator transfers the vectors.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol

@@ -5,8 +5,6 @@ With large slices, a rate that one machine tolerates can therefore diverge. Long
 the round before. For some time, the peer's edges then wait for whole models, or else send small slices (slices.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final

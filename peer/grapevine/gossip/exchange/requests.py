@@ -1,7 +1,5 @@
 """Executes the effects of a peer that receives requests and then replies, such as a parameter server: `Gather`, `Either` and `Reply`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -21,8 +21,6 @@ data, that is too little for a peer's only edge in a round, which may therefore 
 If the mixing becomes unstable all the same (instability.py), the edge is fast if that takes at most a step. Otherwise its slices are small.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final, NamedTuple

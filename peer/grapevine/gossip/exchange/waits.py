@@ -1,7 +1,5 @@
 """How long a round waits for the vectors of its neighbours, and what interrupts such a wait."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 

@@ -4,8 +4,6 @@ Such an exchange adds w (x_j - x_i) of the models that were sent. Meanwhile, the
 too. So with the full weights, the corrections overshoot, and the models can diverge. These limits are stable in tests, but not proven.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -9,8 +9,6 @@ the weight of an edge. Its two ends reduce it differently, so the mean of all mo
 With MATCHA or a slow link, the faulty neighbour may be the only one of a round. So S uses the latest distance to each neighbour.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple

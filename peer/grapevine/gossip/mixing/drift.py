@@ -16,8 +16,6 @@ n times less often, because of slices or a busy link, m acts n times as long bef
 edges also lose their order, and may all mix an element at once. `LATE_GAIN` covers that case; it is stable in tests, but not proven.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -14,8 +14,6 @@ of a slice (gossip/exchange/slices.py) changes only its elements.
 Payloads are in host memory. All arithmetic runs on the device of the model, one piece at a time.
 """
 
-from __future__ import annotations
-
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Mapping

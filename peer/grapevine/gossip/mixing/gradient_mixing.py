@@ -8,8 +8,6 @@ The gradients are sent when the round has closed, and the optimizer waits for th
 arrived within the round, and a slow link carries none.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Collection
 

@@ -15,13 +15,11 @@ On a quantized edge, a payload instead has the bfloat16 mean of each group of 32
 Non-IID data mostly changes the moments of whole rows, such as that of a class or a token.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import pairwise
 from operator import attrgetter
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -45,7 +43,7 @@ LARGEST: Final = 1e30
 GROUP: Final = 32
 
 #: The moments of a piece, each as (its part of the scratch memory, its values, its bias correction).
-_Parts: TypeAlias = list[tuple[Tensor, Tensor, float]]
+type _Parts = list[tuple[Tensor, Tensor, float]]
 
 
 class MomentMixing(Mixing):
@@ -183,7 +181,7 @@ class MomentMixing(Mixing):
         """Like `_gathered`, but yield (the numbers of the groups, their values [n, GROUP], their means [n], the parts)."""
         scratch = self._memory(moments)[:2]
         for piece in self._groups.pieces(span, scratch.shape[1]):
-            both, parts = scratch[:, : len(piece.blocks) * GROUP].zero_(), _Parts()
+            both, parts = scratch[:, : len(piece.blocks) * GROUP].zero_(), list[tuple[Tensor, Tensor, float]]()
             values, is_element = both[:, piece.used]
             for elements, places in self._groups.runs(piece.places):
                 parts += _gather_(values[places], elements.start, moments)
@@ -194,7 +192,7 @@ class MomentMixing(Mixing):
 
 def _gather_(values: Tensor, start: int, moments: list[SecondMoment]) -> _Parts:
     """Copy the moments of the elements from `start` on to `values`, after their bias correction."""
-    parts, stop = _Parts(), start + len(values)
+    parts, stop = list[tuple[Tensor, Tensor, float]](), start + len(values)
     for each in moments[bisect_right(moments, start, key=attrgetter("stop")) :]:
         if each.start >= stop:
             break

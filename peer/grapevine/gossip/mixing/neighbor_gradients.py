@@ -5,8 +5,6 @@ the weight of each slot, a flag for each slot that is 0 if its `.grad` was None,
 
 With fp32, a gradient is accumulated in its payload, and a received one is used in the buffer in which it has arrived."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence

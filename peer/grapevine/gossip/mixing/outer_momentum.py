@@ -15,8 +15,6 @@ for N peers. After k exchanges of the model, it is at most k / (k + 3), as in Ne
 from bench/uplinks.py.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.gossip.exchange.slices import SlicedEdge

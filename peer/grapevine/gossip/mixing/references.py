@@ -25,8 +25,6 @@ The references are in host memory: 2 bytes per element for the origin, and for e
 the arithmetic, in operations that round alike on all devices.
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import zlib

@@ -20,8 +20,6 @@ round.
 Memory: two vectors [d] and a payload for each edge, and the initial vector [d]. Only the replicas can be on an accelerator.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The edges of `--mixing-order auto`: encodes and mixes the slices that gossip/exchange/slices.py chooses."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Collection

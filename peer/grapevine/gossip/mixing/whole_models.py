@@ -1,7 +1,5 @@
 """The edges of `--mixing-order step-first` and `mix-first`, and of plug-ins: all exchange whole models, in the same phase of the round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 

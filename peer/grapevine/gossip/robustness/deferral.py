@@ -4,8 +4,6 @@ The size of one update does not show whether its cause is a fault or a rare clas
 it is sent. A faulty peer with small batches has some normal updates too. So the remainder is bounded, and is sent in portions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Literal

@@ -3,8 +3,6 @@
 All sizes are computed from what a site sends, after its clipping and noise.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from statistics import median_high, median_low

@@ -15,8 +15,6 @@ A schedule can raise the sizes of all peers, and the fastest peer gets there fir
 waits until the others have reached the same point.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Mapping

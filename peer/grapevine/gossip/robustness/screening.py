@@ -10,8 +10,6 @@ task's local steps, because Adam hides their scale from the update. An outlier d
 estimates and not sums, so a deferred change would only distort them.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import median_low

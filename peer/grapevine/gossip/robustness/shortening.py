@@ -10,8 +10,6 @@ if they stay large, and its promise is no reason for a quarantine.
 The height counts from 0. Once a loss was negative, it counts from below the lowest recent one, by the distance of that from the median.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Collection, Sequence

@@ -7,8 +7,6 @@ sender's batch, and a late peer may compute for as long. A slow device gets no m
 Only waiting earns this extra time. A peer that is late for another reason, or whose link has recovered, catches up with short rounds.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 #: Waits below this fraction of a batch's duration are ignored.

@@ -8,8 +8,6 @@ others wait for it, so only a peer that keeps pace gets the time. If all its edg
 straggler then finishes its batch, and skips the rounds that it has missed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

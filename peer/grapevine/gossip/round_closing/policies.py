@@ -13,14 +13,12 @@ compute a little longer than `first` or `quorum` decides. It gets extra time if 
 a batch that it computes in one pass (grace.py). With any policy, a round ends after `--round-timeout` without progress.
 """
 
-from __future__ import annotations
-
 import enum
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, TypeAlias
+from typing import Literal, Protocol
 
 from grapevine.gossip.round_closing.grace import STRAGGLING
 from grapevine.members.deadlines import median_and_mad
@@ -44,7 +42,7 @@ class CloseReason(enum.StrEnum):
 
 
 #: When a peer sends its CLOSED message: when it has finished its batch, although its round may continue; when its round ends; or never.
-ClosedSentAt: TypeAlias = Literal["batch", "close", "never"]
+type ClosedSentAt = Literal["batch", "close", "never"]
 
 
 class RoundView(Protocol):

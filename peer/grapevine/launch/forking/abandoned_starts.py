@@ -1,7 +1,5 @@
 """Keep the fork server from printing a traceback if the launcher exits while it requests a process, as after an early Ctrl-C."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from types import TracebackType

@@ -3,8 +3,6 @@
 This module imports only small modules, so that a command can start the fork server before its own imports. Only Linux has a fork server.
 Elsewhere, each peer is a new process."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal
@@ -92,7 +90,7 @@ def started_early(config: Config) -> Iterator[None]:
     try:
         start_early(config)
         yield
-    except (Interrupted, KeyboardInterrupt):
+    except Interrupted, KeyboardInterrupt:
         server: Any = forkserver._forkserver
         if server._forkserver_pid is not None:
             os.kill(server._forkserver_pid, signal.SIGKILL)

@@ -3,8 +3,6 @@
 Only the run's record of each peer's host name and address is needed, so this also works in a container that lost its files.
 """
 
-from __future__ import annotations
-
 import socket
 
 from grapevine.launch.addresses import is_here, is_used

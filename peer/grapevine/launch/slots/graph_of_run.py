@@ -1,7 +1,5 @@
 """Gives `grapevine peer` the graph that the other peers have kept from their checkpoints, if this host has none."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -3,8 +3,6 @@
 The file is only a hint. If it is missing, damaged or old, a host still finds the run at the addresses in its command.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os
@@ -41,7 +39,7 @@ def recall(first: str) -> KnownPeers:
         run, addresses = json.loads(_file(first).read_bytes())
         for address in addresses:
             check_address(address)
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return KnownPeers()
     return KnownPeers(run, tuple(addresses))
 

@@ -3,8 +3,6 @@
 The host keeps the secret, the run's id and the addresses of the others in the user's private folder, so that they survive its restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

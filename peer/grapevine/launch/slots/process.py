@@ -1,7 +1,5 @@
 """Start a peer in its slot, for all commands: with the gRPC transport, and an HTTP server for the web page and the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os
@@ -76,7 +74,7 @@ def check_open_files(links: int, children: int = 0) -> None:
 
 
 @asynccontextmanager
-async def open_peer(
+async def open_peer[P: Peer](
     slot: Slot, make_peer: Callable[..., P], prepare: Callable[[P], None] = lambda peer: None, *, loaded_in: float = 0.0
 ) -> AsyncIterator[P]:
     """Build a peer and its network, and serve its web page and its metrics inside a `with` block. The block calls `Peer.run`.

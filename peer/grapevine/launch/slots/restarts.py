@@ -1,7 +1,5 @@
 """Tells a supervisor's restart of a standalone peer from a new command, so that `--resume` takes effect once and a run ends once."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 Such a process may train on when it wakes. To the peers of the next run, it would look like a survivor from which they must copy the state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Derives the rank, the size, the addresses and the secret of a cluster from the step of a Slurm job, for scripts and tasks."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -4,8 +4,6 @@
 contains the run's options, the peers' addresses and the empty slots.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -1,7 +1,5 @@
 """The file in which `grapevine join` remembers its slot, so that the same command gets the same peer id after a restart."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

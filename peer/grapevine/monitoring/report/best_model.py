@@ -6,8 +6,6 @@ describe the validation. So a resumed run knows its best value, even if another 
 A better model of the same run replaces the file. That of another run is kept (earlier_models.py).
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -190,7 +188,7 @@ class BestFile:
             described = self._description(path)
             is_comparable = described["options"] == self._options and run in (None, described["run"])
             return Best(**described["best"]) if is_comparable else None
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return None
 
     def _description(self, path: Path | None) -> Any:

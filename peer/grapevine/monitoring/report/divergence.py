@@ -3,8 +3,6 @@
 The final model is compared with the untrained one. So the result depends neither on the unit or the sign of the loss, nor on a resume.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple

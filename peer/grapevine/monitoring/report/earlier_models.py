@@ -4,8 +4,6 @@ The newest model gets the path that the user has named. The earlier file stays b
 on. Grapevine never changes or deletes these. Only a run's own interim results are replaced, so files of other programs are kept too.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """Measure the exchange rate and the staleness of each edge of a peer. Training does not depend on them."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping

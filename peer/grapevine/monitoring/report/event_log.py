@@ -5,8 +5,6 @@ The log keeps the last MAX_EVENTS events. If the same event happens again within
 event. So an event that is repeated often does not push the other events out of the log. All methods get the time as an argument.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection
 from dataclasses import dataclass

@@ -6,8 +6,6 @@
 This module must not import torch, which `grapevine status` does not need.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -79,7 +77,7 @@ class Measured:
         return self.idle / (self.computing + self.idle) if self.computing + self.idle else None
 
 
-def figure(
+def figure[T](
     meaning: str,
     source: Callable[[Measured], T],
     *,

@@ -1,7 +1,5 @@
 """Rebuilds the loss curve of a large cluster for the time in which no page was open, from a coarse history of each peer."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Collection, Sequence

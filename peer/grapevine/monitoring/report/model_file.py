@@ -3,15 +3,13 @@
 It contains the tensors of `Task.saved_state`, by default the model's `state_dict()`. It is written in pieces, from any device.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -59,7 +57,7 @@ class PackedModel:
     evaluation_error: str = ""
 
 
-Pack: TypeAlias = Callable[[Tensor, Mapping[str, object]], PackedModel]
+type Pack = Callable[[Tensor, Mapping[str, object]], PackedModel]
 
 
 class ModelFile:

@@ -1,7 +1,5 @@
 """Compute the mean model of a cluster and the distance between its models, and compare loss curves."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass

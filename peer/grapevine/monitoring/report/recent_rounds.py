@@ -1,7 +1,5 @@
 """Compute the statistics of a peer's recent rounds, which it sends to the other peers, and the loss curve of its web page."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

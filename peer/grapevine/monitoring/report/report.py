@@ -1,7 +1,5 @@
 """Create and write the JSON report of a run. Other programs use its fields, which docs/reference/report.md describes."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

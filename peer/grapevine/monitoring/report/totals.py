@@ -1,7 +1,5 @@
 """Accumulates the measurements of a peer's rounds and exchanges for its statistics and metrics. Training does not depend on them."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Each adapter uses the default settings of its library, so its environment variables and config files determine the destination. If a call
 fails, the training and the other values are not affected."""
 
-from __future__ import annotations
-
 import logging
 import os
 import queue

@@ -1,7 +1,5 @@
 """Print the messages of a command to the user: as text on standard output, or with `--log-format json` as JSON events."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys
@@ -164,7 +162,7 @@ class Reporter:
         """A context that ctrl-C ends without an error. When the training has begun, the commands handle this signal themselves."""
         try:
             yield
-        except (Interrupted, KeyboardInterrupt):
+        except Interrupted, KeyboardInterrupt:
             self.emit("interrupted before training began", "interrupted")
 
     def show_validation(self, seen: Validation) -> None:

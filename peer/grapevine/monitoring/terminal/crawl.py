@@ -5,8 +5,6 @@ time-out, even if several peers do not answer. Addresses from peers are not trus
 must have the expected peer id and the name of the run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress

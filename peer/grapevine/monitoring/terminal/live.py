@@ -1,13 +1,11 @@
 """Show a running cluster, as a live table or as lines, and the summary at the end of a run."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from statistics import fmean
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 from rich import filesize
 from rich.console import Console, Group
@@ -38,7 +36,7 @@ from grapevine.options.config import Config
 from grapevine.wire.gossip_pb2 import StatusReply
 
 #: The loss of a model over time.
-Curve: TypeAlias = Sequence[Observation]
+type Curve = Sequence[Observation]
 #: Maximum number of lost peers for which the summary gives a reason.
 MAX_LOST = 3
 #: The summary names a peer whose share of the samples or of the updates is below this fraction of an equal share.
@@ -289,7 +287,7 @@ def summary(report: Mapping[str, Any], target: float | None) -> Panel:
 
 
 #: A row of the summary: a name, a value and an explanation.
-SummaryRow: TypeAlias = tuple[str, str | Text, str | Text]
+type SummaryRow = tuple[str, str | Text, str | Text]
 
 
 def _best(report: Mapping[str, Any]) -> Iterator[SummaryRow]:

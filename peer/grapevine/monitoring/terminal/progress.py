@@ -1,7 +1,5 @@
 """Shows how far a task's run is: its epoch, the percentage and the time left, as words or as a bar, and its best value."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The table shows rates, such as samples per second, and for which share of its ti
 of the training. They are computed from two statuses of a peer, because a status contains only totals.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ The training does not use this data. Everything runs on the event loop. Once a s
 new statistics in its own record. A small cluster floods these heartbeats. In a large one, `watch` requests them while a page is open.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

@@ -9,8 +9,6 @@ or in the query (`/?token=TOKEN`). The server stores a token from the query in a
 without it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import logging

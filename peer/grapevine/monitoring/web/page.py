@@ -2,8 +2,6 @@
 without the internet.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

@@ -4,8 +4,6 @@ The server runs on the event loop of the peer, so clients must not be able to sl
 connections and event streams, the data that waits for a slow client, the time for a request, and the time to stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """What the default engine and loader sharding add to the messages between a training loop and its daemon."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from grapevine.scripts.channel.shared_batches import BatchMessage

@@ -1,7 +1,5 @@
 """Passes the location of the file journal (scripts/runtime/file_access/journal.py) from the launcher to its scripts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Final
@@ -20,5 +18,5 @@ def load_place(temporary: Path) -> Path | None:
     """Return the absolute path of the folder with the journals, or None if the command needs no journal."""
     try:
         return Path(json.loads((temporary / NAME).read_text()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

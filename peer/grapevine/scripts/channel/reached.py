@@ -3,8 +3,6 @@
 The file outlives a crash of the script. If several peers run in one folder, their launchers use it to decide whose results to keep.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -4,8 +4,6 @@ With `--split loader`, a script requests this if it ended while skipping steps. 
 With gossip, it does so if it has loaded its own checkpoint of a running cluster. It then gets its files from the start of the run.
 """
 
-from __future__ import annotations
-
 import io
 import json
 from contextlib import suppress

@@ -1,8 +1,6 @@
 """The messages between a daemon and a training loop that uses loader sharding (`--split loader`)."""
 
-from __future__ import annotations
-
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from grapevine.allreduce.contribution import AllReduceResult, Contribution
 from grapevine.balancing.shards import ShardAssignment
@@ -169,7 +167,7 @@ class TrainingEnded(NamedTuple):
     has_model: bool
 
 
-BatchMessage: TypeAlias = (
+BatchMessage = (
     Ready
     | SharedVectorFile
     | StepGradient

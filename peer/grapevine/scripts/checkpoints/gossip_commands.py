@@ -2,8 +2,6 @@
 
 Sites that share a folder can have different commands, so each command has a file. These files are never sent to another peer."""
 
-from __future__ import annotations
-
 import json
 import os
 import zlib

@@ -9,8 +9,6 @@ one folder.
 Importing this module must not load torch, because `grapevine run` checks the folder before the scripts start.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json
@@ -154,7 +152,7 @@ def _read_header(path: Path, file: IO[bytes]) -> Header:
             if not all(re.fullmatch(rf"script-\w+\{LOG_SUFFIX}", each.name) for each in parts):
                 raise ValueError
             return Header(**values | {name: tuple(values[name]) for name in ("position", "frontier")})
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise BadCheckpoint(DAMAGED) from None
     raise ConfigError(
         f"--checkpoint: {path} has format {number}, but this version of Grapevine reads format {FORMAT}; update Grapevine"

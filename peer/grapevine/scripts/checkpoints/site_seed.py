@@ -1,7 +1,5 @@
 """Stores a site's secret seed, with which a restarted script reproduces its data split. Grapevine never sends the seed."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Sequence

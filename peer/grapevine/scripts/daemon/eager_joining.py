@@ -1,7 +1,5 @@
 """The rendezvous of a synchronously trained script, whose first step waits for it."""
 
-from __future__ import annotations
-
 import asyncio
 
 from grapevine.daemon.control_links import ControlLinks

@@ -1,14 +1,12 @@
 """`grapevine run --checkpoint`: decides when a script saves its state, and writes the checkpoints on a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from grapevine.members.health import CheckpointHealth
 from grapevine.options.request import CHECKPOINT_SECONDS, ClusterRequest
@@ -28,7 +26,7 @@ FINISH_SECONDS: Final = 600.0
 NO_STATE: Final = "the script can't save its state"
 
 #: Gets the header of the newest checkpoint in the folder, writes a new one, and returns its header.
-Write: TypeAlias = Callable[[files.Header | None], files.Header]
+type Write = Callable[[files.Header | None], files.Header]
 
 
 class ScriptSaver:

@@ -3,8 +3,6 @@
 Each task is a peer of its own, because Slurm may bind it to its own cores and GPUs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The interface between `Cluster` and the three engines."""
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The connection between an unchanged script and its daemon, for all engines. A script can lend it to a child process."""
 
-from __future__ import annotations
-
 import json
 import os
 from contextlib import suppress

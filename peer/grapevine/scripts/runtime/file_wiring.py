@@ -1,7 +1,5 @@
 """Connects the file layer (file_access/) with a script's engine."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Declares and installs the process-wide hooks and callbacks. None of them outlives its `with` block."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress

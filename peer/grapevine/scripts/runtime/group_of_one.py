@@ -5,8 +5,6 @@ gradient, so it is disabled, as under `no_sync`. DDP with a communication hook o
 are replicated.
 """
 
-from __future__ import annotations
-
 import re
 import weakref
 from collections.abc import Iterator

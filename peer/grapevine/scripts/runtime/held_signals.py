@@ -7,8 +7,6 @@ With long steps or a large state, the daemon sends a later deadline. It does not
 the process before then.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

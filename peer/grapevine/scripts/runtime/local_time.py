@@ -1,7 +1,5 @@
 """The clock for the dozens of timings in each step. It avoids the patch of `time.monotonic`, which inspects each caller."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

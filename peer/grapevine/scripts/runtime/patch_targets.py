@@ -3,8 +3,6 @@
 `python -m bench.pages.patches_page` generates the table in docs/reference/patches.md from `GROUPS`.
 """
 
-from __future__ import annotations
-
 import sys
 from multiprocessing.process import BaseProcess
 from multiprocessing.reduction import ForkingPickler

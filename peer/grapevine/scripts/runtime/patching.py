@@ -4,8 +4,6 @@ Each target (patch_targets.py) gets one wrapper, which calls a chain of handlers
 another library has wrapped the function meanwhile, or the program holds a reference to it, the wrapper only passes calls through.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

@@ -3,8 +3,6 @@
 Nothing is patched for this. After a step of an optimizer, at most once a second, the module reads the counters of the object that runs the
 training: a Trainer of Hugging Face or Lightning, an Engine of Ignite, or else the open bars of tqdm."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

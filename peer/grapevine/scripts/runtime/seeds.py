@@ -1,7 +1,5 @@
 """Gives a script that sets no seed the same random numbers on all peers."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import sys

@@ -3,8 +3,6 @@
 The first worker keeps the real input, and reads it only when its script does. So job control, line editing and a shell loop around the
 command work as with `python`. It saves each chunk that it has read in a numbered file, and the other workers read these files."""
 
-from __future__ import annotations
-
 import builtins
 import io
 import os
@@ -235,7 +233,7 @@ def _edits_lines() -> bool:
     """Return whether the built-in `input` reads the terminal itself."""
     try:
         return (sys.stdin.fileno(), sys.stdout.fileno()) == (0, 1) and os.isatty(0) and os.isatty(1)
-    except (AttributeError, OSError, ValueError):
+    except AttributeError, OSError, ValueError:
         return False
 
 

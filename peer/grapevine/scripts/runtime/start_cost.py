@@ -1,7 +1,5 @@
 """Measures how much later a script starts to train than it would without Grapevine."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Many scripts then save their model and exit with 0, which a scheduler or the next command would mistake for completed training.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Recognizes a script that has failed because it expects the variables of torchrun."""
 
-from __future__ import annotations
-
 import linecache
 import re
 import traceback

@@ -2,8 +2,6 @@
 
 Samplers, seeds and worker processes are those of torch. Like system/torch_internals.py, this module uses private names of torch."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial

@@ -3,8 +3,6 @@
 A mirror is a folder that stores each file under its absolute path: /a/b becomes MIRROR/a/b.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@
 records its signals, and the command sends only those that are missing after a moment. If the handler of the script has not run by then,
 Python merges the two signals."""
 
-from __future__ import annotations
-
 import mmap
 import signal
 import time

@@ -1,7 +1,5 @@
 """Measures how long this process has waited for a CPU core in the kernel's run queue."""
 
-from __future__ import annotations
-
 import io
 import os
 import weakref
@@ -25,7 +23,7 @@ class RunQueue:
         if self._descriptor is not None:
             try:
                 self._nanoseconds = int(os.pread(self._descriptor, 100, 0).split()[1])
-            except (OSError, IndexError, ValueError):  # the thread has ended, or the script has closed the descriptor
+            except OSError, IndexError, ValueError:  # the thread has ended, or the script has closed the descriptor
                 self._descriptor = None
         return (self._nanoseconds - before) / 1e9
 

@@ -3,8 +3,6 @@
 The cursor stays where the script has left it, so unfinished lines and tqdm's bars keep working. The streams stay the same objects, because
 logging handlers hold them. No mode of the terminal changes, so a killed process leaves it usable."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -3,8 +3,6 @@
 The names inside torch's compiler are checked when the script has loaded it, because that takes a second.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections.abc import Callable, Sequence

@@ -8,8 +8,6 @@ arrived. These peers add the samples to their gradients, and send them again. A 
 count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import chain, combinations, product
 from typing import Final

@@ -1,7 +1,5 @@
 """Calculates how long a step waits for the gradients of stragglers (`Stragglers`)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.shared_batch.leading.backups import backup_seconds

@@ -1,7 +1,5 @@
 """The leader's step history: the resulting model state and the step durations."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 from typing import Final

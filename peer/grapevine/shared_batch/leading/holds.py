@@ -1,7 +1,5 @@
 """Holds a step open for a peer that copies the state, if that peer could not catch up after its last copy."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from grapevine.shared_batch.leading.team import RETRY_COST

@@ -1,7 +1,5 @@
 """The step that the leader works on: the gradients that have arrived, and their all-reduce."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Measures the peers, and plans the next steps: the shard of each peer, the idle peers, and the format of vectors."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import partial
 

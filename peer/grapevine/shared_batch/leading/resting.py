@@ -4,8 +4,6 @@ A joining peer is made idle if its link is too slow or the steps are too short. 
 if measurements show that a single peer is faster (team.py). All peers are measured again periodically.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from statistics import median
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The leader's membership list: active peers, peers that wait for a state, and idle peers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Measures each peer's throughput as the median of its last steps, so that a single slow step has no effect."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping

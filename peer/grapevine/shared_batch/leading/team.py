@@ -4,8 +4,6 @@ An all-reduce takes time, so with short steps one peer alone can be faster. `Tea
 the time that the fastest peer needs for a whole batch.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from statistics import median, median_low

@@ -1,7 +1,5 @@
 """Decides whether large gradients are quantized to int8 for the all-reduce."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 from typing import Final

@@ -1,7 +1,5 @@
 """Lets the sites agree on what a framework has put into the model after the final mean (sites/daemon/agreements.py)."""
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence

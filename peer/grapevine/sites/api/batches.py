@@ -1,7 +1,5 @@
 """The iterator of `Gossip.batches`. It reads *passes*: epochs of a map-style dataset, or shares of a stream (shares.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice

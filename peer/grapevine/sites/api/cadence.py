@@ -4,8 +4,6 @@ A GAN may step its generator `if step % 5 == 0`. A site that is five times slowe
 by multiples of five, its generator keeps its share of the steps.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from typing import Final

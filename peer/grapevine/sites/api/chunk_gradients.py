@@ -1,7 +1,5 @@
 """Turns the gradients of an incomplete loop of chunks into those of a whole batch, in each layout."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property, partial
 

@@ -3,8 +3,6 @@
 The ranks meet after each chunk, also after one that they leave by `break` or an exception. So they end together, with the same factor.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import time

@@ -4,8 +4,6 @@ Compiled code checks the hooks of each module that it has traced, unless the mod
 runs. Afterwards they run wherever the call of a module is not compiled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

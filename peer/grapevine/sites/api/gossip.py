@@ -1,7 +1,5 @@
 """`grapevine.Gossip`: the public methods, and in which state of the block each one is allowed. All ranks run this code."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import zlib

@@ -1,7 +1,5 @@
 """Gathers the tensors of a torch.distributed group on the host of rank 0, and scatters them from there, in buckets."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence

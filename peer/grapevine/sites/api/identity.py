@@ -4,8 +4,6 @@ Healthy sites differ in their wrappers, batches, devices and scripts. So this ha
 only the values that the training has not changed yet. The tensors' shapes are compared elsewhere, and frozen weights are copied.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator, Sequence
 from itertools import islice

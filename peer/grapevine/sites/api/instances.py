@@ -1,14 +1,12 @@
 """Finds the objects of a script that it has not passed, such as its GradScaler."""
 
-from __future__ import annotations
-
 import gc
 from typing import TypeVar
 
 T = TypeVar("T")
 
 
-def instances_of(kind: type[T]) -> list[T]:
+def instances_of[T](kind: type[T]) -> list[T]:
     """Return the objects of a class and of its subclasses, including garbage that is not collected yet."""
     kinds = [kind]
     for each in kinds:

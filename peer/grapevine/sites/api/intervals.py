@@ -1,7 +1,5 @@
 """Tells a loop whose step jumps when an interval has passed."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from numbers import Integral
 from typing import NamedTuple

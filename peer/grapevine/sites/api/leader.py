@@ -1,7 +1,5 @@
 """Drives the core (sites/core) on rank 0. Its public methods run inside `Ranks.lead`, and raise ClusterError."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -93,7 +91,7 @@ class SiteParts(NamedTuple):
     losses: Losses
 
 
-def restarting(method: Callable[Concatenate[Leader, P], T]) -> Callable[Concatenate[Leader, P], T]:
+def restarting[**P, T](method: Callable[Concatenate[Leader, P], T]) -> Callable[Concatenate[Leader, P], T]:
     """Let a method of `Leader` load the newer state of another site if the daemon asks for that, and then run again."""
 
     @wraps(method)

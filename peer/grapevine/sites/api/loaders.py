@@ -1,7 +1,5 @@
 """Gives a DataLoader another order of its samples. Its class, workers, `collate_fn` and other options stay."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any

@@ -6,8 +6,6 @@ with registered objects, the exchange waits for the end of the iteration. Whatev
 state only in its next step, so its exchange never waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final

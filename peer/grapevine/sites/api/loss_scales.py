@@ -1,7 +1,5 @@
 """Finds the GradScaler of a loop. Its gradients are still scaled at the end of `Gossip.chunks`, and each site has its own scale."""
 
-from __future__ import annotations
-
 import gc
 from weakref import WeakSet
 

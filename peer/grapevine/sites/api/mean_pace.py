@@ -1,7 +1,5 @@
 """Limits the time for which a site on a slow link waits for means, by the rule for the validations of a task."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a site learns about its batches and its losses."""
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Saves the optimizer state of a site without its shards, and loads it into any layout."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple

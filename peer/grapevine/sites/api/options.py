@@ -1,7 +1,5 @@
 """Checks the arguments of `grapevine.Gossip` that its daemon does not check."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tells the other sites where this site's loop ends, and why it has ended. gossip/ending.py decides what follows for them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

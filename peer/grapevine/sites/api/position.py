@@ -1,7 +1,5 @@
 """The step of a site in its run. It follows the replies of the daemon, and the schedulers follow it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@
 addresses of the dead ranks, because torchrun keeps its store. So the ranks first agree on new keys, and on the network between them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

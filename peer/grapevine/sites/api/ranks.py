@@ -1,7 +1,5 @@
 """Lets rank 0 run code that needs the help of the other ranks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The model and the optimizers of one rank. It also refuses those that a site can't train."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import ChainMap

@@ -1,7 +1,5 @@
 """Checks the validation metrics that a loop reports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from numbers import Real

@@ -1,7 +1,5 @@
 """`algorithm="ring-all-reduce"` for `grapevine.Gossip`. All ranks run this code, and ring_leader.py has the part of rank 0."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager

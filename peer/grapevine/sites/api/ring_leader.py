@@ -11,8 +11,6 @@ Each step of the second kind has an entry for each optimizer. If a loop leaves o
 that calls such an optimizer out of turn keeps its gradient for the next turn, so the optimizer runs as often as in one process.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """What the ring needs from each rank of a site: its gradients, its optimizers, and the fingerprint of its shards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 

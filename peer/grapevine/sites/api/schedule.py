@@ -6,8 +6,6 @@ run if the script calls the scheduler after each step, or if a framework has a p
 sites that are ahead.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Finds the learning-rate schedulers of a script, reads their positions, and takes back their steps. schedule.py decides when."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import math
@@ -33,7 +31,7 @@ def can_follow(scheduler: Any) -> bool:
     try:
         position_of(scheduler)
         inspect.signature(scheduler.step).bind()
-    except (ClusterError, TypeError):
+    except ClusterError, TypeError:
         return isinstance(scheduler, ReduceLROnPlateau)
     return True
 

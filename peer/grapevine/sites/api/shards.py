@@ -1,18 +1,16 @@
 """Finds the part of a DTensor that each rank holds."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterable
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 #: The start and the stop of a shard in each dimension.
-Box: TypeAlias = tuple[tuple[int, int], ...]
+type Box = tuple[tuple[int, int], ...]
 
 
 def is_sharded(tensor: object) -> bool:

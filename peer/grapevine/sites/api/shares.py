@@ -5,8 +5,6 @@ slow or lost site, and the sites need no agreement. Where an order can be entere
 jump, so it is dealt sample by sample with the rule of tasks (training/data/dealing.py), and read once for each share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, compress, count, islice
 from typing import Any, Final
@@ -81,7 +79,7 @@ def all_turns(read: Callable[[], Iterable[Any]], share: Share) -> Iterator[Any]:
 def length_of(items: Any) -> int | None:
     try:
         return len(items)
-    except (TypeError, NotImplementedError):
+    except TypeError, NotImplementedError:
         return None
 
 

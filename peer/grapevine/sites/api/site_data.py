@@ -1,7 +1,5 @@
 """Makes the batches and the random numbers of a site differ from those of the others, and stops it if its batches don't."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

@@ -1,7 +1,5 @@
 """Builds the parts with which one rank takes part in a run. Rank 0 also starts the daemon, and gets the `Leader`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial

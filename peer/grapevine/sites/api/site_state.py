@@ -3,8 +3,6 @@
 The state has the values of rank 0, and each DTensor whole. So it fits any layout.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Hashable, Mapping, MutableMapping
@@ -116,7 +114,7 @@ class SiteState(OptimizerStates):
         """Let the transfers find the DTensors of an object. Return whether all ranks have the same ones."""
         try:
             tensors = self._encode(name, self._registry.objects[name]).tensors
-        except (KeyError, StateError):
+        except KeyError, StateError:
             tensors = []
         shards = {(REGISTERED, name, number): each for number, each in enumerate(tensors) if is_sharded(each)}
         self._shards.update(shards.items())
@@ -157,7 +155,7 @@ class SiteState(OptimizerStates):
             outlines = {
                 name: (text, [(each.shape, each.dtype) for each in tensors]) for name, (text, tensors) in states.items()
             }
-        except (TypeError, AttributeError, ValueError):
+        except TypeError, AttributeError, ValueError:
             print_warning("the saved state of the registered objects is invalid, so they keep their values")
             return
         with self._ranks.asking(self._receive_states, outlines):

@@ -5,8 +5,6 @@ stopping ends a loop at the first stall that exceeds its patience. So that stall
 This module compares it with the site's own ones, and gossip/ending.py with those of the others.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Finds the steps of a training loop through the public hooks of its optimizers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

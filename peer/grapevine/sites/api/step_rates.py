@@ -3,8 +3,6 @@
 The factor acts during the step. Scaling the change of a round instead would overshoot after many steps, and would scale the buffers too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

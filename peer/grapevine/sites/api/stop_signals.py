@@ -1,7 +1,5 @@
 """Holds Ctrl-C and SIGTERM until the end of a step, where a site can write its checkpoint and leave the run in order."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Parameters that a script trains only later. The model vector has them from the start, so each site may unfreeze them at any step."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 

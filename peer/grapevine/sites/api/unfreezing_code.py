@@ -3,8 +3,6 @@
 A false alarm only sends weights that stay frozen. A miss stops the loop before its first update of such a weight leaves the site.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import linecache
@@ -35,7 +33,7 @@ def names_in_block(frame: FrameType | None) -> set[str]:
         return set()
     try:
         tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return set()
     blocks = (each for each in ast.walk(tree) if isinstance(each, ast.With))
     if (block := next((each for each in blocks if each.lineno <= frame.f_lineno < each.body[0].lineno), None)) is None:

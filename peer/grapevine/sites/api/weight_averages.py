@@ -4,8 +4,6 @@ A site's average has followed its own weights, which are biased towards its data
 personal one, stay at the site. So an object counts only if it is an `AveragedModel` that the loop has updated, or if its name says so.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -3,20 +3,18 @@
 A script connects to its daemon over the loopback interface. They authenticate each other with a shared key.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket
 from multiprocessing.connection import Client, Connection
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from grapevine.sites.channel.gossip import GossipMessage
 from grapevine.sites.channel.messages import CommonMessage
 from grapevine.wire.encoding import Encoding
 
 #: A named tuple that the encoding of the connection knows.
-Message: TypeAlias = tuple[Any, ...]
+type Message = tuple[Any, ...]
 SITE_MESSAGES: Final = CommonMessage | GossipMessage
 ENCODING: Final = Encoding[Message](SITE_MESSAGES)
 

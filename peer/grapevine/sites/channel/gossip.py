@@ -3,10 +3,8 @@
 The two processes share the model as a flat vector. A site is a peer with private data, as in federated learning.
 """
 
-from __future__ import annotations
-
 import math
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from grapevine.allreduce.contribution import AllReduceResult, Shapes
 from grapevine.balancing.gossip_advice import SlowEdge
@@ -217,7 +215,7 @@ class PhaseModel(NamedTuple):
 #: The reply to `Lengths` in a run whose checkpoints have the format 1 of `ScriptOptimizer`.
 OLD_RUN: Final = SitePlan(former_steps=-1)
 #: Identifies an all-reduce: (the step, counted from 1; the all-reduce's index within that step).
-SumKey: TypeAlias = tuple[int, int]
+SumKey = tuple[int, int]
 #: The key (step, AFTER) sorts after all reduced gradients of that step.
 AFTER: Final = 1 << 20
 NUM_MARKS: Final = 16
@@ -528,7 +526,7 @@ class WritingState(NamedTuple):
     """From the loop: it makes progress with the state that `SaveState` has requested."""
 
 
-GossipMessage: TypeAlias = (
+GossipMessage = (
     FrozenWeightsFile
     | LoopEnded
     | PhaseModel

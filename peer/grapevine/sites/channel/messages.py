@@ -1,9 +1,7 @@
 """The messages between a training loop and its daemon that belong to no single engine."""
 
-from __future__ import annotations
-
 import signal
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from grapevine.wire.encoding import Amount
 
@@ -131,7 +129,7 @@ class DaemonFailed(NamedTuple):
     is_refusal: bool = False
 
 
-CommonMessage: TypeAlias = (
+CommonMessage = (
     RegisterLoop
     | StateWritten
     | ProgressReport

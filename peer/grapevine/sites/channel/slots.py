@@ -1,7 +1,5 @@
 """The layout of the file through which a gossip script and its daemon pass gradients: a slot per tensor, then a flag per slot."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

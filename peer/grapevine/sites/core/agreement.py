@@ -1,7 +1,5 @@
 """The loop's side of an agreement on the weights after the final mean (sites/daemon/agreements.py)."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from typing import Final

@@ -10,8 +10,6 @@ The size of the model decides how often it reports:
 - With `local_steps`, a site reports when it would without this module, and does not wait.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import Any, Final

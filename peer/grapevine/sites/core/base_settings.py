@@ -1,7 +1,5 @@
 """Separates how a script configured its optimizers from what its schedulers did later (sites/protocol/settings_vote.py)."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Refers to the buffers of a module by name."""
 
-from __future__ import annotations
-
 import weakref
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Detects that a tensor has changed, without a copy of it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

@@ -1,7 +1,5 @@
 """The connection between a training loop and its daemon. It also prints the daemon's notices, such as membership changes."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable
@@ -160,7 +158,7 @@ class DaemonConnection:
         while self.is_open and (waits or self.has_message(0)):
             try:
                 message = self._next()
-            except (EOFError, OSError, ValueError):
+            except EOFError, OSError, ValueError:
                 self.lose("the Grapevine daemon of this loop exited")
                 return None
             match message:

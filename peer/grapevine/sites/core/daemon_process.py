@@ -1,7 +1,5 @@
 """Starts the daemon of `grapevine.join` or `grapevine.Gossip` as a child process."""
 
-from __future__ import annotations
-
 import json
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Sets the exit code of the user's program without interrupting it."""
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import os

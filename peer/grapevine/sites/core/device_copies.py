@@ -4,8 +4,6 @@ Each synchronization drains the device's queue, so tensors are flattened on the 
 mixed dtypes. Models and gradients are copied in single-dtype buckets through pinned memory, which torch's allocator reuses.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
@@ -36,7 +34,7 @@ def fetch(tensors: Sequence[Tensor]) -> list[Tensor]:
     return found
 
 
-def start_fetch(tensors: Sequence[Tensor], use: Callable[[list[Tensor]], T]) -> Callable[[], T]:
+def start_fetch[T](tensors: Sequence[Tensor], use: Callable[[list[Tensor]], T]) -> Callable[[], T]:
     """Start to copy the current values of tensors to the CPU, and return a function that returns `use(copies)`.
 
     That function synchronizes only if nothing else has waited for the device meanwhile. Without asynchronous copies, `use` runs at once.

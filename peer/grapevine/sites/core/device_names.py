@@ -1,7 +1,5 @@
 """Names the devices of a script, for the web page and the metrics."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

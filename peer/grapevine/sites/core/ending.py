@@ -1,7 +1,5 @@
 """Leaves a run, and tells whether it has ended with all sites and with one model."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final

@@ -3,8 +3,6 @@
 The daemons compare their checksums at the start of a phase, and copy only those that differ
 (sites/daemon/frozen_copy.py)."""
 
-from __future__ import annotations
-
 import weakref
 import zlib
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Completes a script's plan with its optimizers, which decide about mixed gradients and moments. See bench/mixed_gradients.py."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Flattens the trained parameters and the float buffers of a site into one vector [d] that is shared with the daemon."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Reads the parameters and restores the numbers of any optimizer, also of one that a framework has wrapped."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from torch import Tensor

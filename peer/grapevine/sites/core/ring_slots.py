@@ -1,7 +1,5 @@
 """What every loop adds to its gradient for the ring (sites/daemon/gradient_ring.py): the change of the buffers, and a fingerprint."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

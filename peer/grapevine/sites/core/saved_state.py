@@ -4,12 +4,10 @@ The state of a parameter is found by the parameter's position in the model vecto
 depends on wrappers such as DDP or a LightningModule.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 from torch import Tensor
 
@@ -23,7 +21,7 @@ from grapevine.system.own_process import print_notice, print_warning
 IN_VECTOR_ORDER: Final = "parameter states"
 NOT_RESTORED: Final = "some of the saved optimizer state could not be restored: {}"
 
-ParameterState: TypeAlias = dict[str, Any]
+type ParameterState = dict[str, Any]
 T = TypeVar("T")
 
 _warn_once: Final = cache(print_warning)
@@ -39,7 +37,7 @@ def write_state(read: Callable[[StateWriter], Tree], on_progress: Callable[[], o
         return ""
 
 
-def or_none(serialize: Callable[[], T]) -> T | None:
+def or_none[T](serialize: Callable[[], T]) -> T | None:
     """Serialize a state. If this returns None, the receiving peer or resumed process starts with fresh optimizers."""
     try:
         return serialize()

@@ -3,8 +3,6 @@
 Each report has one part of the moments, after their bias correction. The rest of the optimizer's state stays on its device.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,11 +1,9 @@
 """Creates the memory that a site shares with its daemon, and the message that describes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from torch.optim import Optimizer
 
@@ -33,7 +31,7 @@ class GradientMemory:
         self.slots, self.flags = map_slots(self.path, self.shapes)
 
 
-class SharedModel(NamedTuple, Generic[V_co]):
+class SharedModel[V_co: ModelVector](NamedTuple):
     """The shared memory of one phase.
 
     Attributes:
@@ -48,7 +46,7 @@ class SharedModel(NamedTuple, Generic[V_co]):
 
 
 @contextmanager
-def shared_model(
+def shared_model[V_co: ModelVector](
     make_vector: Callable[[], V_co], request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None
 ) -> Iterator[SharedModel[V_co]]:
     """Yield the memory for the plan of these optimizers. The daemon must map its files inside the block. Raises ClusterError.

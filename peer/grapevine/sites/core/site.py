@@ -4,8 +4,6 @@ A site reports after the steps of a round, when a new round opens, and in betwee
 early therefore includes most of its steps.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

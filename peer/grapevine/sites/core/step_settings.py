@@ -1,7 +1,5 @@
 """Synchronizes optimizer hyperparameters (settings), such as the learning rate. All peers must use the same ones for a step."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 
@@ -76,7 +74,7 @@ def _differences(groups: list[Group], text: str) -> list[tuple[Group, str, Any]]
             for name, own in numbers(group).items()
             if values.get(name, own) != own
         ]
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         return None
     return found if all(_fits(value, _plain(group[name])) for group, name, value in found) else None
 

@@ -1,7 +1,5 @@
 """Measures the steps of a gossip script, for its reports and its summary."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Final, Protocol

@@ -1,9 +1,7 @@
 """Copies the tensors of a site to its host and back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,7 +9,7 @@ from torch import Tensor
 from grapevine.sites.core.device_copies import Pair, copy_from_host, copy_to_host, fetch, overwrite
 
 #: Replaces the copy to the host. It gets the target and the source, with the same shape.
-Store: TypeAlias = Callable[[Tensor, Tensor], object]
+type Store = Callable[[Tensor, Tensor], object]
 
 
 def as_real(tensor: Tensor) -> Tensor:

@@ -8,8 +8,6 @@ An agreement has a stage, and each loop goes through its stages in ascending ord
 3. A site that has not received these weights fetches them from a neighbour. All sites stay in the stage until the others have them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 A guest takes the options of the run. Its loop needs them to build its shared memory, so it waits for the run before anything else.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path

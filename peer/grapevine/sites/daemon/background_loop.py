@@ -1,7 +1,5 @@
 """The daemon's side of a loop that trains between its reports (sites/core/background.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Fast-forwards a late or restarted script through the completed phases of its run, using their final models."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import weakref

@@ -1,7 +1,5 @@
 """Handles gossip scripts that exit before their first step. They never start a peer, so others would wait for `--start-timeout`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -3,8 +3,6 @@
 The daemon keeps only their checksums. Weights that differ pass through it in pieces, from one script to the other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import zlib

@@ -1,7 +1,5 @@
 """A peer whose trainer is a script. It runs the same rounds as a peer with a task, until the script has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -3,8 +3,6 @@
 A peer needs the size of its model, so it starts at the first step of its loop. Each later phase, with other parameters, has a new peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -4,8 +4,6 @@ The script sends `GradientReady` for each gradient. It gets the reduced gradient
 checkpoint is taken between two rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 A vector consists of slots: one for each parameter, and a last one for the change of all buffers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, cast

@@ -8,8 +8,6 @@ The headers also have the sizes of the gradients, so a peer scales its own outli
 sees only the mean, so it keeps the same state as the others.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections import Counter

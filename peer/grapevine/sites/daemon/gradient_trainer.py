@@ -4,8 +4,6 @@ Only the script has the current weights. The daemon's model is that of the state
 and the reduced gradients after it. All methods that use vectors run through `RoundRunner.off_loop`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final

@@ -4,8 +4,6 @@ The script's peer publishes the request in its record. The peer with the lowest 
 on copies of the daemons' models. So the rounds continue, and no other script takes part. Each peer keeps the result for its own script.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress

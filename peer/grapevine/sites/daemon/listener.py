@@ -3,8 +3,6 @@
 This module imports nothing that takes long, so that `grapevine run` can start the scripts before it loads the rest of the daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

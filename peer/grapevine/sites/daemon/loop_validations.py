@@ -4,8 +4,6 @@ Each site publishes its latest result in its record. All sites show the same one
 before a replica, and then the lowest id wins. A site with private data publishes nothing, and shows only its own results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Connects a script that mixes gradients (neighbor_trainer.py) with the rounds of its peer. It sends `MixGradient` before each step."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from grapevine.sites.channel.connection import Message

@@ -5,8 +5,6 @@ gradients that they have. The script then runs its step, and the models are mixe
 that have arrived during its step, and its own one is sent in the next round. So does that of a second optimizer.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The sessions of `grapevine.Gossip` in an open run. Its host and its guests find their slots as those of a task do."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

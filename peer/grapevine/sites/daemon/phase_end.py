@@ -1,7 +1,5 @@
 """Ends a training phase of a gossip script: finds the peers that continue with the next phase, or compares the final models."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Tells a site of `grapevine.Gossip` the total of its run (sites/protocol/totals.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

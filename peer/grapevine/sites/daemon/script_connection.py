@@ -1,7 +1,5 @@
 """The daemon's end of the connection to a script that is the trainer of a gossip algorithm (sites/channel/gossip.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Gives all scripts the same model at the end of each training loop (daemon/final_model.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final

@@ -4,8 +4,6 @@ The script sends `StepsReport`, and waits for `MixedModel`. The reply is immedia
 left its training loop. `ReportRequest` asks it to report after its current step. A loop of `grapevine.Gossip` can train on meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """What the peers of all engines do because their trainer is a script in another process."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 

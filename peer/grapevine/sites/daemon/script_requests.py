@@ -1,8 +1,6 @@
 """The RPCs between the daemons of gossip scripts before a training phase. They need no link, so the models need not match."""
 
-from __future__ import annotations
-
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -39,7 +37,7 @@ class Absent(NamedTuple):
     may_return: bool
 
 
-Request: TypeAlias = ListFrozen | SendFrozen | SendPhase | Absent
+Request = ListFrozen | SendFrozen | SendPhase | Absent
 REQUESTS: Final = Encoding[Request](Request)
 
 

@@ -1,7 +1,5 @@
 """The daemon's end of a connection to a script, for all engines."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable
@@ -37,7 +35,7 @@ class ScriptSocket:
         def read() -> None:
             try:
                 message = decode(self._connection.recv_bytes())
-            except (EOFError, OSError, ValueError):
+            except EOFError, OSError, ValueError:
                 on_end()
             else:
                 self.num_received += 1

@@ -9,8 +9,6 @@ the mean of several updates is kept even if it is too small for the script's dty
 All methods that use vectors run through `RoundRunner.off_loop`, one after the other.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

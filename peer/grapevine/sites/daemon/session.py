@@ -1,7 +1,5 @@
 """Connects the training loops of this host to a cluster. Each loop has its own peer."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ A report has one part of the script's moments. The daemon adds their change sinc
 that has happened during the script's step. The script gets this part back together with its next model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The loop's arguments are validated here, because in the user's process a file su
 imports. This process prints one line of JSON: either an error, or the address for the loop and the `ClusterRequest`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

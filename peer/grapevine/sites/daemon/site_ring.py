@@ -5,8 +5,6 @@ small batch can't cut a large one short. A slower one learns when the round will
 too late, its gradient joins a later round, with the worth of a stale one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

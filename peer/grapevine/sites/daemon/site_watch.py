@@ -1,7 +1,5 @@
 """Feeds the progress of federated sites to `MissingSites`, for the summary, the web page and the metrics."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

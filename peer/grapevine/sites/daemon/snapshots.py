@@ -1,7 +1,5 @@
 """Adds the state of a script to the snapshots of its peer. The script packs it, and it takes the place of the optimizer's state."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from grapevine.checkpoints.resumed import WHOLE_BATCHES

@@ -1,7 +1,5 @@
 """Resynchronizes a script from another peer after it missed reduced gradients of its `GradientRing`, or its weights diverged."""
 
-from __future__ import annotations
-
 import logging
 import math
 from typing import Final

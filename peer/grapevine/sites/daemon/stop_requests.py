@@ -1,7 +1,5 @@
 """Writes the checkpoints that this host's scripts request when a signal stops them (scripts/runtime/held_signals.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

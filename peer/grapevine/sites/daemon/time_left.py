@@ -1,7 +1,5 @@
 """Estimates the remaining time of a script."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import Final

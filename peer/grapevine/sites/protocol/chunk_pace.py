@@ -7,8 +7,6 @@ left out, so the sites can't drive each other towards ever shorter steps.
 A site that leaves out chunks must not get ahead. The fastest site would jump to its step, and lose whole batches.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping

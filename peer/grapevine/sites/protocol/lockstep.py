@@ -4,8 +4,6 @@ Progress is counted in steps of the largest site. No site runs far ahead of anot
 Each site decides locally, from the progress that the others publish.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

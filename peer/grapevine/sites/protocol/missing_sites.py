@@ -3,8 +3,6 @@
 A site counts as missing only while other sites make steps, and never while they wait for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final

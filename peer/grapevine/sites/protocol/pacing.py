@@ -4,8 +4,6 @@ Each peer calculates its shard from the speeds in the records of all. While a ne
 A blocking ring all-gathers the speeds in each step instead, so its shards cover each batch exactly (`common_shard`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from statistics import median

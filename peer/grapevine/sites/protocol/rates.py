@@ -4,8 +4,6 @@ Each site follows its own scheduler until the rates diverge. If several sites ar
 Quarantined and outvoted sites (settings_vote.py) do not count.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from itertools import zip_longest

@@ -4,8 +4,6 @@ Schedulers can legitimately drive the current learning rates far apart, so the v
 site still contributes its gradients, and trains with the settings of the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from statistics import median_low, mode
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A small site has noisy gradients, and they must count less. `batch_weight` does 
 gossip/core/run_weights.py, such as those that wait for each other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from grapevine.members.loop_progress import LoopProgress, packed_positions, positions_in

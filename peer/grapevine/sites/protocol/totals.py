@@ -4,8 +4,6 @@ The run's total is that of the sites which already train. Among sites that start
 falls, because that would end a loop by accident. So a site with a higher total, or with a schedule for a lower one, is refused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from grapevine.members.loop_progress import ENDLESS, Claim, LoopProgress

@@ -1,7 +1,5 @@
 """The connection between the launcher of `grapevine up` and a peer: JSON messages, one per line."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

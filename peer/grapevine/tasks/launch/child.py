@@ -5,8 +5,6 @@ The peer sends the fields of `launcher.Child` (channel.py), and the launcher sen
 connection breaks, the launcher has ended, and the peer stops too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -242,7 +240,7 @@ class LocalPeer:
 
         try:
             await asyncio.to_thread(average)
-        except (OSError, RuntimeError, SafetensorError):
+        except OSError, RuntimeError, SafetensorError:
             return False
         if self._peer.split is None:
             self._averaged = {"model": "stopped", "contributors": len(weights)}

@@ -4,8 +4,6 @@ The launcher runs in a new process (cli/fit_process.py). It needs the main threa
 event loop of its process, and it may exit at once. So the caller's process keeps its state, and can be a notebook kernel.
 """
 
-from __future__ import annotations
-
 import inspect
 import linecache
 import os

@@ -1,7 +1,5 @@
 """What `grapevine.fit` and its launcher exchange, as JSON files in a private folder."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

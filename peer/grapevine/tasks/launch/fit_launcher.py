@@ -1,7 +1,5 @@
 """Run the launcher of `grapevine.fit` in a new process. Pass its output to the caller's streams, and the caller's interrupts to it."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Build the model that `grapevine.fit` returns, in the process of its caller."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Iterator, Mapping

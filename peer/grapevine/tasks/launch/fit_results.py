@@ -1,7 +1,5 @@
 """The results of a run that `grapevine.fit` has started. They include the report and the whole model, with any options."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

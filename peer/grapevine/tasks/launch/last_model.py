@@ -3,8 +3,6 @@
 It has the model's `state_dict()`, because a task's `saved_state` may need the end of the training.
 """
 
-from __future__ import annotations
-
 import glob
 import logging
 import time

@@ -3,8 +3,6 @@
 Each peer listens on a free port and reports it to the launcher, which then sends all addresses to all peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -4,8 +4,6 @@ This training runs in the launcher. It computes as many batches as the fastest p
 comparison is fair even if the peers share the processors of this host.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The launcher has neither a task object nor a model. At the end, it asks one peer to conclude the run (tasks/conclusion.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os
@@ -16,7 +14,7 @@ from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final, NoReturn, TypeAlias, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import torch
 
@@ -58,7 +56,7 @@ from grapevine.wire.gossip_pb2 import STATE_RESTING, STATE_TRAINING, StatusReply
 
 T = TypeVar("T")
 #: A file with the own model of a peer, and its weight in the mean.
-Dump: TypeAlias = tuple[str, float]
+type Dump = tuple[str, float]
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
 TEXT_BROWSERS: Final = {"www-browser", "links", "elinks", "lynx", "w3m"}
 #: How many seconds pass between two requests for the status of a peer.
@@ -552,7 +550,7 @@ def open_in_browser(url: str, failed: Callable[[], object]) -> threading.Thread:
         try:
             browser = webbrowser.get()
             opened = getattr(browser, "name", "") not in TEXT_BROWSERS and browser.open(url)
-        except (webbrowser.Error, OSError):
+        except webbrowser.Error, OSError:
             opened = False
         if not opened:
             with suppress(RuntimeError):  # the event loop may be closed already

@@ -5,8 +5,6 @@ takes its place. At the end, each peer copies the file before it accepts the fin
 (tasks/task_end.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ An evaluation runs on its own thread, so the event loop is not blocked. It takes
 (training/evaluate.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 monitoring/report/divergence.py decides what counts as worse, and whether the final model has collapsed.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from grapevine.daemon.checkpointing import Checkpointing

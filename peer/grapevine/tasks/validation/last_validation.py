@@ -3,8 +3,6 @@
 It has its own thread. On the math thread, a slow one would count as a hung optimizer, and the other peers would end without this one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

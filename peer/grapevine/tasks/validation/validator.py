@@ -9,8 +9,6 @@ Every validation is shown, but only those of the run's model count (tasks/quorum
 declares the last one the final model, which ends the training of all peers (tasks/task_end.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -523,7 +521,7 @@ class Validator:
 def _errors_of_task() -> Iterator[None]:
     try:
         yield
-    except (Cancelled, TaskError):
+    except Cancelled, TaskError:
         raise
     except (Exception, SystemExit) as error:
         raise TaskError(f"the task failed in a validation: {describe_error(error)}") from error

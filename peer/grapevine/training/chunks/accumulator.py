@@ -25,8 +25,6 @@ Every sample whose computation has started is in exactly one of these groups at 
 started = applied + redone + nonfinite + dropped + abandoned + pending (finished, but not returned by `close`) + in flight (being computed).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 The trainer calls `LocalGradientWorker` in its thread or in a separate process (grapevine/training/chunks/gradient_process.py). The
 simulator calls it too."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -302,7 +300,7 @@ class LocalGradientWorker:
             with self._turn(), self._model.step_lock, preserved_generators():
                 check = SplitCheck(self._task, self._model, samples, self._gradient_of, self.trial)
                 result = check.run(request)
-        except (InterruptedError, TaskError):  # the next pass raises it too
+        except InterruptedError, TaskError:  # the next pass raises it too
             return SplitChecked(is_equal=False)
         if check.has_float16 and not self._loss_scale.is_enabled:  # the check's own gradients may have underflowed
             self._loss_scale.is_enabled = True

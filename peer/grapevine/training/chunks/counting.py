@@ -5,12 +5,10 @@ that reproduces the counts of an eager run. The split check chooses the `LossCou
 the gradients.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from itertools import product
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from torch import Tensor
 
@@ -31,7 +29,7 @@ USUAL_PADDING: Final = (0, -100, -1)
 MAX_NODES: Final = 256
 
 #: The numbers whose product is a count. Tensors are read later, together with the loss, so that a pass synchronizes only once.
-Factors: TypeAlias = tuple[Tensor | float, ...]
+type Factors = tuple[Tensor | float, ...]
 
 
 def divisors_of(loss: Tensor) -> list[Factors]:

@@ -8,8 +8,6 @@
 - Files that the task has opened stay open in the process. Sockets and pipes of the daemon are closed.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import os
@@ -149,7 +147,7 @@ class GradientProcess:
                 )
                 return overdue
             result = receive(self._connection)
-        except (EOFError, OSError, GradientWorkerDied):
+        except EOFError, OSError, GradientWorkerDied:
             return SplitChecked(is_equal=False)
         assert isinstance(result, SplitChecked)
         return result
@@ -189,7 +187,7 @@ class GradientProcess:
     def _receive(self) -> GradientComputed:
         try:
             result = receive(self._connection)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             raise GradientWorkerDied(self._exit_reason()) from None
         assert isinstance(result, GradientComputed)
         return result
@@ -234,7 +232,7 @@ class GradientProcess:
                 else:
                     assert isinstance(request, ComputeGradient)
                     send(connection, self._compute(request, worker))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             os._exit(0)  # the daemon has ended
         except BaseException:
             traceback.print_exc()

@@ -4,8 +4,6 @@ The run's batch stays the unit of the weights, the schedule and the rounds. So a
 them, and closes a round only after a batch of the run. A larger size raises the peer's quota (`Config.round_chunks`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from grapevine.training.chunks.passes import PACE_ROUNDS, PassPlanner, Splitting

@@ -7,8 +7,6 @@ A pass often has a fixed cost, as on a GPU that a small batch does not fill. So 
 that of a whole batch, and splits only as far as it keeps most of its throughput.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from enum import Enum, auto

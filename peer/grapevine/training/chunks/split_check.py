@@ -8,8 +8,6 @@ BatchNorm is in evaluation mode meanwhile, because it would hide a second cause.
 A peer runs it before the training, on a few small batches. So no round waits for it, and its time does not grow with the batch size.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -6,8 +6,6 @@ also looks for the operators with which a loss can depend on the composition of 
 Branches inside the model are trusted if the gradients are equal. Transformers have many that only save work, as for a mask without padding.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Iterator, Mapping, Sequence

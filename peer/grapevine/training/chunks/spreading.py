@@ -5,8 +5,6 @@ can't split its batch would count in only some rounds, and the model would negle
 has the mean gradient of the whole batch, and a share of its chunks. A larger weight for a single round would not survive Adam or clipping.
 """
 
-from __future__ import annotations
-
 import math
 
 from grapevine.gossip.core.algorithm import add_across

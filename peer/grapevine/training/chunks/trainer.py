@@ -20,8 +20,6 @@ is 0, it takes its real time * factor. Pauses are added. If a chunk directly fol
 that one. So small errors of the clock do not add up.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -8,8 +8,6 @@ A stream can't jump, so a late peer must read all samples before its first claim
 left some of these samples to its rank.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final, NamedTuple
 

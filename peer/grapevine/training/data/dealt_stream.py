@@ -1,7 +1,5 @@
 """The samples of a real peer, which shares the order of its founder with the peers that were added to the run (ledger.py)."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

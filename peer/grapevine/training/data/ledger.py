@@ -8,8 +8,6 @@ With a map-style dataset, a peer claims only what it will soon need. With a stre
 jumping to the others would make it read at their pace.
 """
 
-from __future__ import annotations
-
 import mmap
 import threading
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The workers send single samples, because the size of a pass is known only when t
 collate a batch of the expected size.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

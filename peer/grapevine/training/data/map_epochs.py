@@ -1,7 +1,5 @@
 """Calls `set_epoch` of a map-style dataset in the process that reads a sample, which may be a worker that reads ahead."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import count
 from typing import Any

@@ -3,8 +3,6 @@
 The order depends only on the id of the peer. So it needs no agreement, and is the same after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sized
 from copy import copy
 from itertools import chain, islice

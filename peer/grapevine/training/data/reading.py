@@ -1,14 +1,12 @@
 """Reads batches from memory, from an iterable dataset (a stream), or from prefetching DataLoader workers."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -78,9 +76,9 @@ def _samples_of(name: str, epochs: Callable[[], Iterator[Iterable[Any]]]) -> Ite
 
 
 #: Reads a batch, given its sample indices [b] and the number of samples that the peer consumed before it.
-Reader: TypeAlias = Callable[[Indices, int], Batch]
+type Reader = Callable[[Indices, int], Batch]
 #: Like `Reader`, but it need not collate the samples.
-_Source: TypeAlias = Callable[[list[int], int], Loaded]
+type _Source = Callable[[list[int], int], Loaded]
 
 
 def batch_reader(

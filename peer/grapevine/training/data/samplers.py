@@ -3,14 +3,12 @@
 Each peer iterates its own copy of the sampler, with seeded generators. So all peers get the same order, also after a resume.
 """
 
-from __future__ import annotations
-
 import copy
 import inspect
 import threading
 from collections.abc import Mapping
 from contextlib import ExitStack
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -32,7 +30,7 @@ from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import AS_SCRIPT, Task, TaskError, explained, num_samples, suggest
 from grapevine_topology.randomness import stable_seed
 
-Indices: TypeAlias = NDArray[np.int64]
+type Indices = NDArray[np.int64]
 
 #: The keys of `Task.loader` that select samples, which Grapevine does in place of the DataLoader.
 SELECTING: Final = ("sampler", "batch_sampler", "shuffle", "batch_size")

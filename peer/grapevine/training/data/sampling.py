@@ -8,13 +8,11 @@ With IID data, the shards rotate: after its own shard, a peer reads that of the 
 sample once per epoch. Any one peer reads the whole dataset within N epochs, so no sample depends on a peer that is lost or slow.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -52,7 +50,7 @@ class RotatingShards(NamedTuple):
     first: int
 
 
-DataShare: TypeAlias = Indices | RotatingShards | EveryNth | Sampled
+type DataShare = Indices | RotatingShards | EveryNth | Sampled
 
 
 class ShardedStream(IterableDataset[Any]):

@@ -1,7 +1,5 @@
 """Sets the epoch of a task's stream (an IterableDataset), and reads its first samples without changing the order of the training."""
 
-from __future__ import annotations
-
 import copy
 import random
 from collections import deque

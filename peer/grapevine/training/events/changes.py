@@ -1,7 +1,5 @@
 """Finds what a task's hooks change: to undo it before a replay, and to refuse what would have no effect."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections import OrderedDict, defaultdict, deque

@@ -1,7 +1,5 @@
 """Calls the hooks and steps the schedulers of one peer's task. Real peers, simulated ones and the single machine use it."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 As in Lightning, a validation comes before the end of its epoch. So if a task gets validations, an epoch ends only when the log covers it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

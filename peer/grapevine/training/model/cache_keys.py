@@ -3,8 +3,6 @@
 A checkpoint lacks the table. If it had the length, a resumed layer would not build the table again.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 from collections.abc import Collection, Iterator

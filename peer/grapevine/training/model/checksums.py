@@ -1,7 +1,5 @@
 """Cheap checksums, which show whether code has written to a tensor. Version counters would miss writes through `.data`."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps the parameters and buffers of a module in memory that Grapevine chooses, whatever the task's code assigns to them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -68,7 +66,7 @@ class Entries:
                 )
         assigned = []
         for name, table, key, tensor in self._tables:
-            current, place = table[key] if key in table else None, places[name]  # noqa: SIM401, TorchScript's has no `get`
+            current, place = table[key] if key in table else None, places[name]
             if current is not tensor or tensor.data_ptr() != place.data_ptr() or tensor.shape != place.shape:
                 # A copy, because the value may be in the place of another entry.
                 assigned.append((table, key, tensor, place, checked_value(name, current, place).detach().clone()))

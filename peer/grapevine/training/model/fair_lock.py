@@ -1,7 +1,5 @@
 """The lock with which the threads of a peer take turns at the objects of its task."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -8,8 +8,6 @@ with `FlatModel.load`. The vector does not contain integer buffers (BatchNorm's 
 caches, equal on all peers). A parameter has an offset if the forward pass writes to it (`WrittenMirror`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import json

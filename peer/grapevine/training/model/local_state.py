@@ -9,8 +9,6 @@ plain_state.py adds numbers, flags and `requires_grad`. Unchanged values are lef
 So a frozen backbone is in no checkpoint.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import time

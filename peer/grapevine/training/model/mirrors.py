@@ -1,7 +1,5 @@
 """Mirrors between the flat vector, which is finite and float32, and those tensors of a model that can't be views of it."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

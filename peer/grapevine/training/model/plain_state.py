@@ -10,8 +10,6 @@ checkpoint and no message. These changes are no state:
 Loading only stores plain values in objects that exist. It calls no setter, and hides no method.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import os
@@ -19,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import torch
@@ -54,7 +52,7 @@ _DICT: Final = json.dumps(encode({}, id))
 _ABSENT: Final = ""
 _UNKNOWN: Final = object()
 
-Path: TypeAlias = tuple[str | int, ...]
+type Path = tuple[str | int, ...]
 
 
 class Entry(NamedTuple):
@@ -351,7 +349,7 @@ def from_text(text: object) -> list[Entry]:
                     entries.append(Entry((*path,), value, writer, is_public))
                 case _:
                     raise TypeError
-    except (TypeError, LookupError, RecursionError, ArithmeticError, AttributeError):
+    except TypeError, LookupError, RecursionError, ArithmeticError, AttributeError:
         raise ValueError("its plain values are invalid") from None
     return entries
 

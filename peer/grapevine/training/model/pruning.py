@@ -1,7 +1,5 @@
 """Stops a task whose peers have averaged different masks of `torch.nn.utils.prune`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import torch

@@ -1,7 +1,5 @@
 """Follows the references between the Python objects of a task."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import sysconfig

@@ -13,8 +13,6 @@ undone (rollback.py). Local state, such as an EMA teacher, is not averaged: that
 weights anyway.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext

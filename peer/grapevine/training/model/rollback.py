@@ -4,8 +4,6 @@ It covers the objects that `reachable` finds: attributes, containers, tensors, s
 variables, class attributes and files.
 """
 
-from __future__ import annotations
-
 import operator
 import random
 from collections import defaultdict

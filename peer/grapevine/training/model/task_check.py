@@ -1,7 +1,5 @@
 """Tries a task on two samples, to find its mistakes early, and to learn what its forward pass writes to. The check leaves no trace."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import chain

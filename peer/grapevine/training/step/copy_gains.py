@@ -7,8 +7,6 @@ parameters. There the mixing counts as a part of the step, so `z` changes by up 
 and is nearly equal at all sites. With a gain of 1, `z` would sum up the bias of a site's data, and `eval()` would give a useless model.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final

@@ -5,8 +5,6 @@ optimizer, or an attribute of the parameters. The values decide whether a role i
 because a momentum is as zero as a new bias.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ succeeded with its complete state, and whenever the device has less free memory 
 they allocate all memory before they change a value. Nor does a task's step hook, in which only the failed operator is repeated.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence

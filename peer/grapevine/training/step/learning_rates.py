@@ -1,7 +1,5 @@
 """Combines the learning rates that a task's optimizer and schedulers set with the factors of Grapevine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from types import MappingProxyType

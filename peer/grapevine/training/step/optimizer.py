@@ -1,7 +1,5 @@
 """The optimizer of a peer. It applies gradients to the peer's model, a vector x [d], and runs the task's code around each step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the result of `Task.optimizer`: pairs of an optimizer and a scheduler, or a form of Lightning's `configure_optimizers`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

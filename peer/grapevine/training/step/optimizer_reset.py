@@ -1,7 +1,5 @@
 """Resets the state of an optimizer that has stepped with faulty gradients."""
 
-from __future__ import annotations
-
 from torch.optim import LBFGS, Adagrad, Optimizer
 
 

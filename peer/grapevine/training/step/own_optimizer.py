@@ -1,7 +1,5 @@
 """Calls a task's own `optimizer()`, and refuses a result that can't work."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Mapping, Sequence

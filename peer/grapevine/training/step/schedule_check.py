@@ -1,7 +1,5 @@
 """Tries a copy of a bare scheduler. Grapevine steps it with each step, but most programs give its lengths in epochs."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Steps the schedulers of a task's optimizers with the steps, the epochs and the validations of the run."""
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Mapping, Sequence

@@ -4,13 +4,11 @@ The updates alone can't show that: with different data, a healthy step also poin
 when the gradient exists, looks whether the step has kept that change, and removes it. Shrinking stays inside a clipping or a norm limit.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch
@@ -19,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from grapevine.training.step.copy_search import parameters_in
 
-Counts: TypeAlias = tuple[int, int]
+type Counts = tuple[int, int]
 
 #: These steps of an optimizer are probed.
 PROBED: Final = (2, 16)

@@ -1,7 +1,5 @@
 """Shows the peer's model to the code of a task that runs in an optimizer step, and keeps what that code writes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

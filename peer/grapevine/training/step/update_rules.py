@@ -1,7 +1,5 @@
 """The three kinds of optimizer that can update a peer's parameters: plain SGD, the other built-in ones, and one or more of a task's own."""
 
-from __future__ import annotations
-
 import copy
 import threading
 from abc import ABC, abstractmethod

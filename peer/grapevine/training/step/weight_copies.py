@@ -4,8 +4,6 @@ copy_search.py finds the copies, copy_gains.py decides how they change, and step
 remainder of Kahan summation is no copy, and stays valid. The optimizers of torch have no copies, and cost nothing here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

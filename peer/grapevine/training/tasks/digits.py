@@ -7,8 +7,6 @@ Source: Optical Recognition of Handwritten Digits (the test part), E. Alpaydin a
 https://doi.org/10.24432/C50P49, CC BY 4.0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """ResNet-20 for images of 32 x 32 pixels (He et al. 2015, arXiv 1512.03385, section 4.2)."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import torch.nn.functional as F

@@ -4,8 +4,6 @@ The datasets stay in memory as bytes, and the models take pixel values from 0 to
 model. So they run on whole batches, and the training loss is evaluated without augmentation.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping
 from types import MappingProxyType

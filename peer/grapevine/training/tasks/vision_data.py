@@ -4,8 +4,6 @@ The data folder is the `root` of torchvision's datasets, which download missing 
 files are read without torchvision, because it can't read them compressed or from a flat folder, as Debian installs them.
 """
 
-from __future__ import annotations
-
 import gzip
 import importlib
 import logging

@@ -4,8 +4,6 @@ Peers with consecutive ids form a group, which has its own forwarders. To reach 
 also registers at the forwarders of that group. If only a few members can be reached, all groups end up with those.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

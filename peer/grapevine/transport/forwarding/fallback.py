@@ -1,7 +1,5 @@
 """Decides when a peer stops waiting for a direct link, and which route it then tries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -2,8 +2,6 @@
 
 A forwarder never opens a connection. It asks a registered peer to open one, so it can reach nothing but members of its cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

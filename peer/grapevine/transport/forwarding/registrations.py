@@ -2,8 +2,6 @@
 
 A peer can't tell whether others can reach it, so each peer with a remote neighbour registers. That costs only heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping

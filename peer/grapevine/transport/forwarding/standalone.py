@@ -3,8 +3,6 @@
 Scripts find their run through its registered peers. If it has none, it allows one script to begin a new run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Carries a TCP connection in a gRPC stream. A route such as "2@alice:7000" is the address of peer 2 at the forwarder alice:7000."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

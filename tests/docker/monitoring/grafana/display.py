@@ -1,7 +1,5 @@
 """Compute what Grafana's panels display for the data of a Prometheus server. display.cjs says which parts are Grafana's own code."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tests the texts, numbers and colours of the dashboards. A real Prometheus answers their queries from a fixed history."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The incremental checkpoints of shared calls: failures, hosts that share a folder, and older formats."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

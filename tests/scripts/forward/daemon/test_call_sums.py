@@ -1,7 +1,5 @@
 """Tests the hierarchical, streamed all-reduce of the daemons, with links in memory. The tests play the scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

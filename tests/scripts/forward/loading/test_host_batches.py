@@ -1,7 +1,5 @@
 """Tests the batches that the first process of a host passes to the others. Here, one process plays both roles."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import shutil

@@ -1,7 +1,5 @@
 """Tests the outlines of batches, the state of datasets, and what a script may do with placeholders."""
 
-from __future__ import annotations
-
 import io
 import random
 from collections import UserDict

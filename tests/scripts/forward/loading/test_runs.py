@@ -1,7 +1,5 @@
 """Tests that resumed, late and local processes load little data, and still have the result of `python`."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -2,8 +2,6 @@
 
 ssh and the agent run as usual. The processes that they start become proxies for the forks, which enter their namespaces."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """A laptop and three hosts in network namespaces, with real daemons of OpenSSH or Slurm. This needs root."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

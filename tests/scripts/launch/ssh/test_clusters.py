@@ -1,7 +1,5 @@
 """Tests the guide "Start a cluster" with the daemons of OpenSSH and Slurm: `make test-clusters`."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that the launcher of `--hosts` acts on events, and not on the wording of messages."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests which files go to a host, and how its results return. The agent is a thread, and no script runs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Three hosts that have only sshd and Python train after one command: `make test-clusters`."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

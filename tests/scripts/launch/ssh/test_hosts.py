@@ -1,7 +1,5 @@
 """Tests the lists of hosts, the options of `--hosts`, and the search for Python."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from pathlib import Path

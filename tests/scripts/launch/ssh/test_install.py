@@ -1,7 +1,5 @@
 """Tests `--install` with the real pip and tiny packages. Instead of ssh, a shell runs on this machine with another home folder."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

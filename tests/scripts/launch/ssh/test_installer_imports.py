@@ -1,7 +1,5 @@
 """Tests that the installer needs nothing that a fresh host lacks."""
 
-from __future__ import annotations
-
 import re
 import sys
 from importlib import resources

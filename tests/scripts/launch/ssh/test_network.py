@@ -1,7 +1,5 @@
 """Tests that the survey, the ports and the tunnels of `--hosts` survive faults. They run without ssh."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

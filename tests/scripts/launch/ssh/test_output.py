@@ -1,7 +1,5 @@
 """Tests that the output continues without a gap or a repetition when the terminal follows another host."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Tests the choice of addresses from the results of the probes."""
 
-from __future__ import annotations
-
 from grapevine.scripts.launch.ssh.messages import Ready
 from grapevine.scripts.launch.ssh.network.routes import Endpoint, Joining, Routes
 

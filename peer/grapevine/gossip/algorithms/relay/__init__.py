@@ -9,8 +9,6 @@ Memory in vectors of d floats, in addition to the model and the gradient of ever
 log of recent messages has at most the size of the model, or 32 MiB if the model is smaller.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from secrets import token_bytes

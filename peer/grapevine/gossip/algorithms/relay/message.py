@@ -15,8 +15,6 @@ A message contains about one of FRACTION values, which is 0.25 % of the model's 
 From 0.8 billion parameters on, MOST_BYTES makes the fraction smaller.
 Whether a message is valid depends only on its bytes and on the layout of the model. So all peers accept or refuse the same messages."""
 
-from __future__ import annotations
-
 import math
 import struct
 from typing import Final, NamedTuple

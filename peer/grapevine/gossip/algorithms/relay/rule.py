@@ -22,12 +22,10 @@ If the processes train on non-IID data, all of them have the same influence on t
 weight, because it makes fewer changes.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from statistics import fmean, harmonic_mean, median
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -59,7 +57,7 @@ FASTEST: Final = 1000.0
 SILENCE: Final = (5.0, 2.0)
 
 #: Received messages as (origin, number, message). Messages of the same origin are in order.
-Arrived: TypeAlias = list[tuple[bytes, int, ModelChange]]
+type Arrived = list[tuple[bytes, int, ModelChange]]
 
 
 class VectorSizes(NamedTuple):

@@ -1,7 +1,5 @@
 """Implements `grapevine run --checkpoint` for the default engine. A checkpoint holds the script's training state and the log."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

@@ -1,7 +1,5 @@
 """Connects the default engine's protocol (scripts/forward/protocol) to the network, the clock and one script."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

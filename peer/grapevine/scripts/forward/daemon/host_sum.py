@@ -3,8 +3,6 @@
 The daemon sums the vectors of its local script processes while they are still writing them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence

@@ -3,10 +3,8 @@
 A message consists of four bytes 0xff, the length of the header in four bytes, the header, and the raw data. The header is the JSON array
 `[type, [field, ...]]`."""
 
-from __future__ import annotations
-
 import json
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from pydantic import StrictBool, TypeAdapter
 
@@ -16,8 +14,8 @@ from grapevine.wire.encoding import Amount, Number, valid
 
 _ENTRY: Final = 0
 _FACT: Final = 10
-_Fingerprint: TypeAlias = tuple[tuple[float, ...], tuple[float, ...], tuple[tuple[float, ...], ...], float]
-_Shards: TypeAlias = dict[Number, Number]
+_Fingerprint = tuple[tuple[float, ...], tuple[float, ...], tuple[tuple[float, ...], ...], float]
+_Shards = dict[Number, Number]
 _ENTRY_FIELDS: Final = TypeAdapter(
     tuple[tuple[Number, ...], str, _Fingerprint | None, _Shards, _Shards, StrictBool, Amount, Amount, Any]
 )
@@ -33,7 +31,7 @@ def decode_legacy(data: bytes) -> LogEntry | SharedValue:
             key, is_decided, _ = _FACT_FIELDS.validate_python(fields)
             return SharedValue(key=key, is_decided=is_decided, data=data[end:])
         return _entry(valid(fields, number == _ENTRY), data[end:])
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise ValueError("invalid message") from None
 
 

@@ -7,8 +7,6 @@ database allows neither on a network file system.
 Each file has the records of one retention tier, in log order. A record consists of `HEAD`, the key, and the encoded entry.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import struct

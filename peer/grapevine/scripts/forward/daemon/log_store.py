@@ -3,8 +3,6 @@
 The file is deleted as soon as it is open, so not even SIGKILL leaves it behind. Writes therefore need no fsync and no lock, and go to the
 page cache. Checkpoints keep their own copy of the log (scripts/forward/daemon/log_files.py)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Reports changes of the leader and of the sharding plan in the daemon's log and traces."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Derives a script's `ScriptStatus` from its progress reports and the state of its engine."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

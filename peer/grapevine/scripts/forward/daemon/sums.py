@@ -7,8 +7,6 @@ A script that streams its vector gets each range of the result as soon as it is 
 requests it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future

@@ -1,7 +1,5 @@
 """Describes the all-reduces that `Communicator` runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The default engine: connects the hooks that shard forward passes with the daemon."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

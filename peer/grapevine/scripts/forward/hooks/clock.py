@@ -5,8 +5,6 @@ logged like tensor reads (recovery/reads.py) for peers that replay the log. Read
 (scripts/runtime/recovery/clock_sites.py).
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -12,8 +12,6 @@ If the cluster can't deliver a result, the peer computes it locally. Log entries
 options, with which `accepts` detects that this peer no longer matches the others (mismatch.py).
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -5,8 +5,6 @@ or a replicated computation can explain it, and if it does not return right afte
 Whatever the cause, the leader never uses a shard from a mismatched peer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

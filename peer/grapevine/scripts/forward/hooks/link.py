@@ -1,7 +1,5 @@
 """The script's connection to its daemon, with a cache of the log entries that it received ahead of its position."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable
 from contextlib import suppress
@@ -145,7 +143,7 @@ class DaemonLink:
                     )
                 if isinstance(view, DaemonReply) and view.number == self._number:
                     break
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.close()
             self._on_lost()
             return []
@@ -198,7 +196,7 @@ class DaemonLink:
         while self.has_stream:
             try:
                 message = StreamProgress(FAILED) if self._is_broken else self._receive(None if waits else 0.0)
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 message = StreamProgress(FAILED)
             if message is None:
                 break

@@ -4,8 +4,6 @@ During training, numerical drift (drift.py) is repaired silently. After any othe
 peer or leaves the cluster.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 from grapevine.channel.events import DifferentRun

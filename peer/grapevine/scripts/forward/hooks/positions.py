@@ -4,8 +4,6 @@ Every peer runs the same script, so all peers number their events (forward passe
 event's position.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

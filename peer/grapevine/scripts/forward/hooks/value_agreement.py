@@ -1,7 +1,5 @@
 """Agrees on values through the default engine's leader, without its hooks. Loader sharding needs this for directory listings."""
 
-from __future__ import annotations
-
 import os
 import threading
 from multiprocessing.connection import Connection

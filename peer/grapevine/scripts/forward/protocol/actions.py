@@ -1,8 +1,6 @@
 """The work that a `Member` asks its driver to do."""
 
-from __future__ import annotations
-
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from grapevine.allreduce.decision import AllReducePlan
 from grapevine.scripts.forward.protocol.local_messages import DaemonReply
@@ -59,4 +57,4 @@ class StateSaved(NamedTuple):
 
 
 #: The driver passes a `NewEntry` on to the script, in place of a reply.
-Action: TypeAlias = NewEntry | StartAllReduce | DownloadState | ReplyToScript | StateSaved
+Action = NewEntry | StartAllReduce | DownloadState | ReplyToScript | StateSaved

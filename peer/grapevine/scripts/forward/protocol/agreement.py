@@ -5,8 +5,6 @@ to date, even those without a shard. From then on they all have the plan, and re
 are far behind read the result from the log.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from typing import Final

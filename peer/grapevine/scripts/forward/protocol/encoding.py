@@ -4,17 +4,15 @@ A message is a header, followed by the bytes of its field `data`. Between peers 
 `LocalMessage` is JSON.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from grapevine.scripts.forward.protocol.local_messages import LocalMessage, StreamProgress
 from grapevine.scripts.forward.protocol.messages import LogEntry, PeerMessage, ShardSizes
 from grapevine.wire.encoding import Encoding
 from grapevine.wire.protobuf import ProtobufEncoding
 
-Message: TypeAlias = PeerMessage | LocalMessage
+Message = PeerMessage | LocalMessage
 #: Starts each message between peers. No message of loader sharding starts with these bytes, so both engines can use one connection.
 PREFIX: Final = b"\xff\xff\xff\xff"
 _HEADERS: Final = ProtobufEncoding[PeerMessage]("grapevine.v1.shared_calls.Envelope", PeerMessage, payload="data")

@@ -1,7 +1,5 @@
 """Collects the shards of one log entry on the leader, and reassigns those that are late, lost or wrong to other peers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from operator import attrgetter
 from typing import Final

@@ -1,14 +1,12 @@
 """Fingerprints: a few numbers that are equal, up to rounding, on all peers that run the same training."""
 
-from __future__ import annotations
-
 import math
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 #: The relative difference that rounding may cause in float32.
 TOLERANCE: Final = 1e-4
 
-Difference: TypeAlias = Literal["", "settings", "weights", "inputs"]
+Difference = Literal["", "settings", "weights", "inputs"]
 
 
 class Fingerprint(NamedTuple):

@@ -4,8 +4,6 @@ The live peer with the lowest id leads. Failover needs no handover: peers resend
 measurements.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping

@@ -9,8 +9,6 @@ which it sent copies and has no entry. Neither it nor the plan is decided until 
 one stays silent, its shards are recomputed with the same samples and seeds.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from typing import Final

@@ -1,8 +1,6 @@
 """The default engine's messages between a script and its daemon. They never leave their host and are never stored."""
 
-from __future__ import annotations
-
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from grapevine.scripts.forward.protocol.messages import (
     CallCost,
@@ -97,7 +95,7 @@ class ScriptRequest(NamedTuple):
 #: - "gate": it is the node leader. It reduces within its host, all-reduces through the daemon, and broadcasts the result.
 #: - "member": it reduces within its host, and receives the node leader's broadcast.
 #: - "": it does not stream.
-Role: TypeAlias = Literal["", "vector", "group", "gate", "member"]
+Role = Literal["", "vector", "group", "gate", "member"]
 FAILED: Final = -1
 
 
@@ -175,4 +173,4 @@ class DaemonReply(NamedTuple):
     data: Data = b""
 
 
-LocalMessage: TypeAlias = ScriptRequest | DaemonReply | StreamProgress
+LocalMessage = ScriptRequest | DaemonReply | StreamProgress

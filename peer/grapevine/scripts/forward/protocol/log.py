@@ -3,8 +3,6 @@
 A peer that is behind fast-forwards: its script reads these results instead of computing them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

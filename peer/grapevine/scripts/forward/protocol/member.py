@@ -4,8 +4,6 @@ A host's first peer is its primary, whose output the user sees. Additional peers
 state to a peer with stale weights.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final, Literal

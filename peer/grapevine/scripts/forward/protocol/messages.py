@@ -3,12 +3,10 @@
 local_messages.py has those between a script and its daemon, and encoding.py serializes both kinds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 from struct import Struct
-from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Final, Literal, NamedTuple
 
 from pydantic import AfterValidator, PlainValidator
 
@@ -19,12 +17,12 @@ from grapevine.wire.encoding import Amount, Number
 #: A script's logical clock: (training passes so far, other passes and steps since the last one), followed by the indices of nested passes
 #: and all-reduces. Positions sort in program order. An evaluation on only one peer does not shift the position of the next training pass.
 #: For example, (7, 0) is the seventh training pass, (7, 0, 1) its first nested pass, and (7, 1) the next event that does not train.
-Position: TypeAlias = tuple[Number, ...]
+Position = tuple[Number, ...]
 #: The barrier before the first training pass, where the peers wait for each other and compare fingerprints.
 START: Final[Position] = (1,)
 #: The number of samples in each shard, in batch order. A shard's id is that of the peer that owns it.
-ShardSizes: TypeAlias = dict[Number, Number]
-Data: TypeAlias = Annotated[bytes, PlainValidator(lambda _: b"")]
+ShardSizes = dict[Number, Number]
+Data = Annotated[bytes, PlainValidator(lambda _: b"")]
 
 #: Vectors up to this size are reduced by the leader and logged. Larger ones are all-reduced directly between the peers.
 SMALL_BYTES: Final = 1 << 17
@@ -62,7 +60,7 @@ class LogEntry(NamedTuple):
 
 
 #: The keys and hexadecimal values of a `torch.distributed.Store`.
-StoreItems: TypeAlias = tuple[tuple[str, Annotated[str, AfterValidator(lambda text: bytes.fromhex(text).hex())]], ...]
+StoreItems = tuple[tuple[str, Annotated[str, AfterValidator(lambda text: bytes.fromhex(text).hex())]], ...]
 
 
 class GroupOffer(NamedTuple):
@@ -242,7 +240,7 @@ class LeaseEnd(NamedTuple):
 
 
 #: The bottleneck that keeps sharding from being faster. shared_calls.proto explains each value.
-Obstacle: TypeAlias = Literal["short", "results", "gradients", "rows", "slower", "waiting", "codec", "again", "late"]
+Obstacle = Literal["short", "results", "gradients", "rows", "slower", "waiting", "codec", "again", "late"]
 
 
 class CallCost(NamedTuple):
@@ -464,11 +462,9 @@ class Notice(NamedTuple):
     text: str
 
 
-_Exchanging: TypeAlias = (
-    LogEntry | ShardReport | ComputeShards | NewEntry | ShardingPlan | PeerStatus | Lease | LeaseEnd
-)
-_Copying: TypeAlias = FetchEntries | FetchedEntries | StateRequest | StateOffer
-PeerMessage: TypeAlias = (
+_Exchanging = LogEntry | ShardReport | ComputeShards | NewEntry | ShardingPlan | PeerStatus | Lease | LeaseEnd
+_Copying = FetchEntries | FetchedEntries | StateRequest | StateOffer
+PeerMessage = (
     _Exchanging
     | _Copying
     | SharedValue

@@ -1,7 +1,5 @@
 """A heartbeat failure detector. It tracks which peers are live, their latest statuses, and which peer leads."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

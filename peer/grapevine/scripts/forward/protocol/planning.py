@@ -6,8 +6,6 @@ entire steps (step_choice.py), and those of each call signature (retries.py).
 A team maps the peers that shard a pass to their throughput. A secondary is an additional peer on a host, besides the primary.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache, partial

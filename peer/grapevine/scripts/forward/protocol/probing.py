@@ -4,8 +4,6 @@ CPU contention also delays probes. A round therefore counts as slow only after s
 single fast round proves that the link is fast.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """The storage format of log entries. They stay encoded, so the daemon can serve them without decoding."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Keeps a peer's log complete by fetching the entries that it did not receive from the leader."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from grapevine.scripts.forward.protocol.log import ReplicatedLog

@@ -1,7 +1,5 @@
 """The daemon's state for a script request that it has not answered yet."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from grapevine.scripts.forward.protocol.local_messages import Role, ScriptRequest

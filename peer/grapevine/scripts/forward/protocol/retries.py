@@ -5,8 +5,6 @@ to the time that a retry loses. Pauses are counted in iterations: training steps
 the same policy to entire steps.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

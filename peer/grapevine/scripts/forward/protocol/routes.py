@@ -7,8 +7,6 @@ The cluster's leader chooses the route. The peers in `reduce_plan.owners` contri
 participants only receive the result. Only a streamed all-reduce, which overlaps with the backward pass, can use torch.distributed.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

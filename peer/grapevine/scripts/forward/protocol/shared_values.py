@@ -1,7 +1,5 @@
 """Values that all peers must agree on, such as the order of a directory listing. The first value to reach the leader wins."""
 
-from __future__ import annotations
-
 import struct
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ A peer that skipped steps has stale weights, so it downloads the training state 
 that, which donor to use, and how long a donor whose script ended must stay.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

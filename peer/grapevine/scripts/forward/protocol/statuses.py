@@ -5,8 +5,6 @@ live. A follower's traffic therefore does not grow with the cluster. A peer that
 with all peers.
 """
 
-from __future__ import annotations
-
 import math
 
 from grapevine.scripts.forward.protocol.messages import PeerStatus

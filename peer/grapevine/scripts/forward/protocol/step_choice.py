@@ -4,8 +4,6 @@ The duration of one pass omits what sharding costs elsewhere: waiting in the sur
 Pass timings therefore only select among call signatures, and the step time decides whether anything is sharded at all.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final, NamedTuple

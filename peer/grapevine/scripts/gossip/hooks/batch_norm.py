@@ -5,8 +5,6 @@ layer uses the common statistics in training too (Zhong et al. 2023, arXiv 2303.
 
 A frozen layer no longer stabilizes a high learning rate, so without the option, training/feature_shift.py decides."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps

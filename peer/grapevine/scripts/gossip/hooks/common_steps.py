@@ -1,7 +1,5 @@
 """Synchronous training of a script, with gradients averaged by ring all-reduce (sites/daemon/gradient_link.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

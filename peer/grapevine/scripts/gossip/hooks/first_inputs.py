@@ -1,7 +1,5 @@
 """Estimates the batch size of a script without a DataLoader, for the warning about gradients of very few samples."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import AbstractContextManager
 from functools import wraps

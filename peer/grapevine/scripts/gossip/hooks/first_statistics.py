@@ -4,8 +4,6 @@ A script joins after its first backward pass, and all peers copy one model. If t
 already huge. The healthy peers would then change them almost as much as the faulty one, and no peer would be an outlier.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from functools import wraps
 from typing import Any, Final

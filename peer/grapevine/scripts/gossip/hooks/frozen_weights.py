@@ -1,7 +1,5 @@
 """Finds the weights of an unchanged script that gossip does not average. sites/core/frozen_weights.py synchronizes them."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

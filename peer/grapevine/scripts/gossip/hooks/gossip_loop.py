@@ -1,7 +1,5 @@
 """Runs a training loop under a gossip algorithm, by forwarding its hook events to the current phase's `Participant`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import ExitStack

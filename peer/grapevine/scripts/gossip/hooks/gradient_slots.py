@@ -1,7 +1,5 @@
 """Moves the gradient of one optimizer to and from a vector with the layout of the model, which the script shares with its daemon."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from torch import Tensor

@@ -16,8 +16,6 @@ Being behind the run is not a state, because it is independent of these. For exa
 first loop, after it, and in the second one. `Participant.skips` combines the state with the step count.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

@@ -4,8 +4,6 @@ The training loop is in the outermost frame whose bytecode can reach the optimiz
 frame. Tracing slows down all Python code, so it pauses in modules, loaders and optimizers.
 """
 
-from __future__ import annotations
-
 import dis
 import os
 import sys

@@ -1,7 +1,5 @@
 """Bounds the time for which a gossip script waits for means inside its training loop."""
 
-from __future__ import annotations
-
 from typing import Final
 
 #: A script may wait for this many seconds, plus this fraction of the elapsed time.

@@ -1,7 +1,5 @@
 """Finds the model of an unchanged script from its optimizers, and notices what the script does with its weights."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final

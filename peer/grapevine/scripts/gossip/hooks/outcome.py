@@ -1,7 +1,5 @@
 """Reports which model a gossip script ends with, and whether that is an error."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

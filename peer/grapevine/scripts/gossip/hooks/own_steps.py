@@ -1,7 +1,5 @@
 """A script that takes local steps while its daemon mixes the models (sites/daemon/script_link.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final

@@ -3,8 +3,6 @@
 A loop that joins late or resumes skips steps, using almost empty batches, until it catches up with the run.
 """
 
-from __future__ import annotations
-
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence

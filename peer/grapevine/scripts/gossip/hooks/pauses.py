@@ -4,8 +4,6 @@ A pause begins with `eval()`, a forward pass without gradients, `state_dict()`, 
 step. All pauses between two steps show the same mean. A training pass that is mistaken for a pause only computes its gradient at the mean.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -2,8 +2,6 @@
 
 The daemon runs a new peer for each phase (sites/daemon/gossip_session.py)."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Tells whether weights that a gossip script saves or loads are a mean of the cluster or its local replica."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,5 @@
 """Saves a script's optimizer state to a snapshot, and restores it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Keeps federated sites with different dataset sizes in lockstep. The protocol is in sites/protocol/lockstep.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Final

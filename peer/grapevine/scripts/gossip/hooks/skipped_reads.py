@@ -2,8 +2,6 @@
 
 They are a part of the script's own state, which a federated site keeps in its checkpoints and never sends."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

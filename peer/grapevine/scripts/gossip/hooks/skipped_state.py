@@ -2,8 +2,6 @@
 
 The daemon can request a state before an optimizer step, after it, or after the loop. The inventory is restored at the same point."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, deque
 from enum import IntEnum

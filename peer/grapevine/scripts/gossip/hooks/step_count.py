@@ -4,8 +4,6 @@ A site with 1/k as many batches has stride k. After each step of its script, it 
 model without a local batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

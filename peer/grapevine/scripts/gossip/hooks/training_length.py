@@ -1,7 +1,5 @@
 """Infers a script's planned number of steps from its framework or its learning-rate schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final

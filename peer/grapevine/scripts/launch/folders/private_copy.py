@@ -6,8 +6,6 @@ files, are symlinks to the originals. scripts/runtime/file_access/redirection.py
 other absolute paths.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

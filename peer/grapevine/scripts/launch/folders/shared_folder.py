@@ -5,8 +5,6 @@ synchronized clocks. The first peer writes directly to the folder, and the other
 predecessors are gone, a peer publishes its copy once it has run more steps than they did. A restarted peer joins the end of the queue.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

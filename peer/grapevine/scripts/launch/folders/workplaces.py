@@ -1,7 +1,5 @@
 """Decides where each worker of a script runs: in the user's folder, or in a private copy of it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

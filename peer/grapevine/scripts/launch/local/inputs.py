@@ -1,7 +1,5 @@
 """Decides how the workers of `grapevine run` get its standard input. The launcher never reads it."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

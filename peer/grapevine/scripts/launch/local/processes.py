@@ -3,8 +3,6 @@
 This process is the daemon of all workers (scripts/launch/sessions/loop_daemon.py), and waits until they have ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

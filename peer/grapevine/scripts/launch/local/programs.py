@@ -1,7 +1,5 @@
 """Checks the program of `grapevine run`: a Python script, or a command from PATH that is one."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Prepares what scripts need to continue after a restart: the folder of `grapevine run --checkpoint`, and the seed of a site."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gives each additional worker a pseudo-terminal, because scripts query the terminal size."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`grapevine run --torchrun`: the environment that `torchrun --nproc-per-node 1` gives a script."""
 
-from __future__ import annotations
-
 import socket
 
 from grapevine.launch.addresses import free_address

@@ -1,7 +1,5 @@
 """Shows the warnings of the workers whose output is hidden."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """The daemon for this host's scripts. `grapevine run` has it in the launcher process, and `grapevine.join` starts this module."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

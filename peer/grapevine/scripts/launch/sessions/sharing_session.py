@@ -1,7 +1,5 @@
 """Connects the training loops of this host to a cluster that uses the default engine or loader sharding. Each loop has its own peer."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import secrets

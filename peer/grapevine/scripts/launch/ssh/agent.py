@@ -2,8 +2,6 @@
 
 It ends when its input ends or is silent. Then a guard process kills the scripts and deletes the files, also if the agent was killed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """One start of `grapevine run` on a host, and what its events show about it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

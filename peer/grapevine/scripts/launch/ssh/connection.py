@@ -1,7 +1,5 @@
 """One ssh connection to the agent of a host, or to its installer."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
@@ -188,7 +186,7 @@ class Connection:
                     raise ValueError("an answer without a request")
         except TimeoutError:
             self._end(Lost(f"it has been silent for {messages.SILENT_SECONDS:g} s"))
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             self._end(Lost(await self._reason()))
         except Exception as error:  # else the launcher would wait for this host forever
             self._end(Unusable(f"its message caused {error!r}"))

@@ -1,7 +1,5 @@
 """Selects the files that the hosts get: those that git does not ignore, and those of `--copy`."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Reads the hosts of `--hosts` and `--hostfile`."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

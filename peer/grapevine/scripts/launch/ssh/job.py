@@ -1,7 +1,5 @@
 """What `grapevine run --hosts` runs, and how a host is prepared for it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Runs a script on several hosts until one of them has delivered its results."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal
@@ -148,7 +146,7 @@ class Launcher:
                 self._terminal.follow(best)
             try:
                 await self._bring(best)
-            except (Lost, Unusable):
+            except Lost, Unusable:
                 continue
             except OSError as error:
                 self.code, where = ExitCode.CONFIG, ""
@@ -184,7 +182,7 @@ class Launcher:
             try:
                 if attempt.ready.shares_checkpoints or await self._results.bring_checkpoints(attempt.connection):
                     break
-            except (Lost, Unusable):
+            except Lost, Unusable:
                 continue
             except OSError as error:
                 self._terminal.notify(

@@ -4,12 +4,10 @@ A frame has two lengths, a message as JSON, and bytes. The name of a file is its
 ends with a slash. A checkpoint has only its base name.
 """
 
-from __future__ import annotations
-
 import json
 import struct
 from collections.abc import Iterator, Sequence
-from typing import IO, Final, NamedTuple, TypeAlias, get_args
+from typing import IO, Final, NamedTuple, get_args
 
 #: Prefix of an agent's first line, followed by its version. Shell startup files may print other lines before it.
 GREETING: Final = "grapevine agent"
@@ -223,7 +221,7 @@ class Progress(NamedTuple):
     is_notice: bool = False
 
 
-Message: TypeAlias = (
+Message = (
     Setup
     | Ready
     | Probe

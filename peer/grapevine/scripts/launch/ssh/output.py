@@ -4,8 +4,6 @@ The terminal shows one host's output. If that host fails, it resumes at the corr
 between hosts, so they are ignored when lines are matched.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable

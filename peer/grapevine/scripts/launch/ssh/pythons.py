@@ -1,7 +1,5 @@
 """The shell scripts that find a Python on a host, and start the agent or the installer with it."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Sequence

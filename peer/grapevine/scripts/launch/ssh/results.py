@@ -1,7 +1,5 @@
 """Copies the files that the script writes on a host to the launcher's host, also during the training."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import stat

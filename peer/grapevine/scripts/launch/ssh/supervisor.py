@@ -1,7 +1,5 @@
 """Keeps the script running on each host: it checks the host, starts the script, and starts it again after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

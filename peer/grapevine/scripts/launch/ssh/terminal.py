@@ -1,7 +1,5 @@
 """What the user sees of the hosts: the output of one of them, the warnings of all, and the files of `--log-dir`."""
 
-from __future__ import annotations
-
 import os
 import re
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Sends and receives files in Parts, in both directions."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

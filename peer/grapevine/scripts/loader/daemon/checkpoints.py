@@ -1,7 +1,5 @@
 """Checkpoints for `--split loader`. They need no replicated log, because a resumed script skips the earlier steps."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The daemon's end of the connection to a training loop in another process (scripts/channel/shared_batches.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A loop that is behind skips steps, as with gossip: the script runs on placeholder batches, and its optimizers change nothing. So its
 counters, schedulers and samplers advance as in the real steps. It loads a state at the point of the script at which it was saved."""
 
-from __future__ import annotations
-
 import json
 import math
 import time

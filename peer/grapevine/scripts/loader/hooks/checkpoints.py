@@ -1,7 +1,5 @@
 """`--checkpoint` with `--split loader`: passes the state of the loop to the daemon, which writes it to the disk."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -52,6 +50,6 @@ class CheckpointSender:
         try:
             state = read_state()
             packed = pack_tree(state | {"names": names_in(state["groups"], self._weights), "is_final": is_final})
-        except (StateError, BadSnapshot):
+        except StateError, BadSnapshot:
             packed = None
         self._daemon.send_checkpoint(CheckpointState(steps, sources, time.monotonic() - began, is_final), packed)

@@ -1,7 +1,5 @@
 """Passes the gradient of each step to the daemon, which all-reduces it with the other peers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Joins a training loop to the other peers, after it has taken its first steps alone with full batches."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import Final

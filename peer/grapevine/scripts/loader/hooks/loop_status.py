@@ -1,7 +1,5 @@
 """The counters and flags that the components of loader sharding share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

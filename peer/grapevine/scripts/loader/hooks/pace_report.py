@@ -1,7 +1,5 @@
 """Reports the throughput and the speedup of loader sharding to the user."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Applies the leader's shard assignments to the data loaders of this peer."""
 
-from __future__ import annotations
-
 import torch
 
 from grapevine.balancing.pace import SpeedupMeter

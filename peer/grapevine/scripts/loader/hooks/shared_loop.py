@@ -8,8 +8,6 @@ The daemon is another process (scripts/launch/sessions/loop_daemon.py), so the p
 `SplitLoop` connects the components that talk to it: joining.py, exchange.py, shard_control.py and state_transfer.py.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -1,7 +1,5 @@
 """Transfers the training state between a loop and its daemon, for peers that join late, checkpoints and exports."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Copies the ranges of a large vector between a device and the host while the device computes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

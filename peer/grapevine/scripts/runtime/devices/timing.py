@@ -1,7 +1,5 @@
 """Times asynchronous work on a device."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any

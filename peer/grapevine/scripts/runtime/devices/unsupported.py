@@ -1,7 +1,5 @@
 """Detects that a script moves its model to an unsupported device, such as a TPU."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import wraps

@@ -1,7 +1,5 @@
 """Keeps the files that something else has written while the run was interrupted."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

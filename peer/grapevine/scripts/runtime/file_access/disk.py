@@ -1,7 +1,5 @@
 """File system helpers of the file layer. Call them only while its patches are paused (functions.py)."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import shutil

@@ -4,8 +4,6 @@ The resumed script may use different names, such as `version_1/best.ckpt` for `v
 that is the same in both runs: the index of the forward pass after which it was written, and its order among the binary or the text files.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path

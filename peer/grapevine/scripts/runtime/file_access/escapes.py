@@ -4,8 +4,6 @@ Native code and child processes escape the overlay if they get an absolute path 
 another program, so it is not undone. The earlier version is kept, and a warning names both.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import stat
@@ -78,7 +76,7 @@ class Escapes:
         history = self._history
         try:
             versions, listings = json.loads((self.folder / INDEX).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             versions, listings = {}, {}
         for top, names in listings.items():
             for path in (Path(top, name) for name in sorted({*disk.names_in(Path(top))} - {*names})):

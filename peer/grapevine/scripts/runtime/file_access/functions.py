@@ -3,8 +3,6 @@
 No such list is complete. A private copy isolates the other writers, as long as they use paths inside it.
 """
 
-from __future__ import annotations
-
 import builtins
 import io
 import os

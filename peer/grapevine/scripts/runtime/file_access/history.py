@@ -1,7 +1,5 @@
 """Knows which files a run has written: from its journal, from its checkpoint, and from the script's calls."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -7,8 +7,6 @@ The events cover only the patched functions. So each process also records its se
 the step that it reached. A file that changed outside all sessions is foreign.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

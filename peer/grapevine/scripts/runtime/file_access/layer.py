@@ -7,8 +7,6 @@
 | it does not write the results | redirection.py, below the other two |
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator, Mapping

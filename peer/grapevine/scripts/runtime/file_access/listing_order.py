@@ -4,8 +4,6 @@ All peers adopt the order of the first peer that lists the folder. Sorting would
 copy of a folder is listed in the order of its original.
 """
 
-from __future__ import annotations
-
 import glob
 import inspect
 import os

@@ -1,7 +1,5 @@
 """Finds the log of an interrupted run under another name: a rotation has renamed it since, or its path has a time stamp."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Merges the logs of a replay with those of the interrupted run, so that each row exists once, with the values that the run wrote."""
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterable

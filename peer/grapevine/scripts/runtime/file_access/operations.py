@@ -1,7 +1,5 @@
 """Records each file operation of a script, and passes it to the current policy."""
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Iterator

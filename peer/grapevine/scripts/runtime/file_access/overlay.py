@@ -7,8 +7,6 @@ A reference is a symlink, or a stub: a small file that names the original. Nativ
 either. Windows has only stubs. References are recognized on disk, so forked processes and native renames need no bookkeeping.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

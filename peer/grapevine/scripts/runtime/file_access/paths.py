@@ -1,7 +1,5 @@
 """Decides which paths are results of a training, and which are caches, temporary files or Grapevine's own."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The operations into which functions.py translates the file functions."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

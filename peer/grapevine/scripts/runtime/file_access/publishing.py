@@ -4,8 +4,6 @@ Each file is replaced atomically, and deletions come last, so a kill loses nothi
 open files stay valid, also in native code and in child processes.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections import Counter

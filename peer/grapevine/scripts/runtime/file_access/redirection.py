@@ -7,8 +7,6 @@ Before its first step, a script may download data or prepare it for other progra
 redirected. Files that are still open at the first step, such as logs, are redirected at that point.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import weakref

@@ -6,8 +6,6 @@
 3. The script stays in the overlay until it has passed the last step of the interrupted run. So the user's folder never goes back in time.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Tells the user where the model is, and which files are missing."""
 
-from __future__ import annotations
-
 import zipfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds the journal of a run. Several commands and working folders can share the folder of the journals."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

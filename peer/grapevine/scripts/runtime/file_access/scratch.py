@@ -1,7 +1,5 @@
 """The temporary folder for the overlays of a process."""
 
-from __future__ import annotations
-
 import atexit
 import errno
 import os

@@ -1,7 +1,5 @@
 """Describes where a script runs, and how far it is."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path

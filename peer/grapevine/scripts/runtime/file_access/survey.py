@@ -1,7 +1,5 @@
 """Lists the folders in which a script may write, within a fixed budget."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import os

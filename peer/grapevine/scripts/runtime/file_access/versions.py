@@ -4,8 +4,6 @@ After a kill, such a file is newer than the checkpoint. The resumed script must 
 later rows again. Each version is stored in the journal under its label (earlier_files.py).
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict, deque
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The policy after a replay: the script still sees the files that were not published, and not those that it may not delete."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

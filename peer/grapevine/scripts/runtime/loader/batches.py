@@ -9,8 +9,6 @@ With whole batches, each peer reads all batches of that order instead, from a st
 A peer that is behind gets placeholders (placeholders.py) until its loaders reach the position of the others (position.py).
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections import deque
@@ -81,7 +79,7 @@ class TrainingComplete(SystemExit):
         super().__init__(0)
 
 
-def take_part(batch: T) -> T:
+def take_part[T](batch: T) -> T:
     """Return this peer's shard of a batch, for training loops without a DataLoader. Outside a cluster, return the full batch.
 
     Args:

@@ -3,8 +3,6 @@
 BatchNorm needs several values per channel. One image has them, but one feature vector does not.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

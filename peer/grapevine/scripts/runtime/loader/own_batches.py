@@ -1,7 +1,5 @@
 """Shards batches that a training loop makes itself, without a DataLoader."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Records which loaders a script trains with, and how many batches each of them has requested and returned."""
 
-from __future__ import annotations
-
 import dis
 import sys
 import traceback

@@ -3,8 +3,6 @@
 Each process of a DataLoader loads one small batch per epoch, and then returns copies of it. A placeholder comes from the script's own
 `collate_fn`, so it can have any type, such as a list of images or a batch of graphs."""
 
-from __future__ import annotations
-
 import copy
 import gc
 import itertools

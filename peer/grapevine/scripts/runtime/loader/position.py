@@ -1,7 +1,5 @@
 """The position of a training loop in its data, to which another peer or a resumed run can skip."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple, NotRequired, TypedDict
 

@@ -4,8 +4,6 @@ Dropout and augmentation use random numbers too, and how many depends on a peer'
 numbers of its own. They replace those of the script only while a sampler or a stream draws.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator, Sequence
 from inspect import getgeneratorlocals

@@ -1,7 +1,5 @@
 """Finds out which batches the gradient of each step contains."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

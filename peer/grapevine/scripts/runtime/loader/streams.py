@@ -4,8 +4,6 @@ The samples are read where the dataset is: in this process, or in the worker pro
 what a worker must know. So this also works if a worker is a new process (`spawn`, `forkserver`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from copy import copy

@@ -3,8 +3,6 @@
 A terminal or a scheduler signals all processes of a job, but the steps until the checkpoint still need batches.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -1,7 +1,5 @@
 """Seeds the global generators of torch, numpy and `random`, except those that the script has seeded itself."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

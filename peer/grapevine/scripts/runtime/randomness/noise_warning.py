@@ -3,8 +3,6 @@
 Dropout, sampling in a model and shuffling draw their numbers before the backward pass. Noise for gradients is drawn between its start and
 the end of the step. So this module compares the states of the seeded generators there, in the steps 1, 2, 4, 8 and so on."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterator

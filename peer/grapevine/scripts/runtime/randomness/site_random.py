@@ -6,8 +6,6 @@
   and reads a loader, clears or computes gradients, or takes a step.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

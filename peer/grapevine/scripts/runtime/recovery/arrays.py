@@ -8,8 +8,6 @@ A state has one entry for each that the training has created or changed:
 - "local": a view of a weight or of unchanged data.
 """
 
-from __future__ import annotations
-
 import io
 import weakref
 import zlib

@@ -1,7 +1,5 @@
 """Detects which tensors a script has created or changed since some moment, at a cost that does not grow with its datasets."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Iterable

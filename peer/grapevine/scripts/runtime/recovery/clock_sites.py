@@ -6,8 +6,6 @@ arguments. It covers the user's files on the call stack and those that they impo
 A false positive costs one message per reading. A line that the analysis misses uses the peer's local clock.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -3,8 +3,6 @@
 Skipped steps have small placeholder batches, so a sum like `total += loss.item() * len(x)` is wrong in them. The script gets the numbers
 of the run instead, at the same statement of the same step at which the run has recorded them."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from tempfile import gettempdir

@@ -3,8 +3,6 @@
 A replay does not need such values, because its files are not kept. A static analysis follows the value through local variables and return
 values. Any use that it does not know counts as a possible decision."""
 
-from __future__ import annotations
-
 import ast
 from functools import lru_cache
 from types import CodeType, FrameType

@@ -3,8 +3,6 @@
 A detector's evaluation can't be replayed in skipped steps (step_reads.py), so these numbers must come from the run. They are selected by
 name, because a framework's other numbers can be process ids or file offsets."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Iterable, Iterator

@@ -9,8 +9,6 @@ An entry is replicated, unless it is local to its peer: the current shard (shard
 checkpoints.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import deque

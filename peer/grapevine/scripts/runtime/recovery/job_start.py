@@ -3,8 +3,6 @@
 A script with a time limit stops itself, and its next job replays the steps of the earlier ones. After the replay,
 `time.time() - start` must begin at 0 again. The clock itself can't be set back, because the script may also measure other intervals."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any, Protocol

@@ -3,8 +3,6 @@
 Modules are found on the heap, so they need no variable. Those with the same class and shapes are told apart by their reference paths.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import zlib

@@ -1,7 +1,5 @@
 """Finds out from the assignments in source files which variables are running sums, and which come from a clock."""
 
-from __future__ import annotations
-
 import ast
 from functools import lru_cache
 from typing import Final, NamedTuple

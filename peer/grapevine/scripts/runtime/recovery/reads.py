@@ -4,8 +4,6 @@ A replay has stale weights and placeholder data. With the recorded values, the s
 learning rate and its best model. The engine divides the run into intervals, such as steps. Within one, a read is identified by its
 statement (state/read_keys.py) and its index among that statement's reads. So a line that only one peer runs does not affect the others."""
 
-from __future__ import annotations
-
 import json
 import math
 from abc import ABC, abstractmethod
@@ -49,7 +47,7 @@ class ReadRecorder(ABC):
         if (text := self._lookup(read)) is not None:
             try:
                 replayed = self._adopt(decode(text, value), value)
-            except (LookupError, ValueError, TypeError):
+            except LookupError, ValueError, TypeError:
                 replayed = None
         value = value if replayed is None else replayed
         self._store(read, value, is_replayed=replayed is not None)

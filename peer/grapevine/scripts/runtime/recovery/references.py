@@ -4,8 +4,6 @@ Two peers at the same step have the same variables, so a reference path such as 
 Checkpoints contain these paths. Other threads may change the objects during a walk.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 import os

@@ -2,8 +2,6 @@
 
 A state has only these values, and a replay puts them into its own bytes. A pickle from another host could run code."""
 
-from __future__ import annotations
-
 import io
 import pickletools
 import re

@@ -4,8 +4,6 @@ The former are local: the rest of the step still uses them, and the peer that sa
 watching the last skipped steps, in which the script replaces them with each batch.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections import deque
 from collections.abc import Sequence

@@ -2,8 +2,6 @@
 
 Each job skips the steps of all earlier ones. If that time counted, each job would train less than the one before."""
 
-from __future__ import annotations
-
 import time
 import timeit
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Hashes the user's source and configuration files. Checkpoints store the digests, because a fast-forward can't detect a changed script."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

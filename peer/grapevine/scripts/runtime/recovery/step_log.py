@@ -1,7 +1,5 @@
 """Stores recorded values by step, in a bounded amount of memory."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

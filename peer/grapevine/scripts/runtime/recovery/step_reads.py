@@ -3,8 +3,6 @@
 Skipped steps have small placeholder batches. So a recorded value must have the shape of the script's own, and sums over the batches are
 restored separately (counters.py)."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

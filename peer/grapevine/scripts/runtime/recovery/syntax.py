@@ -1,7 +1,5 @@
 """Parses source files for the static analyses of a script."""
 
-from __future__ import annotations
-
 import ast
 import linecache
 from collections.abc import Iterator
@@ -11,7 +9,7 @@ def nodes_of(path: str) -> list[ast.AST]:
     """Return all nodes of a source file, each before its children. There are none if the file can't be parsed."""
     try:
         return [*ast.walk(ast.parse("".join(linecache.getlines(path))))]
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         return []
 
 

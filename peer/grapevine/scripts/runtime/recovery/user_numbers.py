@@ -2,8 +2,6 @@
 
 The search looks at arbitrary objects, which other threads may change meanwhile. So it skips whatever raises an exception."""
 
-from __future__ import annotations
-
 import linecache
 import re
 import sys

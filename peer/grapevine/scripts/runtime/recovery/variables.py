@@ -10,8 +10,6 @@ A state has one entry for each of them:
 Placeholder batches also change the length of a list with one element per sample, so a state describes such containers too.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter, deque

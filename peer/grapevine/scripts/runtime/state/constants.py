@@ -4,11 +4,9 @@ All peers have them already, so a copied state contains only a few of their valu
 tensors these are: a frozen weight may have been trained before, or follow a trained one. So checksums compare each tensor with what it was
 at the first step."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from torch import Tensor
 from torch.utils.weak import WeakTensorKeyDictionary
@@ -25,7 +23,7 @@ NUM_SAMPLES: Final = 16
 TOLERANCE: Final = 0.02
 
 #: A tensor in a state, or the values sampled from a constant one.
-Saved: TypeAlias = Tensor | list[float]
+type Saved = Tensor | list[float]
 
 _checksums: Final = WeakTensorKeyDictionary()
 

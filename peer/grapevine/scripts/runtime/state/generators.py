@@ -1,7 +1,5 @@
 """The state of the global random generators."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -16,8 +16,6 @@ The scans look for:
     trainers of frameworks      to find the progress of the training
 """
 
-from __future__ import annotations
-
 import gc
 import weakref
 from collections.abc import Callable, Iterable, Iterator

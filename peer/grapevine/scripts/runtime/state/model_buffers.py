@@ -1,7 +1,5 @@
 """Finds the state associated with an optimizer's parameters: buffers such as BatchNorm statistics, and model copies such as an EMA."""
 
-from __future__ import annotations
-
 import gc
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """The state of an optimizer and of its schedulers as plain values and tensors, which another peer can load."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

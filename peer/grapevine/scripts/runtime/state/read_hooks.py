@@ -1,7 +1,5 @@
 """Intercepts the values that a script reads from tensors, as with `item()`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -6,8 +6,6 @@ A key is a checksum of the statement's text and of the names of the calling func
 - The versions attribute some operations to different lines of a statement, such as those in an f-string.
 - The functions of the standard library change."""
 
-from __future__ import annotations
-
 import linecache
 import sys
 import tokenize

@@ -3,8 +3,6 @@
 With `grapevine run`, these are all. With `grapevine.join`, they are the models that the user has passed, the parameters that an optimizer
 trains in the block, and their followers. A follower is a copy of such a model, or has weights that the block updates, as an EMA does."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

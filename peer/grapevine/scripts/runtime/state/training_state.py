@@ -1,7 +1,5 @@
 """Reads and restores the optimizers and their models under loader sharding and gossip. The inventory has the rest of the state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import compress
 from typing import Any, Final

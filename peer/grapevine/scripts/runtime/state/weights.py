@@ -1,7 +1,5 @@
 """Finds the models of a script, and names their weights as `state_dict()` does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

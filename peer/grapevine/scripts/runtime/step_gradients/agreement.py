@@ -4,8 +4,6 @@ Each gradient is sent with two fingerprints, of the peer's batch and of its weig
 peer's own values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """PowerSGD for loader sharding. The codec (allreduce/low_rank.py) runs on the device, and the daemon all-reduces its two vectors."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

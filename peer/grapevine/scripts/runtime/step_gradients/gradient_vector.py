@@ -1,7 +1,5 @@
 """The gradient of an optimizer as one vector, in memory that the training loop shares with its daemon."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator, Sequence

@@ -7,8 +7,6 @@ The first use is one of torch's clipping functions, `GradScaler.unscale_`, `Grad
 earlier sees the local gradient.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence

@@ -4,8 +4,6 @@ No weighting of shards gives the gradient of such a loss. The graph does not lab
 the shapes at two batch sizes.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Hashable

@@ -3,8 +3,6 @@
 The autograd graph has only their values. The dependence shows when the batch size changes, which first happens when sharding begins.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Final

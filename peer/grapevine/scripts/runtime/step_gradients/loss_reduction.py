@@ -6,8 +6,6 @@ and each divisor subtracts it. So `mean * n` is a sum, and `sum / n` and `sum * 
 A weighting is exact if all terms are sums, or if all are means with proportional denominators. Any other loss has a `Problem`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator
 from enum import Enum, auto

@@ -4,8 +4,6 @@ The autograd graph has only the result of such a computation, as a constant oper
 between the model's last layers and the loss.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterator
 from typing import Any, Final, NamedTuple

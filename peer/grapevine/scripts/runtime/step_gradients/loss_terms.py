@@ -1,7 +1,5 @@
 """Splits a loss into its additive terms, by reading the last operations of its autograd graph."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple

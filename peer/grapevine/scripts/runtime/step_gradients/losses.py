@@ -8,8 +8,6 @@ After the optimizer step, the loss value is replaced by that of the global batch
 machine, and all peers see the same value.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

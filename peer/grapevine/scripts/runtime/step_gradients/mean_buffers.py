@@ -7,8 +7,6 @@ peers see the same means, so they all send that buffer from the next step on.
 A peer that sees a buffer change sets all its marks. A buffer that changes in every step is thus sent before sharding starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import compress
 from typing import Final

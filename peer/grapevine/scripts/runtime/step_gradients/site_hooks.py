@@ -5,8 +5,6 @@ the update rule of its optimizer is called (update_rules.py). Everything before 
 
 An optimizer is opaque if it changes the weights in any other way. Its gradients never leave; the sites average their models instead."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial, wraps

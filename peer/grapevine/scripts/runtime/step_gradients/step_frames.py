@@ -1,7 +1,5 @@
 """Finds the calls of `step` around the current one, so that a site can wait until all optimizer wrappers have returned."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import traceback

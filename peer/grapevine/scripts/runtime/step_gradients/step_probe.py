@@ -2,8 +2,6 @@
 
 Its first step runs locally, before anything is sent. If the weights change anywhere else, the optimizer may add its noise there."""
 
-from __future__ import annotations
-
 import copy
 import zlib
 from collections.abc import Callable, Sequence

@@ -2,8 +2,6 @@
 
 Wrappers, subclasses and hooks that clip gradients or add noise all run before this function."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import ExitStack

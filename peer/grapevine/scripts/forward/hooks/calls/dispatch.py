@@ -3,8 +3,6 @@
 The replicated log holds the outputs of earlier passes, so a peer that is behind can catch up without computing them (a fast-forward).
 """
 
-from __future__ import annotations
-
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Views, casts, per-sample reductions and `cross_entropy` run on the shards, so the logits of a language model are usually never sent.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext

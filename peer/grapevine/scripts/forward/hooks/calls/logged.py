@@ -3,8 +3,6 @@
 A peer that fast-forwards to catch up has stale weights, so it needs the logged values to follow the same path through the script.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import compress

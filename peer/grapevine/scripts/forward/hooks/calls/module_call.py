@@ -1,7 +1,5 @@
 """One forward pass of an `nn.Module`: when to check it, how to compute a shard, and how to merge the outputs of all shards."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
@@ -323,7 +321,7 @@ class ModuleCall(ShardableCall):
             return entry.position <= (*self.position, OUTPUTS_INDEX)
         try:
             return unpack(split(entry.data)[0])[1] is None  # `run_replicated` adds a flag
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             return False
 
     @property

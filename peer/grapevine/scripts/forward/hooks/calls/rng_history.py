@@ -6,8 +6,6 @@ into 31 bits of the state that the Mersenne Twister never reads again. The scrip
 device, and after a fast-forward.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -8,8 +8,6 @@ If one output depends on another, as a loss depends on logits, the script's grap
 gradient unless the script inspects the gradient of the earlier output. In that case every peer computes all shards.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Computes any shard of a forward pass, immediately or later, with reproducible random numbers and without changing the module."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, Final
@@ -185,7 +183,7 @@ class ShardRunner:
         try:
             with self.attributes.hidden():
                 shard = self._run(rows, None, self.watch)
-        except (NotShardable, torch.OutOfMemoryError):
+        except NotShardable, torch.OutOfMemoryError:
             self.undo()
             raise
         except Exception as error:  # if this is a bug in the script, the replicated pass raises it again

@@ -5,8 +5,6 @@ After the last one, the step runs as one `ShardableCall` whose samples are the m
 counts their tokens as it does on a single machine.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -206,7 +204,7 @@ class TrainerStep(ShardableCall):
         try:
             unpacked = [unpack(each) for each in split(entry.data)]
             losses = [results[0].value for results, _ in unpacked if results[0].value is not None]
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             return MISSING
         if not losses or len(losses) < len(unpacked):
             return MISSING

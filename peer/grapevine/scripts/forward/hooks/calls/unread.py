@@ -4,8 +4,6 @@ If a peer is late at that point, the others must recompute its shard with the we
 are copied if the script still holds the output. No shard is ever computed with newer weights.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Sequence
 

@@ -13,8 +13,6 @@ batch shape, a sample's outputs must not depend on the other samples. And the di
 rounding (rounding.py).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -118,7 +116,7 @@ class ShardComparison:
             try:
                 self._compare_batch(size)
                 break
-            except (torch.OutOfMemoryError, MemoryError):
+            except torch.OutOfMemoryError, MemoryError:
                 if size <= self._probe_size:
                     raise
                 size = max(size // 2, self._probe_size)

@@ -3,8 +3,6 @@
 A large model has thousands of containers. Their items are stored in flat lists, so the usual case of no change needs no Python loop.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Takes snapshots of tensors, arrays and random generators, to detect and undo changes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from itertools import compress, repeat

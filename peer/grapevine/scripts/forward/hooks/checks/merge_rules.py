@@ -1,7 +1,5 @@
 """Finds the rule that merges the outputs of shards into the full-batch output: concatenate, sum, average, or take any one of them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The check runs a module on a full batch and on its shards. The tracer removes ra
 comparable, and aborts a run before it modifies one of the script's tensors.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

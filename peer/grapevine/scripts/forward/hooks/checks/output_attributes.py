@@ -4,8 +4,6 @@ While a shard runs, these attributes are removed from their modules, and a descr
 shard proves that the previous values are not an input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import lru_cache

@@ -6,8 +6,6 @@ model. Which value is of which kind is analyzed once for each sequence of names 
 that would keep the script's tensors alive.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import OrderedDict, deque
@@ -17,7 +15,7 @@ from functools import cache, lru_cache, partial
 from itertools import chain, compress, filterfalse, repeat
 from operator import attrgetter, is_, methodcaller, not_
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import numpy
 from torch import Tensor, nn
@@ -42,8 +40,8 @@ MISSING: Final = object()
 _CONTAINERS: Final = (dict, list, set, deque)
 
 #: A namespace or a closure cell, a name, and the value.
-Variable: TypeAlias = tuple[Any, str, Any]
-_Method: TypeAlias = Callable[["ReachableState", list[Any], int], None]
+type Variable = tuple[Any, str, Any]
+type _Method = Callable[["ReachableState", list[Any], int], None]
 
 
 class ReachableState:
@@ -213,7 +211,7 @@ def read(place: dict[str, Any] | CellType, name: str) -> Any:
     """Return the value of a variable in a namespace or a closure cell, or `MISSING`."""
     try:
         return place.cell_contents if type(place) is CellType else place[name]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return MISSING
 
 

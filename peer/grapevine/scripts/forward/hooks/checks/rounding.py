@@ -4,8 +4,6 @@ The summation order of a kernel depends on the shape, and a deep model amplifies
 measures this amplification: it repeats a forward pass with a random rounding error after each summation (Monte Carlo arithmetic).
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

@@ -1,10 +1,8 @@
 """Runs forward and backward passes for a shardability check, without side effects on the script."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple, NoReturn, TypeAlias
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -39,7 +37,7 @@ from grapevine.system.torch_internals import is_compiler_loaded, own_buffers
 from grapevine.training.torch_internals import next_node_number
 
 #: Returns the `grad_outputs` for the backward pass of a run, given its outputs and its operator trace.
-GradOutputsFn: TypeAlias = Callable[[list[Tensor], OperatorTrace], Sequence[Tensor | None]]
+type GradOutputsFn = Callable[[list[Tensor], OperatorTrace], Sequence[Tensor | None]]
 
 
 class SandboxOptions(NamedTuple):

@@ -4,8 +4,6 @@ All peers must decide alike, because a checked forward pass draws other random n
 peer has its own clock. So each proposes what its budget allows, and the first proposal that reaches the leader counts. Late peers and
 checkpoints get these decisions too."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator, Sequence

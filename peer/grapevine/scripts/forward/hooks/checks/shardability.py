@@ -3,8 +3,6 @@
 It tries each candidate batch dimension (comparison.py), without side effects on the script (sandbox.py).
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

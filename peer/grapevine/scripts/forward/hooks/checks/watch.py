@@ -4,8 +4,6 @@ A change to a global number is tolerated, because scripts count forward passes t
 counter, and verifies that the outputs don't depend on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from itertools import chain, compress
 from types import CellType, ModuleType

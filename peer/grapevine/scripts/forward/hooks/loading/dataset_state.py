@@ -3,8 +3,6 @@
 Random generators and the `state_dict()` of a streaming dataset can be restored. If loading changes a number or the length of a container
 in the dataset, the batch can't be skipped. State that this search misses is found by the checksums of later batches (skipping.py)."""
 
-from __future__ import annotations
-
 import random
 import sys
 import zlib

@@ -4,8 +4,6 @@ The sampler always runs as usual. While batches come from another source, their 
 worker gets carries the state changes, such as those of random generators, of all tasks that it missed.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import threading

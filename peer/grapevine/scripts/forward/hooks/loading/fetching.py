@@ -4,8 +4,6 @@ A fast-forwarding peer does not load its batches. It builds a placeholder from e
 generators and the position of a streaming dataset as if it had loaded the batch.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager

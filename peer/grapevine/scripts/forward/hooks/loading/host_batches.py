@@ -5,8 +5,6 @@ copy-on-write, so an in-place change stays in its process. The memory is freed w
 
 The first process never waits for the others. A process that does not get a batch loads it itself."""
 
-from __future__ import annotations
-
 import io
 import mmap
 import os

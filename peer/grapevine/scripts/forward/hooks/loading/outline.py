@@ -2,8 +2,6 @@
 
 Outlines come from other peers, so this is not pickle. Only the classes of this process's own batches can be instantiated."""
 
-from __future__ import annotations
-
 import json
 import math
 import mmap

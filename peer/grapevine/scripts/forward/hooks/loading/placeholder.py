@@ -4,8 +4,6 @@ A fast-forward may compute with them, because the log corrects the numbers that 
 fast-forward replaces weights and small tensors. Any other use could change the result. So each tensor that is computed from a placeholder
 is a placeholder too, and reports such a use. Scalars and the legacy constructors such as `torch.FloatTensor(x)` are not tracked."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import wraps

@@ -3,8 +3,6 @@
 A few batches are loaded nevertheless, and compared with the log: one before the first skip, some on the way, and the last ones. If one
 differs after a skip, or if the script needs the values of a placeholder, `grapevine run` restarts the script, which then loads the data."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -236,7 +234,7 @@ class BatchSkipper:
         try:
             changes = dict(decode(logged.changes))
             batch = decode(logged.outline, history.classes or {}, partial(make_placeholder, origin=origin))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
         if not self.is_skipping:
             self._patches.enter_context(tracked_constructors())

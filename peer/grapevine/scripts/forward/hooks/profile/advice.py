@@ -1,7 +1,5 @@
 """Finds the bottleneck of a run in its time breakdown, and suggests a fix to the user."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Both draw on one budget. The first check of each model is exempt.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 #: Checks and experiments together may take this fraction of the elapsed time. Each can always use half of it, so that neither

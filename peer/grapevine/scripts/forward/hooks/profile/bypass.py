@@ -4,8 +4,6 @@ Seeding, timing and logging each submodule costs a fifth of a short step. But an
 will hardly catch up without them. The bypass therefore starts late, and only if the overhead is significant.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

@@ -4,10 +4,8 @@ One timing interval covers all that the signature costs in one training step: fo
 During evaluation, each forward pass is its own interval.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
-from typing import Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, get_args
 
 from grapevine.balancing.medians import median_low
 from grapevine.scripts.forward.protocol.retries import REPLICATED_ITERATIONS, SHARDED_ITERATIONS
@@ -17,7 +15,7 @@ NUM_TIMINGS: Final = 9
 
 #: How a forward pass ran. "shared": sharded. "logged": sharded among other peers only. "skipped": replicated, but this peer
 #: fast-forwarded through it. "whole": replicated. An interval with several modes counts for the one that is listed first.
-CallMode: TypeAlias = Literal["shared", "logged", "skipped", "whole"]
+CallMode = Literal["shared", "logged", "skipped", "whole"]
 _MODES: Final = get_args(CallMode)
 
 

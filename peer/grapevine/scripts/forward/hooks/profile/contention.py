@@ -4,8 +4,6 @@ The processes of a host can wait for each other's cores, which a plain run does 
 the speedup of the whole command uses this correction.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from grapevine.balancing.medians import median_low

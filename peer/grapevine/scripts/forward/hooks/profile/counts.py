@@ -8,11 +8,9 @@ In this module, `leaves` are the flattened arguments of a forward pass, and `bat
 batch dimension.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -46,7 +44,7 @@ class CountingRule(NamedTuple):
 
 
 #: Maps the index of each denominator in a forward pass to the counting rules that explain it.
-CountingRules: TypeAlias = Mapping[int, frozenset[CountingRule]]
+type CountingRules = Mapping[int, frozenset[CountingRule]]
 
 
 def explain(

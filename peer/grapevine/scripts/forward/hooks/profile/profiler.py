@@ -4,13 +4,11 @@ No baseline is run. The single-machine time is estimated from the measured time:
 are subtracted, and the time of this peer's shards is extrapolated to full batches.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, TypeAlias
+from typing import Final
 
 from grapevine.balancing.summary import ADVICE_SECONDS, GOOD_EFFICIENCY, is_poor, speedup_messages, steps_message
 from grapevine.scripts.forward.hooks.profile.advice import (
@@ -34,7 +32,7 @@ from grapevine.scripts.runtime import local_time
 from grapevine.system.own_process import print_notice
 
 #: Running totals by name: the seconds of each `TimeBreakdown` account, and the counters that `Profiler.add` lists.
-Sums: TypeAlias = defaultdict[str, float]
+type Sums = defaultdict[str, float]
 
 #: The peer's web page and metrics show the speedup over a sliding window of this many snapshots, taken this many seconds apart.
 NUM_SNAPSHOTS: Final = 4

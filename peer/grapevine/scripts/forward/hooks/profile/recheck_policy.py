@@ -5,8 +5,6 @@ next sharded forward pass: a different option, a larger batch, a changed number,
 also applies the overall time budget (budget.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from typing import Final, cast

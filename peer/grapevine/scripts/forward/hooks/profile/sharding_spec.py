@@ -3,11 +3,9 @@
 The reason why a forward pass can't be sharded is called an obstacle. The constants below are the obstacles that users see.
 """
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Mapping
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from grapevine.scripts.forward.hooks.profile.counts import CountingRules
 from grapevine.scripts.forward.hooks.tensors.trees import OutputStructure
@@ -28,7 +26,7 @@ UNCHECKED: Final = "its shardability check would exceed the time budget"
 IMPURE: Final = (HAS_SIDE_EFFECTS, READS_VALUES, HOOKS, RESULTS)
 
 #: How one output of the shards is merged: concatenated along this dimension, identical on all shards, summed, or averaged.
-MergeRule: TypeAlias = int | Literal["same", "sum", "mean"]
+MergeRule = int | Literal["same", "sum", "mean"]
 
 
 class NotShardable(Exception):

@@ -4,8 +4,6 @@ A call signature groups the forward passes of one module that have similar argum
 to shard or to replicate. "Work" is the number of input elements of a forward pass, and a "rate" is work per second.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from typing import Final

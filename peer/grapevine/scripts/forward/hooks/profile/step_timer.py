@@ -1,10 +1,8 @@
 """Times complete training steps, sharded and unsharded, and charges any time that sharding loses to the time budget."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
 from grapevine.balancing.medians import median_low
 from grapevine.scripts.forward.hooks.profile.budget import TimeBudget
@@ -26,7 +24,7 @@ WARM_STEPS: Final = 3
 RELIABLE_STEPS: Final = 5
 
 #: "replicated": other peers on this host computed the same step. "alone": they were idle, or there are none.
-StepMode: TypeAlias = Literal["sharded", "replicated", "alone"]
+StepMode = Literal["sharded", "replicated", "alone"]
 
 
 class StepTiming(NamedTuple):

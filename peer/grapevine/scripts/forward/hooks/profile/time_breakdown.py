@@ -1,7 +1,5 @@
 """The time breakdown of a script. It measures wall-clock time, and never synchronizes with a device."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

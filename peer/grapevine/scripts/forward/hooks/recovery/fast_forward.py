@@ -7,15 +7,13 @@ fast-forwarding peer loads that state when it reaches the same step, and then tr
 A "final state" is one that a peer saved after its script ended.
 """
 
-from __future__ import annotations
-
 import json
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from operator import call
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
@@ -55,7 +53,7 @@ OTHER_PATH: Final = (
 T = TypeVar("T")
 
 
-class WeakRegistry(Generic[T]):
+class WeakRegistry[T]:
     """Holds weak references to objects, in the order of their first use."""
 
     def __init__(self) -> None:
@@ -343,7 +341,7 @@ def _read_state_file(path: Path) -> dict[str, Any] | None:
     try:
         state = unpack_tree(path.read_bytes())
         return {**state, "position": tuple(map(int, state["position"])), "is_final": bool(state["is_final"])}
-    except (BadSnapshot, OSError, KeyError, TypeError, ValueError, OverflowError):
+    except BadSnapshot, OSError, KeyError, TypeError, ValueError, OverflowError:
         return None
     finally:
         remove_file(path)

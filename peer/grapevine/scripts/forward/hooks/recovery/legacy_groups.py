@@ -3,8 +3,6 @@
 A mirror is a list or dict of tensors with the shapes of the trained parameters.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

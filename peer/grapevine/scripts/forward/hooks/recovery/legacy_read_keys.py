@@ -3,8 +3,6 @@
 The keys of that format depend on the Python version, which the checkpoint does not record. This module tries the key of each version.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import linecache

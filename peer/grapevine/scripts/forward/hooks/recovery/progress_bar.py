@@ -1,7 +1,5 @@
 """Shows the progress of a fast-forward: as one updating line on a terminal, and otherwise as an occasional notice."""
 
-from __future__ import annotations
-
 from collections import deque
 from datetime import timedelta
 from typing import Final

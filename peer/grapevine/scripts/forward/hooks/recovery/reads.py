@@ -6,8 +6,6 @@ The log may drop values, but it keeps a checksum for each source line. A script 
 correct, as random indices are.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Skips the computation of optimizer steps during a fast-forward, whose weights are replaced at its end anyway."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ Python numbers need no copy, because the fast-forwarding peer ran every line of 
 (scripts/runtime/recovery/inventory.py) has the tensors that it computed from stale weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

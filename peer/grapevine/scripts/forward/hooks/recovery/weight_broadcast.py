@@ -3,8 +3,6 @@
 The broadcast is an all-reduce with a single contributor. Unlike in a fast-forward, the script still gets all real outputs and gradients.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final

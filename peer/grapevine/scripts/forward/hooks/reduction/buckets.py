@@ -7,8 +7,6 @@ Unlike in DDP, the process group spans only one host, except with `--trusted-net
 an all-reduce in progress, not a CUDA stream.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import deque

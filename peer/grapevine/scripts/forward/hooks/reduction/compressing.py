@@ -6,8 +6,6 @@ which compares a few weights up to rounding. The peer therefore flags the miss i
 recovery/weight_broadcast.py resynchronizes the weights.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack

@@ -1,13 +1,11 @@
 """Flattens gradients into the vector of an all-reduce, and copies the result back."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, compress
 from operator import attrgetter, not_
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -24,8 +22,8 @@ NUM_CACHED_VECTORS: Final = 4
 CACHED_VECTOR_BYTES: Final = 1 << 23
 
 #: Gradients by the id of their parameter, because hashing a tensor runs Python code.
-Gradients: TypeAlias = dict[int, Tensor]
-_Metadata: TypeAlias = tuple[tuple[torch.Size, torch.dtype, torch.device], ...]
+type Gradients = dict[int, Tensor]
+type _Metadata = tuple[tuple[torch.Size, torch.dtype, torch.device], ...]
 
 _metadata_of: Final = attrgetter("shape", "dtype", "device")
 _kind_of: Final = attrgetter("dtype", "device")

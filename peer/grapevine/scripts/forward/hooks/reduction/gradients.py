@@ -8,8 +8,6 @@ If recent steps predict that a backward pass is the last of its step, the all-re
 wrong prediction costs one extra all-reduce.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -4,8 +4,6 @@ It is not the default group, so the script and its frameworks do not see it. The
 use it. network_group.py extends it to several hosts.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -3,8 +3,6 @@
 The group connects in the background while the gradients still travel over gRPC. The leader selects it for an all-reduce once every
 member is ready. After a failure or a change of members, the leader announces a new group."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -4,8 +4,6 @@ A skipped backward pass only records which parameters have a gradient. If the sc
 which later steps reuse. Optimizers and torch's gradient utilities do not trigger this allocation (shortcuts.py).
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress

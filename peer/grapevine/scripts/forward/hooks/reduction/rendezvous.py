@@ -1,7 +1,5 @@
 """The rendezvous of a multi-host process group. Its keys are relayed in the leader's messages, so no TCPStore has to listen."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Lets torch's functions skip the placeholder gradients of a fast-forward. Clipping, unscaling and zeroing would leave them zero."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import wraps

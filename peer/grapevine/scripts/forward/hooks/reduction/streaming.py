@@ -1,7 +1,5 @@
 """Decides when the all-reduce of large gradients is streamed in buckets (buckets.py), and provides the memory for it."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The state that a forward pass depends on besides its arguments and weights: random generators, autocast and hooks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import chain, compress, repeat

@@ -1,7 +1,5 @@
 """Computes fingerprints of weights and inputs, which peers compare to detect divergence (scripts/forward/protocol/fingerprints.py)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """Reads and writes many small tensors, such as the running statistics of BatchNorm, as one flat vector per device and dtype."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import compress

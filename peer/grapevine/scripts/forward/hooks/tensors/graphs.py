@@ -1,7 +1,5 @@
 """Inspects and runs the autograd graph of one forward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lists the submodules and parameters of a model. The module tree is walked once, and again only if a guard shows that it changed."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Sequence
 from itertools import chain, compress, repeat

@@ -1,7 +1,5 @@
 """Serializes the outputs of a forward pass. The format holds only tensors and JSON, so it can't make another peer run code."""
 
-from __future__ import annotations
-
 import json
 import marshal
 import math
@@ -134,7 +132,7 @@ def unpack(data: bytes) -> tuple[list[PackedResult], Any]:
                 flat = torch.frombuffer(content, dtype=dtype) if count else torch.empty(0, dtype=dtype, device="cpu")
                 value = flat.view(each.shape)
             results.append(PackedResult(*each[:-1], value))
-    except (TypeError, AttributeError, RuntimeError, RecursionError):
+    except TypeError, AttributeError, RuntimeError, RecursionError:
         raise ValueError("invalid results") from None
     return results, marshal.loads(marshal.dumps(extra))  # a fast deep copy, because the header is cached
 

@@ -1,9 +1,7 @@
 """Selects samples from the arguments and outputs of a forward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -11,7 +9,7 @@ from torch import Tensor
 from grapevine.sites.core.device_copies import upload
 
 #: A range of samples, or a CPU tensor of sample indices.
-Rows: TypeAlias = range | Tensor
+type Rows = range | Tensor
 
 
 def slice_samples(tensor: Tensor, dim: int, rows: Rows, size: int) -> Tensor:

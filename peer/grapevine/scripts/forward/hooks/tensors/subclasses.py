@@ -3,8 +3,6 @@
 Grapevine slices, sends and logs only plain tensors. Each shard gets its arguments with their class and the attributes of the whole batch.
 An attribute of a result must be a constant or equal to that of an argument, so that a peer can restore it without computing a shard."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterator, Mapping
 from functools import lru_cache

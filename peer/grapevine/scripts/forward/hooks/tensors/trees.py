@@ -1,7 +1,5 @@
 """Flattens the arguments and outputs of a forward pass into tensors and plain values, and rebuilds them, like torch's pytrees."""
 
-from __future__ import annotations
-
 import copy
 from collections import UserDict
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
@@ -112,7 +110,7 @@ def _children(node: Any, objects: bool) -> tuple[Sequence[Any], object, Callable
     names = ("data",) if isinstance(node, UserDict) else tuple(vars(node))
     try:
         empty = copy.copy(node)
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         raise OpaqueValue from None
     vars(empty).update(dict.fromkeys(names, {}))  # noqa: RUF024
 

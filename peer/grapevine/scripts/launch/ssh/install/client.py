@@ -1,7 +1,5 @@
 """The launcher's side of an installation: it starts the installer on a host, sends the files, and shows the progress."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 import time

@@ -5,8 +5,6 @@ has Grapevine and the other packages from the launcher, so a change of these doe
 a running script may use. A new base gets the unchanged packages of earlier ones as hard links.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The installer's end of its connection to the launcher."""
 
-from __future__ import annotations
-
 import queue
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Runs pip on a host, and finds the packages that it can't install."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

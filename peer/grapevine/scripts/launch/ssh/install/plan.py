@@ -1,7 +1,5 @@
 """Decides what the hosts install: Grapevine, and the packages of this environment or of a requirements file."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import sysconfig

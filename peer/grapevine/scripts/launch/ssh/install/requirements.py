@@ -1,7 +1,5 @@
 """Rewrites a requirements file for a host, which has none of the files and folders that it names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from importlib.metadata import Distribution

@@ -1,7 +1,5 @@
 """Packs an installed package as a wheel again. This needs no build tools, no git and no index, here or on the hosts."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

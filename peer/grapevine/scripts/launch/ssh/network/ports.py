@@ -1,7 +1,5 @@
 """The ports of an agent: those that other hosts probe, and the entrance of the ssh tunnel."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

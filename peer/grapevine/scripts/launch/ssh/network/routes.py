@@ -1,7 +1,5 @@
 """Decides from the results of the probes which hosts can train together, and at which addresses each one joins the run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

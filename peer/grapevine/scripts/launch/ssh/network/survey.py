@@ -1,7 +1,5 @@
 """Probes the routes between the hosts, and opens ssh tunnels unless each host reaches all others."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A tunnel has its own ssh connection if possible, so that gradients do not wait behind files, and the script survives its loss.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random
@@ -132,7 +130,7 @@ async def _connect(name: str, port: int, *words: str) -> AsyncIterator[asyncio.S
             text = await asyncio.wait_for(output.readuntil(IS_OPEN.encode()), START_SECONDS)
         except asyncio.IncompleteReadError as error:
             text = error.partial
-        except (TimeoutError, asyncio.LimitOverrunError):
+        except TimeoutError, asyncio.LimitOverrunError:
             text = b"no answer"
         if b"forwarding failed for listen port %d" % port in text:
             raise Unusable(FORBIDDEN)
