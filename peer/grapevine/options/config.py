@@ -749,7 +749,7 @@ def _choice_options() -> dict[str, ChoiceOption]:
 def _fields_of(kind: Any, marker: Without) -> dict[str, FieldInfo]:
     """Return the options of a named tuple, which are its fields with a help text in their type."""
     found = {}
-    for name, hint in typing.get_type_hints(kind, localns={"Field": Field}, include_extras=True).items():
+    for name, hint in typing.get_type_hints(kind, include_extras=True).items():
         if typing.get_origin(hint) is Annotated:
             found[name] = FieldInfo.from_annotated_attribute(hint, kind._field_defaults[name])
             found[name].description = hint.__metadata__[0]

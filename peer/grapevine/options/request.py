@@ -6,12 +6,11 @@ type declare the options that only scripts have; config.py evaluates these types
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple
+from typing import Annotated, Any, Final, Literal, NamedTuple
+
+lazy from pydantic import Field
 
 from grapevine.options.interfaces import GOSSIP, LOOP, NO_SHARDS, OWN_VALUE, Without
-
-if TYPE_CHECKING:
-    from pydantic import Field
 
 #: The maximum number of peers with shared-batch. An elastic gossip run also has this many slots.
 SLOTS: Final = 32

@@ -181,7 +181,8 @@ class MomentMixing(Mixing):
         """Like `_gathered`, but yield (the numbers of the groups, their values [n, GROUP], their means [n], the parts)."""
         scratch = self._memory(moments)[:2]
         for piece in self._groups.pieces(span, scratch.shape[1]):
-            both, parts = scratch[:, : len(piece.blocks) * GROUP].zero_(), list[tuple[Tensor, Tensor, float]]()
+            both = scratch[:, : len(piece.blocks) * GROUP].zero_()
+            parts: _Parts = []
             values, is_element = both[:, piece.used]
             for elements, places in self._groups.runs(piece.places):
                 parts += _gather_(values[places], elements.start, moments)
@@ -192,7 +193,8 @@ class MomentMixing(Mixing):
 
 def _gather_(values: Tensor, start: int, moments: list[SecondMoment]) -> _Parts:
     """Copy the moments of the elements from `start` on to `values`, after their bias correction."""
-    parts, stop = list[tuple[Tensor, Tensor, float]](), start + len(values)
+    parts: _Parts = []
+    stop = start + len(values)
     for each in moments[bisect_right(moments, start, key=attrgetter("stop")) :]:
         if each.start >= stop:
             break
