@@ -1,6 +1,7 @@
 """Fixtures for all tests. `grapevine` runs commands in this process. The others keep the tests from changing the user's files and Python's
 logging."""
 
+import atexit
 import gc
 import logging
 import multiprocessing
@@ -29,6 +30,7 @@ hypothesis.settings.register_profile("any machine", deadline=None, derandomize=n
 hypothesis.settings.load_profile("any machine")
 
 forks.preload()
+atexit.register(gc.unfreeze)  # otherwise Triton reports its frozen objects as leaks
 # With the default of Python 3.14, a DataLoader would start a fork server without torch, which all later tests would use.
 if sys.platform == "linux":
     multiprocessing.set_start_method("fork", force=True)

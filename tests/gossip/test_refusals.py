@@ -1,6 +1,7 @@
 """Tests that the daemon and the simulator refuse invalid combinations of options at the start, with an error message of one sentence."""
 
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from pathlib import Path
 
@@ -90,7 +91,7 @@ def test_an_option_is_refused_with_each_choice_that_does_not_have_it(option: str
     config file."""
     own = CHOICE_OPTIONS[option]
     choice_with_option, default = next((name, declared.default) for name, declared in own.fields.items())
-    if isinstance(default, bool) or option == "scale_lr":
+    if isinstance(default, bool) or option in ("scale_lr", "mix_gradients"):
         set_to: object = not default
     elif isinstance(default, int) or option in ("degree", "compress_ratio", "clipped_gossip"):
         set_to = (default or 0) + 3
@@ -125,7 +126,8 @@ def test_the_schedule_uses_the_options_of_the_algorithm() -> None:
 
 
 def test_the_docs_list_all_attributes_of_an_algorithm() -> None:
-    declared = {name for name, kind in vars(Algorithm)["__annotations__"].items() if "ClassVar" in kind} - {"name"}
+    annotations = get_annotations(Algorithm, format=Format.STRING)
+    declared = {name for name, kind in annotations.items() if "ClassVar" in kind} - {"name"}
     overridden = {
         name
         for name in vars(Algorithm)

@@ -38,7 +38,7 @@ from grapevine.transport.message_stream import SlowNetwork, StreamClosed
 from .proxy import Proxy
 from .rig import KEYRING, PATIENCE_SECONDS, Member, Recorder, Rig, StubService, identity, loss_reasons
 
-pytestmark = pytest.mark.skipif(not local.CAN_SHARE, reason="this Python has no memfd_create, as in conda")
+pytestmark = pytest.mark.skipif(not local.CAN_SHARE, reason="local connections need Linux")
 
 K = ExchangeKey
 CLONE_NEWNET = 0x40000000
@@ -250,7 +250,7 @@ async def test_vectors_use_grpc_if_a_local_connection_is_impossible(
             "grapevine.transport.grpc.connect_local", lambda name, token: connect_local(f"{name}-elsewhere", token)
         )
     elif obstacle == "no memory":
-        monkeypatch.setattr(os, "memfd_create", forbidden)
+        monkeypatch.setattr(local, "create_memory_file", forbidden)
     elif obstacle == "another user":
         monkeypatch.setattr(os, "open", forbidden)
     else:
@@ -290,7 +290,7 @@ async def test_memory_of_another_process_is_refused(monkeypatch: pytest.MonkeyPa
     link: asyncio.Future[LocalConnection] = asyncio.get_running_loop().create_future()
     local_socket = LocalSocket({7: link})
     await local_socket.start()
-    files = iter(os.memfd_create("test") for _ in range(2))
+    files = iter(local.create_memory_file() for _ in range(2))
 
     def open_other(path: str, flags: int) -> int:
         file = next(files)

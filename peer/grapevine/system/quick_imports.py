@@ -1,6 +1,8 @@
 """Shortens the imports at the start of a process."""
 
+import atexit
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -16,3 +18,10 @@ def quick_imports() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@atexit.register
+def _unfreeze_for_triton() -> None:
+    """Let the interpreter free the frozen objects. Otherwise Triton, which torch's GPU builds import, prints a list of leaks."""
+    if "triton" in sys.modules:
+        gc.unfreeze()

@@ -3,6 +3,7 @@
 Python itself needs some of it to start child processes, for instance SIGKILL. That stays."""
 
 import asyncio
+import ctypes
 import mmap
 import os
 import signal
@@ -25,6 +26,15 @@ if hasattr(os, "process_cpu_count"):  # Python 3.13 defines it like this where i
 
 without: dict[str, Any] = dict.fromkeys(("fcntl", "resource", "uvloop"))
 sys.modules.update(without)  # importing them raises ImportError
+
+
+def find_function(library: ctypes.CDLL, name: str, find: Any = ctypes.CDLL.__getattr__) -> Any:
+    if name == "memfd_create":
+        raise AttributeError(name)
+    return find(library, name)
+
+
+ctypes.CDLL.__getattr__ = find_function  # type: ignore[assignment,method-assign]
 
 
 def add_signal_handler(*_: object) -> NoReturn:

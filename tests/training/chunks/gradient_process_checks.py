@@ -33,6 +33,7 @@ from grapevine.training.data.sampling import Indices, SampleStream
 from grapevine.training.loading import load_task
 from grapevine.training.model.flat import FlatModel
 from grapevine.training.task import Task, build_model
+from tests.processes import open_process
 from tests.training.counting import Counting
 from tests.training.random_task import RandomTask
 
@@ -237,9 +238,9 @@ def loader_workers_end_with_the_process() -> None:
     try:
         pid = round(process.compute(order.next(), position=1).loss_sum)
         assert pid != process.pid
-        worker = os.pidfd_open(pid)
+        worker = open_process(pid)
     finally:
         process.close()
     if not select.select([worker], [], [], 20)[0]:
-        signal.pidfd_send_signal(worker, signal.SIGKILL)
+        os.kill(pid, signal.SIGKILL)
         pytest.fail("the worker has outlived its parent")

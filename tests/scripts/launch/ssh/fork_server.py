@@ -19,6 +19,7 @@ from typing import Final, NoReturn
 
 from grapevine.system.quick_imports import quick_imports
 from tests import forks
+from tests.processes import open_process
 from tests.scripts.machines import run_as_program
 
 #: A process becomes a proxy if this folder is in its PYTHONPATH. TEST_FORK_SERVER must have the address of the server.
@@ -65,7 +66,7 @@ def _supervise(proxy: socket.socket) -> None:
     if not (pid := os.fork()):
         proxy.close()
         _enter(*json.loads(request))
-    ended = os.pidfd_open(pid)
+    ended = open_process(pid)
     with suppress(ConnectionError):
         while ended not in select.select([ended, proxy.fileno()], [], [])[0]:
             if not (signals := proxy.recv(1)):
