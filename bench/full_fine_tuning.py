@@ -122,7 +122,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(f"| {title} | {peer.process.returncode} | {rounds} | {peak / 1e9:.2f} GB | {peak / count:.1f} |")
         print(*(each["message"] for each in peers.started[0].events("memory-plan")))
         print(f"held-out loss: {before:.4f} before, {after:.4f} after")
-        if not all(map(torch.equal, model.parameters(), other.parameters())):
+        if not all(map(torch.equal, model.parameters(), other.parameters(), strict=True)):
             raise SystemExit("the peers have saved different models")
         if not any(each["rounds"] for each in peers.started[-1].events("summary")):
             raise SystemExit("the restarted peer took part in no round; raise --seconds")

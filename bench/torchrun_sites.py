@@ -105,7 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         for name, title in (("lab", "both sites, with a restart"), ("alone", "the larger site alone")):
             print(f"| {title} | {losses[name]:.3f} | {cells[name]} |")
         lab, friend = (load(str(folder / name / "tuned")) for name in ("lab", "friend"))
-        if not all(map(torch.equal, lab.parameters(), friend.parameters())):
+        if not all(map(torch.equal, lab.parameters(), friend.parameters(), strict=True)):
             raise SystemExit("the sites have saved different models")
         if not losses["lab"] < before:
             raise SystemExit("the loss has not fallen")

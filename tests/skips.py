@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Generator
-from typing import Final, TypeVar
+from typing import Final
 
 import pytest
 
@@ -13,8 +13,6 @@ ALLOWED: Final = (
     "this machine has no x86-64 processor",
     "there is no IPv6 loopback here",
 )
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

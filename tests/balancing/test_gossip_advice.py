@@ -42,9 +42,8 @@ def summary_of_script(monkeypatch: pytest.MonkeyPatch, edge: SlowEdge | None, **
     """Return the summary of one of four scripts that compute for 0.2 s and wait for 0.2 s, with a round trip of 50 ms."""
     now = 0.0
     monkeypatch.setattr(pace, "time", SimpleNamespace(monotonic=lambda: now))
-    times = StepTimes(
-        ClusterRequest([], **{"options": DPSGD, "split": "loader"} | request), cast(Any, SimpleNamespace(num_whole=32))
-    )
+    request = {"options": DPSGD, "split": "loader", **request}
+    times = StepTimes(ClusterRequest([], **request), cast(Any, SimpleNamespace(num_whole=32)))
     reply = MixedModel(share=ShardAssignment(speed=1.0, num_peers=4, round_trip=0.05), work=0.25, slow_edge=edge)
     for _ in range(10):
         now += 0.2

@@ -141,7 +141,7 @@ def test_peers_that_are_stopped_a_round_apart_save_a_common_round(tmp_path: Path
     stop_in_round(2, [0.1, 0.1, 0.5], **settings(tmp_path, chunk_seconds=0.4))
     second, resumed = train(**settings(tmp_path, chunk_seconds=0.4))
     assert first_rounds(second) == [4] * 3
-    assert all(map(torch.equal, resumed, whole))
+    assert all(map(torch.equal, resumed, whole, strict=True))
 
 
 @pytest.mark.slow
@@ -180,7 +180,8 @@ def test_the_limit_of_rounds_counts_the_whole_run(algorithm: str, tmp_path: Path
     assert second.peers[0].runner.totals.rounds <= 4
     third, _ = train(**{**values, "max_rounds": ROUNDS + 3})
     assert third.peers[0].runner.totals.rounds <= 1
-    fourth, _ = train(**{**values, "max_rounds": None, "max_samples": 1})
+    values.update(max_rounds=None, max_samples=1)
+    fourth, _ = train(**values)
     assert fourth.peers[0].runner.totals.rounds == 0
 
 

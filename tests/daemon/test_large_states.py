@@ -45,7 +45,7 @@ def test_a_run_resumes_exactly_although_its_newest_checkpoint_is_damaged(
     rig, models = train(**values)
     assert f"{newest} is truncated or damaged; it is not used" in caplog.text
     assert first_rounds(rig) == [ROUNDS - 1] * 2
-    assert all(map(torch.equal, models, expected))
+    assert all(map(torch.equal, models, expected, strict=True))
 
 
 @pytest.mark.slow
@@ -77,7 +77,7 @@ async def test_only_the_default_interval_follows_the_cost(
     monkeypatch.setattr(Snapshots, "_take", slowly)
     monkeypatch.setattr(Snapshots, "typical_bytes", 150_000_000)
     with caplog.at_level(logging.DEBUG, "grapevine.checkpoint"):
-        async with running(**OPTIONS | {"chunk_seconds": 2.0}, **chosen, checkpoint=tmp_path):
+        async with running(**dict[str, Any](OPTIONS, chunk_seconds=2.0), **chosen, checkpoint=tmp_path):
             await asyncio.sleep(45)
             shares = [0.25 * count / at for count, at in enumerate(stops, 1)]
     assert max(shares) > 0.05 if chosen else 0.005 < max(shares) <= 0.02
@@ -88,7 +88,7 @@ async def test_only_the_default_interval_follows_the_cost(
 @pytest.mark.slow
 @in_virtual_time
 async def test_joiners_share_one_copy_or_wait_until_it_is_sent(tmp_path: Path) -> None:
-    async with running(**OPTIONS | {"chunk_seconds": 5.0}, checkpoint=tmp_path) as cluster:
+    async with running(**dict[str, Any](OPTIONS, chunk_seconds=5.0), checkpoint=tmp_path) as cluster:
         await asyncio.sleep(6)
         request = cluster.current[0].peer.snapshots.for_other_peer
         first = await request()

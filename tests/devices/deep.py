@@ -61,7 +61,7 @@ class Model(nn.Module):
         for layer in self.layers:
             x = layer(x).tanh()
             if "busy" in OPTIONS:
-                x = SlowBackward.apply(x)  # type: ignore[no-untyped-call]
+                x = SlowBackward.apply(x)
             if "tied" in OPTIONS:
                 x = checkpoint(self.layers[-1], x, use_reentrant=True)
         return x[:, :1]

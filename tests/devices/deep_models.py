@@ -61,7 +61,7 @@ class Residual(nn.Module):
 def resnet(device: torch.device, leak: Leak) -> Call:
     """Return a call of ResNet-18."""
     widths = [64, 64, 64, 128, 128, 256, 256, 512, 512]
-    blocks = [*map(Residual, widths, widths[1:])]
+    blocks = [*map(Residual, widths, widths[1:], strict=False)]
     stem = convolution(3, 64, 7, 2), nn.ReLU(inplace=True), nn.MaxPool2d(3, 2, 1)
     head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 1000)
     model = nn.Sequential(*stem, *blocks[:4], leak, *blocks[4:], *head).to(device)

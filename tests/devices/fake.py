@@ -419,7 +419,8 @@ def _is_target(copy: _Copy, tensor: Tensor) -> bool:
 
 def _to_copy(tensor: Tensor, *, non_blocking: bool = False, **options: Any) -> Tensor:
     """Like `Tensor.to`, which pins the target of a non-blocking copy to the host."""
-    target = _empty_like(tensor, **options | {"pin_memory": False})
+    options["pin_memory"] = False
+    target = _empty_like(tensor, **options)
     return (_pin(target) if non_blocking and target.device == HOST else target).copy_(tensor, non_blocking)
 
 
@@ -534,7 +535,7 @@ def _kernel(operator: Any, *args: Any, **options: Any) -> Any:
     if operator.is_view or schema.name == "set_":
         return _with_cpu_kernel(operator, *args, **options)
     launch = _Launch(schema)
-    on_host = [*map(launch.argument, schema.arguments, args)]
+    on_host = [*map(launch.argument, schema.arguments, args, strict=False)]
     options = {name: launch.argument(name, value) for name, value in options.items()}
     has_mask = schema.name == "index" and any(each is not None and each.dtype is torch.bool for each in args[1])
     if schema.name in _SYNCHRONOUS or has_mask:

@@ -3,6 +3,7 @@
 import math
 import random
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -203,7 +204,7 @@ def test_the_ends_agree_again_after_one_exchange(seed: int) -> None:
     "change",
     [{"stop": D + 1}, {"start": D}, {"start": 9, "stop": 8}, {"cpu_size": 0}, {"link_size": 0}, {"max_bytes": 8}],
 )
-def test_a_header_that_does_not_fit_the_model_is_invalid(change: dict[str, int]) -> None:
+def test_a_header_that_does_not_fit_the_model_is_invalid(change: dict[str, Any]) -> None:
     header = Ends().headers()[0]
     assert new_edge().is_valid(header)
-    assert not new_edge().is_valid(SliceHeader(**header._asdict() | change))
+    assert not new_edge().is_valid(header._replace(**change))

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from grapevine.channel.events import ClusterJoined, ClusterStarted, Event, decode_events, read_lines
 from grapevine.channel.variables import EVENTS
@@ -29,9 +29,6 @@ from grapevine.system.own_process import exit_at_once
 from tests.scripts import steady_planner
 
 PATIENCE_SECONDS: Final = 160.0
-
-E = TypeVar("E", bound=Event)
-T = TypeVar("T")
 
 
 class Machine:
@@ -62,7 +59,7 @@ class Machine:
     def is_running(self) -> bool:
         return self._process.is_alive()
 
-    def wait_until(self, find: Callable[[], T], what: str, seconds: float = PATIENCE_SECONDS) -> T:
+    def wait_until[T](self, find: Callable[[], T], what: str, seconds: float = PATIENCE_SECONDS) -> T:
         """Wait until a function returns a true value, and return that. Fail if the command ends first."""
         end = time.monotonic() + seconds
         while True:
@@ -118,11 +115,11 @@ class Machine:
         assert found, self.output
         return found[0]
 
-    def events(self, kind: type[E]) -> list[E]:
+    def events[E: Event](self, kind: type[E]) -> list[E]:
         """Return the events of one kind that the command and its first script have emitted."""
         return [each for each in decode_events(read_lines(self._events)) if isinstance(each, kind)]
 
-    def wait_for_event(self, kind: type[E], seconds: float = PATIENCE_SECONDS) -> E:
+    def wait_for_event[E: Event](self, kind: type[E], seconds: float = PATIENCE_SECONDS) -> E:
         """Wait for the first event of a kind, and return it."""
         return self.wait_until(lambda: self.events(kind), kind.__name__, seconds)[0]
 

@@ -194,7 +194,7 @@ def test_a_change_of_a_large_buffer_is_found_in_the_step_that_makes_a_new_vector
 
 def convolution() -> tuple[Any, AdamW]:
     torch.manual_seed(0)
-    model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
     return model, AdamW(model.parameters(), 0.1, fused=True)
 
 

@@ -4,7 +4,7 @@ import io
 import math
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -36,7 +36,8 @@ def step() -> None:
 
 
 def bar(total: int, **options: bool) -> Iterator[int]:
-    return iter(tqdm(range(total), file=io.StringIO(), mininterval=0, miniters=1, **options))
+    steps: Iterable[int] = tqdm(range(total), file=io.StringIO(), mininterval=0, miniters=1, **options)
+    return iter(steps)
 
 
 def test_the_bar_of_an_epoch_divides_the_bar_of_the_epochs(reports: list[ProgressReport]) -> None:

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from runpy import run_path
-from typing import Any
 
 import pytest
 import torch
@@ -18,7 +17,6 @@ from grapevine.scripts.system import torch_internals
 from grapevine.sites import torch_internals as site_internals
 from grapevine.system.exit_codes import ExitCode, UntestedTorch
 from grapevine.system.torch_internals import TESTED
-from grapevine.training.torch_internals import storage_id
 from tests.system.test_layout import LOOP
 
 MODULE = Path(torch_internals.__file__)
@@ -83,39 +81,6 @@ def test_the_search_finds(source: str) -> None:
 def test_the_named_version_is_the_tested_one() -> None:
     assert f'"torch>={TESTED}"' in (ROOT / "pyproject.toml").read_text()
     assert f"torch {TESTED}" in (ROOT / "docs/getting-started.md").read_text()
-
-
-def older_torch(monkeypatch: pytest.MonkeyPatch, *names: str) -> dict[str, Any]:
-    """Return the contents of all these modules for a torch that lacks these names."""
-    for name in names:
-        monkeypatch.delattr(name, raising=False)
-    return {name: value for each in MODULES for name, value in run_path(str(each)).items()}
-
-
-def test_the_users_of_a_storage_are_counted_without_the_function_of_torch(monkeypatch: pytest.MonkeyPatch) -> None:
-    count = older_torch(monkeypatch, "torch._C._storage_Use_Count")["storage_use_count"]
-    tensor = torch.zeros(4)
-    memory = storage_id(tensor.untyped_storage())
-    alone, views = count(memory), [tensor[1:], tensor.detach()]
-    assert count(memory) == torch_internals.storage_use_count(memory) == alone + 2
-    views.clear()
-    assert count(memory) == alone
-
-
-def test_hooks_for_saved_tensors_are_found_without_the_function_of_torch(monkeypatch: pytest.MonkeyPatch) -> None:
-    hooks = older_torch(monkeypatch, "torch._C._autograd._top_saved_tensors_default_hooks")["saved_tensors_hooks"]
-    for _ in range(2):  # the search must leave hooks enabled
-        assert hooks(True) is None
-        with torch.autograd.graph.save_on_cpu():
-            assert hooks(True) is not None
-
-
-def test_torchscript_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
-    names = "_builtins._get_builtin_table", "is_tracing", "ScriptModule"
-    found = older_torch(monkeypatch, *(f"torch.jit.{name}" for name in names))
-    assert found["script_operators"]() == {}
-    assert not found["is_tracing"]()
-    assert not isinstance(torch.nn.Identity(), found["SCRIPT_MODULE"])
 
 
 def test_an_attribute_of_instances_is_checked(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,10 +17,8 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import Context, ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
-
-T = TypeVar("T")
 
 #: The wall clock at virtual time 0, in seconds since 1970.
 EPOCH = 1.8e9
@@ -41,7 +39,7 @@ class Process:
         self._context = copy_context()
         self._context.run(_process.set, self)
 
-    def run(self, function: Callable[..., T], *args: Any) -> T:
+    def run[T](self, function: Callable[..., T], *args: Any) -> T:
         """Call a function as a part of this process. The callbacks and tasks that it creates also belong to this process."""
         return self._context.copy().run(function, *args)
 

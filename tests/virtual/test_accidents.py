@@ -279,7 +279,7 @@ async def test_a_run_without_a_length_ends_although_a_site_has_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quorum, "OVERDUE_SECONDS", 3.0)
-    options = OVERFITS | SITES | {"max_rounds": None, "early_stopping_patience": 2}
+    options: dict[str, Any] = OVERFITS | SITES | {"max_rounds": None, "early_stopping_patience": 2}
     async with hosts(tmp_path, **options) as cluster:
         await cluster.until_round(12)
         await cluster.end(cluster.current.pop(2))
@@ -353,7 +353,12 @@ async def test_a_slow_copy_finishes_although_better_models_replace_its_file(tmp_
 @pytest.mark.parametrize("options", [{}, SITES], ids=["shared", "sites"])
 @in_virtual_time
 async def test_a_collapse_fails_all_hosts_and_keeps_a_good_checkpoint(options: dict[str, Any], tmp_path: Path) -> None:
-    values = options | {"task": f"{__name__}:Collapses", "checkpoint": True, "checkpoint_every": 0.2, "eval_steps": 4}
+    values: dict[str, Any] = options | {
+        "task": f"{__name__}:Collapses",
+        "checkpoint": True,
+        "checkpoint_every": 0.2,
+        "eval_steps": 4,
+    }
     async with hosts(tmp_path, max_rounds=50, **values) as cluster:
         await cluster.until_round(48)
         await asyncio.gather(*map(cluster.end, cluster.daemons))  # a resume must remember the lowest loss

@@ -133,7 +133,7 @@ async def test_peers_join_die_return_and_resume(task: str, peers: int, tmp_path:
 
 @in_virtual_time
 async def test_a_replacement_for_a_slow_peer_does_not_seek_as_far_as_the_fast_one(tmp_path: Path, seen: Seen) -> None:
-    options = options_of("Stream", 2) | {"checkpoint": None, "chunk_seconds": 0.1}
+    options: dict[str, Any] = options_of("Stream", 2) | {"checkpoint": None, "chunk_seconds": 0.1}
     async with hosts(tmp_path, {1: {"chunk_seconds": 2.0}}, **options) as run:
         await asyncio.sleep(20)
         await run.end(run.current[1])
@@ -147,7 +147,8 @@ async def test_a_replacement_for_a_slow_peer_does_not_seek_as_far_as_the_fast_on
 async def test_a_host_that_restarts_alone_skips_its_old_samples_when_a_friend_is_back(
     tmp_path: Path, seen: Seen
 ) -> None:
-    async with hosts(tmp_path, **options_of("Stream", 1) | {"checkpoint": None}) as run:
+    options: dict[str, Any] = options_of("Stream", 1) | {"checkpoint": None}
+    async with hosts(tmp_path, **options) as run:
         run.start(1)
         await asyncio.sleep(30)
         run.kill(run.current[0])

@@ -5,7 +5,7 @@ import functools
 import random
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
-from typing import Any, ClassVar, ParamSpec, TypeVar
+from typing import Any, ClassVar
 from unittest import mock
 
 import torch
@@ -17,9 +17,6 @@ from grapevine.training.chunks.trainer import Trainer, _Work
 from tests.daemon.tasks import Linear
 from tests.virtual import loop as virtual
 from tests.virtual.loop import VirtualLoop
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class LoopTrainer(Trainer):

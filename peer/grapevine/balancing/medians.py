@@ -1,9 +1,6 @@
 """Medians without importing `statistics`: in the user's process, a `statistics.py` of the user can shadow that module."""
 
 from collections.abc import Iterable
-from typing import TypeVar
-
-N = TypeVar("N", bound=float)
 
 
 def median(values: Iterable[float]) -> float:

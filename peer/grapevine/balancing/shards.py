@@ -12,7 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 #: Shard sizes are multiples of this number or of a larger power of two, if a step then takes at most this fraction longer.
 MULTIPLE: Final = 8
@@ -20,8 +20,6 @@ ROUNDING_COST: Final = 0.04
 #: This many earlier splits are remembered. A new one is accepted once imbalance has cost this fraction of a step per usable one.
 MAX_SPLITS: Final = 8
 NEW_SPLIT_STEPS: Final = 0.75
-
-T = TypeVar("T")
 
 
 class ShardRange(NamedTuple):

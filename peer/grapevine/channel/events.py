@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final
 
 from grapevine.channel.variables import EVENTS
 from grapevine.members.links import LinkStatus, describe
@@ -18,8 +18,6 @@ from grapevine.system.own_process import print_notice, print_warning
 
 #: A message names at most this many files.
 MAX_NAMED: Final = 5
-
-E = TypeVar("E", bound=Exception)
 
 
 class Event:
@@ -38,7 +36,7 @@ class Event:
         """Return the message for the terminal of `--hosts`, given the host names by peer id."""
         return str(self)
 
-    def as_error(self, kind: Callable[..., E], *args: object) -> E:
+    def as_error[E: Exception](self, kind: Callable[..., E], *args: object) -> E:
         """Return an exception with this message. `record_error` records the event if the exception ends the process."""
         error = kind(str(self), *args)
         vars(error)["event"] = self

@@ -324,9 +324,11 @@ class Joining:
         refusals, wanted = self._control.refusals, self._neighbors.wanted
         if (healer := self._coordination.healer) is not None:  # an unanswered probe says nothing about the options
             wanted = set(healer.schedule.current.links(self._control.round, self._peer))
-        temporary = (*TEMPORARY, "run") if self.expected else TEMPORARY  # a neighbour is about to leave the last phase
+        temporary = (
+            {*TEMPORARY, "run"} if self.expected else {*TEMPORARY}
+        )  # a neighbour is about to leave the last phase
         if self._peer == 0 and not self.rules.searches:  # otherwise a peer of another run could end this one
-            temporary = (*temporary, OTHER_RUN)
+            temporary.add(OTHER_RUN)
         reasons = [refusals[j] for j in sorted(wanted) if j in refusals and refusals[j].field not in temporary]
         if reasons and len(reasons) == len(wanted):
             has_moved_on = self.rules.searches and reasons[0].field == "run"  # the search then begins again

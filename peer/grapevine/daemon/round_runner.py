@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import torch
 from torch import Tensor
@@ -52,7 +52,6 @@ from grapevine.transport.base import ExchangeKey
 
 log = logging.getLogger("grapevine.peer")
 
-T = TypeVar("T")
 
 #: An operation runs on the event loop if it reads at most this many elements. That takes less time than passing it to another thread.
 INLINE: Final = 1 << 18
@@ -151,7 +150,7 @@ class RoundRunner:
         if self._view_timer is not None:
             self._view_timer.cancel()
 
-    async def off_loop(self, work: Callable[[], T]) -> T:
+    async def off_loop[T](self, work: Callable[[], T]) -> T:
         """Run a function on the math thread, so that it does not block the event loop.
 
         With small vectors, run it directly, unless an optimizer step might have to wait for `Parts.step_lock`.
@@ -166,7 +165,7 @@ class RoundRunner:
                     self._step_lock.release()
         return await self.on_math_thread(work)
 
-    async def on_math_thread(self, work: Callable[[], T]) -> T:
+    async def on_math_thread[T](self, work: Callable[[], T]) -> T:
         """Like `off_loop`, for a function that may take long with any model."""
         self._num_queued += 1
         try:
@@ -178,7 +177,7 @@ class RoundRunner:
         """Return a number that changes with each function on the math thread, such as an optimizer step, or None if none runs."""
         return self._math_calls if self._is_in_math else None
 
-    def _tracked(self, work: Callable[[], T]) -> T:
+    def _tracked[T](self, work: Callable[[], T]) -> T:
         self._math_calls, self._is_in_math = self._math_calls + 1, True
         try:
             return work()
@@ -354,7 +353,7 @@ class RoundRunner:
         if overlaps and not self._is_small:
             self._trainer.wait_for_pass(START_SECONDS)  # otherwise the algorithm may take the lock first, and delay it
 
-    def _locked(self, work: Callable[[], T]) -> T:
+    def _locked[T](self, work: Callable[[], T]) -> T:
         with self.master.lock:
             return work()
 

@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, Final, TypeVar, cast
+from typing import Any, ClassVar, Final, cast
 
 import torch
 from torch import Tensor
@@ -49,7 +49,6 @@ from grapevine.transport.client import PeerUnreachable
 
 log = logging.getLogger("grapevine.peer")
 
-T = TypeVar("T")
 
 #: The options that a snapshot contains. A peer compares some of them with its own, and a resumed run keeps its default graph.
 SETTINGS: Final = ("run", "task", "algorithm", "topology", "optimizer", "peers", "seed")
@@ -137,7 +136,7 @@ class Snapshots(ABC):
         """Whether the optimizers of all peers have the same state."""
         return self._parts.trainer.local_optimizer is None
 
-    async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
+    async def _with_trainer_state[T](self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
         """Call `pack` with `Snapshot.task_state`, off the event loop. Raises BadSnapshot."""
         return await self._runner.off_loop(partial(pack, {}))
 
@@ -241,7 +240,7 @@ class Snapshots(ABC):
         self._sent.add(packed, version, asyncio.get_running_loop().time())
         return packed
 
-    async def _take(
+    async def _take[T](
         self, consume: Callable[[Snapshot, Callable[[str], bool]], T], *, with_edges: bool, position: int | None = None
     ) -> T:
         """Call a function with a snapshot of the live tensors, while they do not change. Raises BadSnapshot.

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from grapevine.gossip.core.algorithm import RoundGenerator
 from grapevine.gossip.core.effects import (
@@ -101,5 +101,4 @@ class CatchUp:
 Delegated = Publish | ComputeShard | AllReduceGradient
 Wait = WaitForChange | WaitForExchanges
 Action = Advance | OpenBatch | FinishChunk | CloseBatch | Wait | Compute | CatchUp | Delegated
-T = TypeVar("T")
-Actions = Generator[Action, Any, T]
+type Actions[T] = Generator[Action, Any, T]

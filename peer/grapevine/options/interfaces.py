@@ -27,6 +27,7 @@ ONLY_SCRIPTS: Final = Without((UP, FIT, PEER, SIMULATE, COMPARE))
 ONLY_RUN: Final = Without((*ONLY_SCRIPTS.interfaces, LOOP, GOSSIP), "only `grapevine run` starts processes")
 NO_SHARDS: Final = Without((GOSSIP,), "each site computes its own batches")
 
+# Annotations with these aliases are read at run time, so they are not `type` statements.
 T = TypeVar("T")
 PerHost = Annotated[T, PER_HOST]
 Real = Annotated[T, PER_HOST, NOT_SIMULATED]

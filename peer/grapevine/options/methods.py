@@ -18,6 +18,7 @@ CHUNKS: Final = 8
 #: The default of --max-staleness.
 MAX_STALENESS: Final = 256
 
+# Annotations with these aliases are read at run time, so they are not `type` statements.
 T = TypeVar("T")
 ALIKE: Final = object()
 #: The type of an option that must be equal on all peers.

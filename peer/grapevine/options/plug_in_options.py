@@ -5,7 +5,7 @@ import json
 import re
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Annotated, Any, ClassVar, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ClassVar, get_args, get_origin, get_type_hints
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 from pydantic_core import to_jsonable_python
@@ -15,8 +15,6 @@ from grapevine.options.plug_ins import option_texts
 from grapevine.system.exit_codes import ConfigError
 from grapevine_topology.declared_option import DeclaredOption
 from grapevine_topology.suggestion import suggest
-
-T = TypeVar("T")
 
 
 def declarations[T](plug_in: type, kind: type[T]) -> dict[str, T]:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import torch
 from torch.optim.optimizer import Optimizer
@@ -49,7 +49,6 @@ from grapevine.system.own_process import print_warning
 if TYPE_CHECKING:
     from grapevine.scripts.forward.hooks.call_loop import CallLoop
 
-T = TypeVar("T")
 
 #: `part` imports this module while the script runs.
 LOADER_ENGINE: Final = "grapevine.scripts.loader.hooks.shared_loop"

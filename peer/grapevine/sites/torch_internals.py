@@ -9,7 +9,7 @@ from typing import Any, Final
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import COMPILER, field, find, find_or, member
+from grapevine.system.torch_internals import COMPILER, field, find, member
 
 #: Takes the targets, and then the sources.
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = find("torch:_foreach_copy_")
@@ -74,7 +74,7 @@ def around_compilations(before: Callable[[], object], after: Callable[[], object
 
 def never_compile(function: Callable[..., object]) -> None:
     """Let a function run eagerly if eager code calls it. Unlike with `torch.compiler.disable`, compiled code can still inline it."""
-    find_or(f"{COMPILER}.eval_frame:skip_code", lambda: lambda _: None)(function.__code__)
+    find(f"{COMPILER}.eval_frame:skip_code")(function.__code__)
 
 
 class FsdpGradients:
@@ -87,19 +87,13 @@ class FsdpGradients:
             package = "torch.distributed.fsdp._fully_shard"
             member("torch.distributed.fsdp:FSDPModule._get_fsdp_state")
             member(f"{package}._fsdp_state:FSDPState._root_post_backward_final_callback")
+            field(f"{package}._fsdp_state:FSDPState._fsdp_param_groups")
             field(f"{package}._fsdp_state:FSDPState._is_root")
             field(f"{package}._fsdp_state:FSDPState._state_ctx")
             field(f"{package}._fsdp_param_group:FSDPParamGroup._partial_reduce_output")
             field(f"{package}._fsdp_param:FSDPParam._unsharded_param")
         self._states = [*dict.fromkeys(each._get_fsdp_state() for each in modules)]
-        self._groups = [
-            group
-            for state in self._states
-            for group in (
-                state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-            )
-            if group is not None
-        ]
+        self._groups = [group for state in self._states for group in state._fsdp_param_groups]
 
     def unreduced(self) -> Iterator[Tensor]:
         for group in self._groups:

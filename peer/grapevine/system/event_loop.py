@@ -8,9 +8,8 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final
 
-T = TypeVar("T")
 #: The type of a function that returns True when the caller does not need the result any more.
 IsCancelled = Callable[[], bool]
 #: The signals that stop a run. Windows has no SIGHUP.
@@ -143,7 +142,7 @@ class Background:
             if before is not None and before == self.current_work():
                 raise TimeoutError
 
-    async def run(self, function: Callable[[IsCancelled], T]) -> T:
+    async def run[T](self, function: Callable[[IsCancelled], T]) -> T:
         """Run `function(cancelled)` on the thread, and return its result. `cancelled()` returns True after this coroutine was cancelled."""
         if self._thread.ident is None:
             self._thread.start()

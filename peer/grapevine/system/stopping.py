@@ -11,14 +11,13 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from grapevine.system.logs import event
 
 log = logging.getLogger("grapevine.peer")
 
-T = TypeVar("T")
 
 #: Seconds from a request to stop a task's peer until it gives up its checkpoint, gives up the last scrape of Prometheus, and exits.
 #: Compose and Kubernetes kill it after 30 s.
@@ -30,7 +29,7 @@ _abandoned: WeakSet[threading.Thread] = WeakSet()
 
 
 class _DaemonThreads(Executor):
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         result: Future[T] = Future()
         result.set_running_or_notify_cancel()
 

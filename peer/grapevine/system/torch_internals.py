@@ -41,14 +41,6 @@ def find(path: str) -> Any:
         raise missing(path) from None
 
 
-def find_or(path: str, replacement: Callable[[], Any]) -> Any:
-    """Return the object at a path that some supported versions lack, or else the result of `replacement`."""
-    try:
-        return find(path)
-    except UntestedTorch:
-        return replacement()
-
-
 def member(path: str) -> str:
     """Check that a class or a module has an attribute, and return the attribute's name."""
     find(path)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from grapevine.assembly.parts import has_sites
 from grapevine.members.validation import Validation
@@ -21,8 +21,6 @@ from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.results import Results, code_of_task, loss_of, save_seconds
 from grapevine.training.task import TaskError
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -181,7 +179,9 @@ class Conclusion:
             if await self._run(check, "evaluation", "the model was not checked for a collapse", is_required=False):
                 self._results.fatal = collapsed(lowest, final.loss)
 
-    async def _run(self, work: Callable[[IsCancelled], T], name: str, warning: str, *, is_required: bool) -> T | None:
+    async def _run[T](
+        self, work: Callable[[IsCancelled], T], name: str, warning: str, *, is_required: bool
+    ) -> T | None:
         """Return the result of an evaluation. If it fails or hangs, return None, and fail the run or warn."""
         peer, background = self._peer, Background()
         longest_pause = max(peer.config.round_timeout, peer.config.start_timeout)

@@ -4,7 +4,6 @@ import gc
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 import torch
 
@@ -16,8 +15,6 @@ from grapevine.training.devices import CPU, accelerator_type, is_accelerator
 from grapevine.training.task import TaskError
 
 log = logging.getLogger("grapevine.peer")
-
-T = TypeVar("T")
 
 
 def with_default_device(config: Config) -> Config:

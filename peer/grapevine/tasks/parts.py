@@ -253,7 +253,9 @@ def _places(
 
 def _identity(config: Config, peer: int, schedule: Schedule, layout: Layout, ledger: Ledger | None) -> Identity:
     size = {"the size of the model with the parameters that the forward pass writes to": str(layout.dim)}
-    tensors = [*map(TensorFacts, layout.names, layout.shapes, layout.dtypes)][: len(layout.names) - len(layout.written)]
+    tensors = [*map(TensorFacts, layout.names, layout.shapes, layout.dtypes, strict=False)][
+        : len(layout.names) - len(layout.written)
+    ]
     num_shards = 1 if ledger is None else ledger.deal.num_shards
     shards = {"the number of shards that shard_stream() can fill": str(num_shards)} if num_shards > 1 else {}
     own = identity(config, peer, schedule, layout.fingerprint(), **(size if layout.written else {}), **shards)

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
 from grapevine.daemon.changed_task import PROBLEM
-from grapevine.daemon.snapshots import Snapshots, T, count_nan, fits
+from grapevine.daemon.snapshots import Snapshots, count_nan, fits
 from grapevine.monitoring.report.divergence import Lowest
 from grapevine.options.task_names import is_same_task
 from grapevine.system.exit_codes import ExitCode, Fatal
@@ -57,7 +57,7 @@ class TaskSnapshots(Snapshots):
         settings["ledger"] = self._parts.ledger and self._parts.ledger.saved()
         return {name: value for name, value in settings.items() if value}
 
-    async def _with_trainer_state(self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
+    async def _with_trainer_state[T](self, pack: Callable[[Mapping[str, Any]], T], *, is_own: bool) -> T:
         def task_state(seconds: float) -> dict[str, Any]:
             replica = self._parts.replica
             state = replica.state_dict(only_module=self._config.partition == "own" and not is_own, seconds=seconds)

@@ -176,7 +176,7 @@ class ShiftCheck:
         rounds.append(layers)
         if len(rounds) < MIN_BATCHES or sum(max(1, *(one.num_batches for one in each)) for each in rounds) < MIN_STEPS:
             return ""
-        self._shifts.append(max(map(self._shift, self._layers, zip(*rounds, strict=True))))
+        self._shifts.append(max(map(self._shift, self._layers, zip(*rounds, strict=True), strict=False)))
         is_shifted = len(self._shifts) > 1 and min(self._shifts[-2:]) >= MIN_SHIFT
         self._rounds, self.is_open = [], not is_shifted and len(self._shifts) < NUM_MEASUREMENTS
         return SHIFTED.format(self._shifts[-1]) if is_shifted else ""
@@ -218,7 +218,7 @@ class LayerCheck:
         """Return the result of `ShiftCheck.add`. A round continues until the statistics of another site have arrived."""
         own, self._own = self._own, []
         means = [_read(each, "running_mean") for each in self._layers] if own else []
-        if all(map(partial(torch.allclose, atol=1e-6), own, means)):
+        if all(map(partial(torch.allclose, atol=1e-6), own, means, strict=False)):
             return ""
         common, self._common = self._common, means
         before, self._counts = self._counts, [int(each.get_buffer("num_batches_tracked")) for each in self._layers]

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from grapevine.system.torch_internals import COMPILER, field, find, find_or, member
+from grapevine.system.torch_internals import COMPILER, field, find, member
 
 # tensors
 
@@ -18,8 +18,6 @@ storage_id: Final[Callable[[torch.UntypedStorage], int]] = attrgetter(member("to
 views_like: Final[Callable[[Tensor, Sequence[Tensor]], Sequence[Tensor]]] = find(
     "torch._utils:_unflatten_dense_tensors"
 )
-#: For `isinstance`.
-SCRIPT_MODULE: Final[type | tuple[()]] = find_or("torch.jit:ScriptModule", tuple)
 
 # nested containers
 

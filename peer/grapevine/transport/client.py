@@ -4,7 +4,7 @@ import asyncio
 import secrets
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack, ExitStack, suppress
-from typing import Self, TypeVar
+from typing import Self
 
 import grpc
 import grpc.aio
@@ -22,9 +22,6 @@ from grapevine.transport.heartbeat import heartbeats
 from grapevine.transport.pinning import certificate_to_pin, revoked_server
 from grapevine.transport.records import to_wire, valid_members
 from grapevine.wire import gossip_pb2 as wire
-
-Reply = TypeVar("Reply", bound=Message)
-
 
 #: The time limit for requests that a peer can answer at once.
 REQUEST_SECONDS = 2.0
@@ -187,7 +184,7 @@ class PeerClient:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def _call(self, method: str, request: Message, reply: type[Reply], timeout: float) -> Reply:
+    async def _call[Reply: Message](self, method: str, request: Message, reply: type[Reply], timeout: float) -> Reply:
         channel = await self._open_channel()
         call: grpc.aio.UnaryUnaryMultiCallable[Message, Reply] = channel.unary_unary(
             f"/{PACKAGE_SERVICE}/{method}", type(request).SerializeToString, reply.FromString

@@ -1,7 +1,7 @@
 """Converts membership records (grapevine/members/records.py) to protobuf messages and back."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from grapevine.members.absence import Absence
 from grapevine.members.anomaly import ALL_NORMAL, Anomaly, Screened
@@ -15,8 +15,6 @@ from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Propos
 from grapevine.members.script_status import ScriptStatus
 from grapevine.members.validation import Best, Validation
 from grapevine.wire import gossip_pb2 as wire
-
-T = TypeVar("T")
 
 _REASONS = tuple(wire.ClosedRounds.DESCRIPTOR.fields_by_name)
 _STATES = {int(state): state for state in State}

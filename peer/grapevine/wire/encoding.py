@@ -23,13 +23,12 @@ Number = Annotated[int, AfterValidator(lambda value: valid(value, -1 <= value <=
 Amount = Annotated[float, AfterValidator(lambda value: valid(value, 0 <= value < math.inf))]
 #: A bit mask of any length, for fields named `present`. JSON limits the length of numbers, so it is encoded as a hexadecimal string.
 Bits = Annotated[int, PlainValidator(lambda text: int(valid(text, "-" not in text), 16))]
+# Annotations with these aliases are read at run time, so they are not `type` statements.
 T = TypeVar("T")
 #: A tuple from another peer. Its validation stops at the first error, because each error takes far more memory than its element.
 Items = Annotated[tuple[T, ...], FailFast()]
 
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False, default=lambda _: None)
-
-M = TypeVar("M", bound=tuple[Any, ...])
 
 
 class Encoding[M: tuple[Any, ...]]:

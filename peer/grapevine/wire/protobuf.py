@@ -24,7 +24,6 @@ from typing import (
     Final,
     Literal,
     NamedTuple,
-    TypeVar,
     Union,
     get_args,
     get_origin,
@@ -35,8 +34,6 @@ from grapevine.wire.encoding import MAX_NUMBER, Bits, Number, valid
 
 _SCHEMA: Final = Path(__file__).with_name("engines.binpb").read_bytes()
 _SCALARS: Final = {bool: "TYPE_BOOL", int: "TYPE_SINT64", float: "TYPE_DOUBLE", str: "TYPE_STRING", bytes: "TYPE_BYTES"}
-
-M = TypeVar("M", bound=tuple[Any, ...])
 
 
 class ProtobufEncoding[M: tuple[Any, ...]]:
@@ -166,8 +163,8 @@ def _value(kind: Any, field: Any) -> _Converter:
     writers = [each.write for each in converters]
     readers = [each.read for each in converters]
     return _Converter(
-        lambda values: dict(zip(names, map(call, writers, values), strict=True)),
-        lambda message: tuple(map(call, readers, [getattr(message, name) for name in names])),
+        lambda values: dict(zip(names, map(call, writers, values, strict=True), strict=True)),
+        lambda message: tuple(map(call, readers, [getattr(message, name) for name in names], strict=True)),
     )
 
 
@@ -217,7 +214,7 @@ def _read_numbers(values: Any) -> tuple[int, ...]:
 def _by_position(kinds: Any, descriptor: Any) -> tuple[list[str], list[_Converter]]:
     """Return the names and the converters of the fields of a message, in their order."""
     _require(len(descriptor.fields) == len(kinds), descriptor, f"it must have {len(kinds)} fields")
-    return [field.name for field in descriptor.fields], [*map(_field, kinds, descriptor.fields)]
+    return [field.name for field in descriptor.fields], [*map(_field, kinds, descriptor.fields, strict=True)]
 
 
 def _dict(kinds: tuple[Any, ...], descriptor: Any) -> _Converter:

@@ -12,13 +12,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 SHIPPED = Path(__file__).parents[3] / "docker" / "prometheus"
 SPEEDUP = 12
 SCRAPE_SECONDS = 5 / SPEEDUP
 TIMEOUT_SECONDS = 100.0
-T = TypeVar("T")
 
 
 def speed_up(text: str) -> str:

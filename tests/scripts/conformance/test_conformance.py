@@ -12,14 +12,13 @@ from typing import Any, Final
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from grapevine.scripts.checkpoints.script_checkpoints import files_in
 from tests.ports import free_address
 from tests.scripts.conformance import train
 from tests.scripts.loader.commands import PATIENT
 from tests.scripts.machines import PATIENCE_SECONDS, Machine, Start, machines
-
-pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit")
 
 Results = dict[str, Any]
 ENGINES: Final = {
@@ -40,8 +39,8 @@ def results_in(folder: Path) -> Results:
     for path in (folder / "out").iterdir():
         if path.name == "variables.json":
             results |= json.loads(path.read_text())
-        elif path.suffix == ".jit":
-            results[path.name] = torch.jit.load(path).weight.tolist()  # type: ignore[no-untyped-call]
+        elif path.suffix == ".safetensors":
+            results[path.name] = load_file(path)["weight"].tolist()
         elif path.suffix == ".pt":
             results[path.name] = torch.load(path)["weight"].tolist()
         else:

@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -110,8 +111,7 @@ def main() -> None:
             best_array, best_pickle = model.weight.detach().clone().numpy(), pickle.dumps(model.state_dict())
             torch.save(best_weights, best_file := io.BytesIO())
             torch.save(best_weights, out / "best.pt")
-            if hasattr(torch.jit, "script"):
-                torch.jit.script(model).save(str(out / "best.jit"))  # type: ignore[no-untyped-call]
+            save_file(best_weights, out / "best.safetensors")
         elif (num_bad := num_bad + 1) == PATIENCE:
             break
 

@@ -11,18 +11,14 @@ from typing import Any, Final
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from grapevine.scripts.checkpoints.script_checkpoints import files_in
 from grapevine.scripts.runtime.file_access.paths import OWN_NAMES
 from tests.scripts.file_access import writers
 from tests.scripts.machines import Start, machines
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.processes,
-    pytest.mark.filterwarnings("ignore:.*torch.jit"),
-    pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 ENGINES: Final = {
     "default": "--local 1",
@@ -35,8 +31,8 @@ PAUSE: Final = 0.04
 
 
 def numbers_in(path: Path) -> Any:
-    if path.suffix == ".jit":
-        return torch.jit.load(path).weight  # type: ignore[no-untyped-call]
+    if path.suffix == ".safetensors":
+        return load_file(path)
     if path.suffix == ".db":
         with closing(sqlite3.connect(path)) as database:
             return database.execute("SELECT * FROM scores").fetchall()

@@ -32,14 +32,10 @@ def append(name: str, data: bytes) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="this torch has no TorchScript")
-def test_torchscript_at_an_absolute_path_stays(out: Path) -> None:
+def test_an_exported_program_at_an_absolute_path_stays(out: Path) -> None:
     def save(step: int) -> None:
         if step == 1:
-            traced = torch.jit.trace(torch.nn.Linear(2, 2), torch.ones(2))  # type: ignore[no-untyped-call]
-            torch.jit.save(traced, out / "function.pt")
-            traced.save(f"{out}/method.pt")
+            torch.export.save(torch.export.export(torch.nn.Linear(2, 2), (torch.ones(2),)), out / "model.pt2")
 
     with Peer() as peer:
         peer.train(save, 1, 4)

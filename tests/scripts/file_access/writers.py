@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from safetensors.torch import load_file, save_file
 from torch.utils.data import DataLoader, TensorDataset
 
 EPOCHS, EPOCH_STEPS = 9, 6
@@ -55,7 +56,7 @@ def main() -> None:
         score = predictions.mean().item()
         print("saving", epoch, flush=True)
         torch.save(model.state_dict(), f"{out}/{epoch}.pt")
-        torch.jit.script(model).save(f"out/{epoch}.jit")  # type: ignore[no-untyped-call]
+        save_file(model.state_dict(), f"out/{epoch}.safetensors")
         np.savetxt(f"out/{epoch}.txt", predictions.numpy())
         with database:
             database.execute("INSERT INTO scores VALUES (?, ?)", (epoch, score))
@@ -67,7 +68,7 @@ def main() -> None:
         print("finished", epoch, flush=True)
     events.close()
     database.close()
-    torch.save(torch.jit.load("out/1.jit").state_dict(), "out/best.pt")  # type: ignore[no-untyped-call]
+    torch.save(load_file("out/1.safetensors"), "out/best.pt")
 
 
 if __name__ == "__main__":

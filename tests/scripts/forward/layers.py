@@ -90,7 +90,7 @@ class _Backward(torch.autograd.Function):
 
 
 def _in_backward(x: Tensor, change: Callable[[Tensor], Tensor]) -> Any:
-    return _Backward.apply(x, change)  # type: ignore[no-untyped-call]
+    return _Backward.apply(x, change)
 
 
 def _hooked(x: Tensor, change: Callable[[Tensor], Tensor]) -> Tensor:

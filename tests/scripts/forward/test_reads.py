@@ -57,17 +57,6 @@ def test_a_checksum_decides_about_values_that_the_log_lacks(monkeypatch: pytest.
             replayed(read, RIGHT + 1, has_zeros=False, is_resumed=True)
 
 
-@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
-def test_torchscript_knows_the_replaced_functions() -> None:
-    def is_symmetric(x: Tensor) -> bool:
-        return torch.equal(x, x.flip(0)) or torch.allclose(x, x.flip(0))
-
-    with seen_reads(lambda: None):
-        scripted = vars(torch.jit)["script"](is_symmetric)
-    assert [scripted(RIGHT), scripted(torch.ones(3))] == [False, True]
-
-
 def test_a_read_that_format_2_has_under_an_unknown_key_stops_the_resume() -> None:
     data = join([join([b'{"#1": [1, 0]}', b'{"#1": ["1.0"]}', b"{}"])])
     communicator = Mock(has_zeros=True, failure=None, lookup_reads=lambda: LogEntry((1, 0), "reads", data=data))

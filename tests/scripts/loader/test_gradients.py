@@ -4,6 +4,7 @@ import copy
 import io
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import pytest
 import torch
@@ -264,7 +265,7 @@ def train_branches(machine: Machine) -> list[Tensor]:
         is_second = torch.zeros(len(x), dtype=torch.bool) if numbers is None else numbers >= FIRST_PART
         optimizer.zero_grad()
         losses = [((branches[0](x) - y) ** 2)[~is_second].sum(), ((branches[1](x) - y) ** 2)[is_second].sum()]
-        total = sum(
+        total: Any = sum(
             loss for loss, is_used in zip(losses, [(~is_second).any(), is_second.any()], strict=True) if is_used
         )
         torch.autograd.backward(total / len(x))

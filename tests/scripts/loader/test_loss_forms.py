@@ -30,7 +30,7 @@ def errors(b: Batch) -> Tensor:
 
 
 def per_sample(b: Batch) -> list[Tensor]:
-    return [*map(cross_entropy, b.logits, b.labels)]
+    return [*map(cross_entropy, b.logits, b.labels, strict=True)]
 
 
 def chunks(b: Batch) -> Iterator[tuple[Tensor, int]]:
@@ -71,7 +71,7 @@ class FusedSum(torch.autograd.Function):
 
 
 def fused(b: Batch) -> Any:
-    return FusedSum.apply(errors(b))  # type: ignore[no-untyped-call]
+    return FusedSum.apply(errors(b))
 
 
 EXACT: dict[str, Loss] = {
@@ -110,7 +110,7 @@ EXACT: dict[str, Loss] = {
     "loop of fractions": lambda b: sum(each / b.n for each in per_sample(b)),
     "loop of weighted losses": lambda b: sum(each / 2 for each in per_sample(b)),
     "loop with own divisors": lambda b: sum(x.sum() / m.sum() for x, m in zip(tokens(b, "none"), b.mask, strict=True)),
-    "loop of Dice": lambda b: sum(map(dice, b.out, b.target)) / b.n,
+    "loop of Dice": lambda b: sum(map(dice, b.out, b.target, strict=True)) / b.n,
     "stacked sum": lambda b: torch.stack(per_sample(b)).sum(),
     "stacked mean": lambda b: torch.stack(per_sample(b)).mean(),
     "loop over time": lambda b: sum(each.mean() for each in tokens(b, "none").T),

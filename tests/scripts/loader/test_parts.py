@@ -176,8 +176,7 @@ def test_only_batch_norm_needs_two_samples_and_a_sum_counts_the_copy_once(
     assert len(x[0]) == size
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-@pytest.mark.parametrize(("head", "size"), [("none", 1), ("pooled", 2), ("flat", 2), ("scripted", 2)])
+@pytest.mark.parametrize(("head", "size"), [("none", 1), ("pooled", 2), ("flat", 2)])
 def test_a_single_image_is_repeated_only_for_a_layer_that_may_need_that(head: str, size: int) -> None:
     batches = Loop(ShardRange(0.0, 0.5)).batches
     with batches.active():
@@ -185,16 +184,16 @@ def test_a_single_image_is_repeated_only_for_a_layer_that_may_need_that(head: st
         if head == "pooled":
             model.extend([nn.AdaptiveAvgPool2d(1), nn.BatchNorm2d(3)])
         elif head != "none":
-            convert: Any = getattr(torch.jit, "script", nn.Sequential) if head == "scripted" else nn.Sequential
-            model.extend([nn.Flatten(), convert(nn.BatchNorm1d(48))])
+            model.extend([nn.Flatten(), nn.BatchNorm1d(48)])
         for (images,) in DataLoader(TensorDataset(torch.randn(10, 3, 4, 4)), 2):
             model(images)
             batches.samples_of_step()
     assert len(images) == size
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-@pytest.mark.parametrize(("fate", "size"), [("replaced", 1), ("used", 1), ("copied", 2), ("traced", 2), ("frozen", 2)])
+@pytest.mark.parametrize(
+    ("fate", "size"), [("replaced", 1), ("used", 1), ("copied", 2), ("exported", 2), ("frozen", 2)]
+)
 def test_a_discarded_batch_norm_needs_no_second_image(fate: str, size: int, request: pytest.FixtureRequest) -> None:
     gc.freeze()  # as in a script's process. It hides the layers of other tests
     request.addfinalizer(gc.unfreeze)
@@ -208,9 +207,8 @@ def test_a_discarded_batch_norm_needs_no_second_image(fate: str, size: int, requ
                 model(torch.randn(2, 3, 1, 1))
             elif fate == "copied":
                 kept.append(copy.deepcopy(model))
-            elif fate == "traced":
-                trace: Any = torch.jit.trace
-                kept.append(trace(model.eval(), torch.randn(2, 3, 1, 1)))
+            elif fate == "exported":
+                kept.append(torch.export.export(model.eval(), (torch.randn(2, 3, 1, 1),)).module())
             elif fate == "frozen":
                 kept.append(model[0])
                 gc.freeze()

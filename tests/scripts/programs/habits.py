@@ -762,13 +762,6 @@ def hook_that_the_first_call_installs():
     return train(Around(forward))
 
 
-if hasattr(torch.jit, "script"):
-
-    @habit(shares=False)
-    def compiled_with_torchscript():
-        return train(net(torch.jit.script(nn.Linear(16, 16))))
-
-
 @habit(shares=False)
 def gradients_scaled_by_frequency():
     model = nn.Sequential(nn.Embedding(30, 4, scale_grad_by_freq=True), net())

@@ -50,7 +50,11 @@ class Site:
     ) -> None:
         model = nn.ModuleList(nn.Linear(1, 1) for _ in range(num_optimizers))
         self.optimizers = [SGD(each.parameters(), 1.0) for each in model]
-        self.schedulers, self.records, self.rates = make(self.optimizers), dict[int, tuple[int, ...]](), dict[int, float]()
+        self.schedulers, self.records, self.rates = (
+            make(self.optimizers),
+            dict[int, tuple[int, ...]](),
+            dict[int, float](),
+        )
         self._others, self._pace, self._run_step = records or {}, pace, first
         self.position = Position(0, Schedule(self.schedulers if is_passed else ()))
         self.position.schedule.complete(self.optimizers)

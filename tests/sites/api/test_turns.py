@@ -130,7 +130,7 @@ def _restarted(address: str) -> list[float]:
     """Resume a run after its backbone was unfrozen. Return the number of updates in the state of each parameter."""
     for total in (10, 12):
         backbone, _, head = (model := network()).children()
-        optimizer, options = Adam(head.parameters()), TWO | {"min_peers": 1, "checkpoint": "saved"}
+        optimizer, options = Adam(head.parameters()), dict[str, Any](TWO, min_peers=1, checkpoint="saved")
         backbone.requires_grad_(False)
         with Gossip(model, optimizer, address, **options) as gossip:
             for step in gossip.steps(total):
@@ -175,7 +175,7 @@ def _with_input_gradients(address: str, **options: Any) -> str:
 
 
 def _resumed_after_a_false_alarm(address: str) -> list[str]:
-    return [_with_input_gradients(address, unfreezes=each) for each in ([], None, [])]
+    return [_with_input_gradients(address, unfreezes=each) for each in ((), None, ())]
 
 
 @pytest.mark.nightly

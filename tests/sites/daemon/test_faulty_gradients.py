@@ -177,7 +177,7 @@ def test_only_some_sites_may_add_noise(noise: tuple[float, ...], limited: set[in
 
 
 def test_a_small_batch_may_have_a_larger_gradient() -> None:
-    assert not GradientScreen().observe(0, dict(enumerate(map(measure, scaled(200), (4, 256, 256)))))
+    assert not GradientScreen().observe(0, dict(enumerate(map(measure, scaled(200), (4, 256, 256), strict=False))))
 
 
 @pytest.mark.parametrize("neighbors", [[(1, 2), (0, 2), (0, 1)], [(1, 2), (0,), (0,)]], ids=["ring", "star"])

@@ -38,7 +38,7 @@ async def running(network: Network, *steps: int) -> AsyncIterator[tuple[list[Int
     def publish(peer: int, wants_mean: int) -> None:
         asyncio.get_running_loop().call_later(5 * LATENCY, deliver, peer, wants_mean)
 
-    scripts = [*map(Script, network.models, steps)]
+    scripts = [*map(Script, network.models, steps, strict=False)]
     peers = [
         InterimMeans(j, network.peers[j], cast(Replica, scripts[j]), loops.copy, partial(publish, j), 3) for j in loops
     ]

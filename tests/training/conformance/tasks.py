@@ -2,7 +2,7 @@
 
 import warnings
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -95,7 +95,7 @@ class _Reused(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         x = self.embedding(x.argmax(1))
         for _ in range(2):
-            x = checkpoint(self.layer, x, use_reentrant=self.training)
+            x = cast(Tensor, checkpoint(self.layer, x, use_reentrant=self.training))
         return x[:, :3]
 
 

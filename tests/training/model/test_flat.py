@@ -67,7 +67,7 @@ def test_a_change_of_the_vector_changes_the_model_and_vice_versa() -> None:
 @pytest.mark.parametrize("keeps_masters", [True, False])
 def test_channels_last_stays_in_the_module_and_out_of_the_vector(keeps_masters: bool) -> None:
     plain = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.Conv2d(2, 3, 3))
-    module = copy.deepcopy(plain).to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    module = copy.deepcopy(plain).to(memory_format=torch.channels_last)
     strides = [param.stride() for param in module.parameters()]
     model, reference = FlatModel(module, keeps_masters=keeps_masters), FlatModel(plain)
     assert model.layout == reference.layout
@@ -80,7 +80,7 @@ def test_channels_last_stays_in_the_module_and_out_of_the_vector(keeps_masters: 
         model.show(vector)
         assert [param.stride() for param in module.parameters()] == strides
     _, checksums = model.watch_parameters()
-    module[2].weight.data[1, 1, 0, 2] += 1
+    module.get_parameter("2.weight").data[1, 1, 0, 2] += 1
     assert checksums.first_changed() == 4
 
 

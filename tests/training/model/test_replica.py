@@ -1,7 +1,6 @@
 """Tests that checks, evaluations and snapshots, which share a replica's one module, do not disturb each other."""
 
 import threading
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -18,11 +17,9 @@ from grapevine.monitoring.report.model_file import pack_model
 from grapevine.options.config import validated
 from grapevine.training.chunks.accumulator import Accumulator, InFlight
 from grapevine.training.chunks.chunk import LocalGradientWorker
-from grapevine.training.evaluate import Evaluator
 from grapevine.training.model.checksums import ordered_checksum
 from grapevine.training.model.replica import Replica, StateInUse
 from grapevine.training.step.optimizer import MasterOptimizer
-from grapevine.training.torch_internals import SCRIPT_MODULE
 from grapevine.training.vector_pool import VectorPool
 from tests.training.conformance.tasks import Classifier
 
@@ -67,20 +64,6 @@ def test_an_abandoned_evaluation_is_undone_at_once_and_not_again() -> None:
         assert replica.state_dict() == {}
         replica.module.get_parameter("0.weight").fill_(1)
     assert replica.module.get_parameter("0.weight").eq(1).all()
-
-
-@pytest.mark.skipif(not SCRIPT_MODULE, reason="this torch has no TorchScript")
-def test_a_check_and_an_evaluation_leave_torchscript_unchanged() -> None:
-    class Scripted(Classifier):
-        def model(self) -> Any:
-            with warnings.catch_warnings(action="ignore"):
-                return torch.jit.script(nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3)))
-
-    replica = Replica(Scripted())
-    before = deepcopy(replica.module.state_dict())
-    Evaluator(replica.check()).loss(torch.ones_like(replica.model.vector))
-    torch.testing.assert_close(replica.module.state_dict(), before)
-    assert all(layer.training for layer in replica.module.modules())
 
 
 def test_what_the_data_methods_write_to_frozen_weights_is_state() -> None:

@@ -63,4 +63,4 @@ def test_an_rnn_that_flattens_its_weights_does_not_write_to_them(clamps: bool) -
         for value in (0.1, 0.2):
             worker.load(torch.full((worker.dim,), value))
             gradients.append(worker.compute(np.arange(4)).gradient.clone())
-    assert all(map(torch.equal, gradients[:2], gradients[2:]))
+    assert all(map(torch.equal, gradients[:2], gradients[2:], strict=True))

@@ -20,7 +20,7 @@ answer back into the generator. So an algorithm needs no clock, socket or thread
 from collections.abc import Collection, Generator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -457,6 +457,5 @@ Answer = (
     | Seconds
 )
 
-T = TypeVar("T")
 #: A part of a round: it yields effects, gets their answers, and returns a T.
-Effects = Generator[Effect, Any, T]
+type Effects[T] = Generator[Effect, Any, T]

@@ -61,7 +61,7 @@ class Weighing:
         """Return the plan with the weights that this peer applies, if all exchanges end with their round."""
         if not self._has_masses:
             return plan
-        weights = tuple(map(self.weight, plan.neighbors, plan.weights))
+        weights = tuple(map(self.weight, plan.neighbors, plan.weights, strict=False))
         if weights == plan.weights:
             return plan
         return make_plan(plan.round, plan.peer, dict(zip(plan.neighbors, weights, strict=True)), plan.active_matchings)

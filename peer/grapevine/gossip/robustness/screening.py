@@ -100,7 +100,7 @@ class Screening:
         self.deferral = Deferral()
         self._recent: deque[Sizes] = deque(maxlen=WINDOW)
         self._published: Sizes = (0.0, 0.0, 0.0, 0.0)
-        self._peaks = self._published
+        self._peaks: tuple[float, ...] = self._published
         self._norms: Sizes = ()  # of the model's parameters and buffers at the first update
         self._early_and_large: list[int] = []
         self._norm = 0.0  # of the last update of the parameters
@@ -217,7 +217,7 @@ class Screening:
         sizes = tuple(map(max, zip(*self._recent, strict=True)))
         if _exceeds(sizes, self._published) or _exceeds(self._published, sizes):
             if is_peak := _exceeds(sizes, self._peaks):
-                self._peaks = tuple(map(max, sizes, self._peaks))
+                self._peaks = tuple(map(max, sizes, self._peaks, strict=False))
             self._published = sizes
             self.witnesses.publish(sizes, now, at_once=is_peak)
 

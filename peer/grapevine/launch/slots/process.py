@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import torch
 
@@ -35,7 +35,6 @@ try:
 except ImportError:  # on Windows
     resource = None  # type: ignore[assignment]
 
-P = TypeVar("P", bound=Peer)
 
 #: How many files and sockets a peer allows its process to open. A link needs up to five. So with the usual limit of 1024, a peer could have
 #: only about 190 neighbours on one host.

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 from grapevine.launch.addresses import (
     address_here,
@@ -52,7 +52,6 @@ from grapevine.transport.forwarding.standalone import RETURN_SECONDS, serve_forw
 from grapevine.transport.handshake import other_release
 from grapevine.wire.gossip_pb2 import STATE_DRAINING, Invitation, StatusReply
 
-T = TypeVar("T")
 #: How many seconds the new host waits for the answer of the peer.
 ANSWER_SECONDS = 5.0
 #: How long a script waits for the host that starts the run, and the pause between two attempts, in seconds.
@@ -198,7 +197,7 @@ class SlotSearch:
     _hints: dict[str, str] = field(default_factory=dict)  # address -> the run that a peer had there; "": any run
     _finding: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    async def run(self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
+    async def run[T](self, own: Mapping[str, object], run_peer: Callable[[Slot], Awaitable[T]]) -> T:
         """Call `run_peer` with a slot, and retry with another if the peer loses it.
 
         Args:

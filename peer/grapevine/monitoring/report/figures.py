@@ -10,7 +10,7 @@ import os
 import time
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from grapevine.members.anomaly import ALL_NORMAL, Screened
 
@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from grapevine.monitoring.report.totals import Totals
     from grapevine.training.chunks.accumulator import Samples
 
-T = TypeVar("T")
 
 #: The reasons that end a round (`CloseReason`), each with a text that can follow the word "because".
 CLOSE_REASONS: Final = {

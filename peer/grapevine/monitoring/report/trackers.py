@@ -16,7 +16,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from itertools import chain, count
 from types import MappingProxyType
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from grapevine.assembly.parts import without_host_options
 from grapevine.options.config import Config
@@ -25,7 +25,6 @@ from grapevine.system.logs import event
 
 log = logging.getLogger("grapevine.trackers")
 
-T = TypeVar("T")
 
 #: If the tracker is slow, this many points (the values of one time) wait in a queue. Additional points are dropped.
 MAX_QUEUED: Final = 1000
@@ -81,7 +80,7 @@ class _Names:
         self._spelling, self._has_folders = spelling, has_folders
         self._known: dict[str, str] = {}
 
-    def translate(self, values: Mapping[str, T]) -> dict[str, T]:
+    def translate[T](self, values: Mapping[str, T]) -> dict[str, T]:
         """Return the values by the tracker's names. Among new names, those that need no change take precedence."""
         for name in sorted(values.keys() - self._known.keys(), key=lambda name: (self._spelling(name) != name, name)):
             spelled = self._spelling(name)

@@ -97,7 +97,7 @@ class ProgressView(Reporter):
         self._next = seen.seconds + EVERY_SECONDS
         self._shown_at = time.monotonic()
         line = f"{seen.seconds:7.1f} s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}"
-        facts = {**asdict(seen), "idle_fraction": None, "answering": len(answering)}
+        facts: dict[str, Any] = {**asdict(seen), "idle_fraction": None, "answering": len(answering)}
         if len(statuses) != 1 and not self._config.method.shares_batches:  # otherwise all peers have the same model
             line += f"  consensus distance {seen.consensus_distance:7.4f}"
         if answering:
@@ -110,7 +110,8 @@ class ProgressView(Reporter):
             line += f"  one machine alone {alone[-1].loss:7.4f} after {alone[-1].seconds:.1f} s"
         progress, best = RunProgress.of(answering, self._config), BestProgress.of(answering)
         line = "  ".join([line, *progress.words(self._config), *best.words(self._config)])
-        self.emit(line, "progress", **facts, **progress._asdict(), **best._asdict())
+        facts |= progress._asdict() | best._asdict()
+        self.emit(line, "progress", **facts)
 
     def _show_without_loss(self, statuses: Sequence[StatusReply]) -> None:
         if not statuses or time.monotonic() < self._shown_at + SILENT_SECONDS:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from grapevine.scripts.runtime.patch_targets import check_declared
-from grapevine.scripts.system.torch_internals import CLIPPING, build_function_tables, script_operators
+from grapevine.scripts.system.torch_internals import CLIPPING, build_function_tables
 
 Method = Callable[..., Any]
 
@@ -177,9 +177,6 @@ class _Patch:
             if self._owner is os and self.original in supported:
                 supported.add(self.wrapper)
                 undo(supported.discard, self.wrapper)
-        if self.public_name.startswith("torch") and id(self.original) in (operators := script_operators()):
-            operators[id(self.wrapper)] = operators[id(self.original)]
-            undo(operators.pop, id(self.wrapper))
         value = staticmethod(self.wrapper) if _is_static(self._owner, self._name) else self.wrapper
         setattr(self._owner, self._name, value)
         undo(_restore, self._owner, self._name, value, self._before)

@@ -3,7 +3,6 @@
 The names inside torch's compiler are checked when the script has loaded it, because that takes a second.
 """
 
-import ctypes
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -19,13 +18,12 @@ from grapevine.system.torch_internals import (
     COMPILER,
     field,
     find,
-    find_or,
     import_compiler,
     is_compiler_loaded,
     member,
     missing,
 )
-from grapevine.training.torch_internals import NODES, storage_id
+from grapevine.training.torch_internals import NODES
 
 # tensors
 
@@ -34,29 +32,8 @@ is_view: Final[Callable[[Tensor], bool]] = methodcaller(member("torch:Tensor._is
 gradient_hooks_of: Final[Callable[[Tensor], tuple[Any, ...]]] = attrgetter(
     member("torch:Tensor._backward_hooks"), member("torch:Tensor._post_accumulate_grad_hooks")
 )
-_USE_COUNT: Final = "torch:_C._storage_Use_Count"
-
-
-def _use_count_from_memory() -> Callable[[int], int]:
-    """Return a function that reads a storage's reference count directly from memory.
-
-    Before torch 2.8, only CUDA builds export the count. In those versions, it is stored right after the vtable pointer.
-    """
-
-    def use_count(storage: int) -> int:
-        return ctypes.c_uint32.from_address(storage + ctypes.sizeof(ctypes.c_void_p)).value
-
-    tensors = [torch.zeros(1, device="cpu")]
-    storage = tensors[0].untyped_storage()
-    before = use_count(storage_id(storage))
-    tensors.append(tensors[0][:])
-    if use_count(storage_id(storage)) != before + 1:
-        raise missing(_USE_COUNT)
-    return use_count
-
-
 #: Takes a `storage_id`.
-storage_use_count: Final[Callable[[int], int]] = find_or(_USE_COUNT, _use_count_from_memory)
+storage_use_count: Final[Callable[[int], int]] = find("torch:_C._storage_Use_Count")
 #: Returns the elements of the tensors as one vector. For a single tensor, that can be a view.
 concatenated: Final[Callable[[Sequence[Tensor]], Tensor]] = find("torch._utils:_flatten_dense_tensors")
 add_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = find("torch:_foreach_add_")
@@ -64,9 +41,8 @@ make_wrapper_subclass: Final[Callable[..., Any]] = find("torch:Tensor._make_wrap
 #: Inside this context, it calls them again.
 with_torch_function: Final[Callable[[], AbstractContextManager[Any]]] = find("torch:_C._EnableTorchFunction")
 without_autocast: Final[Callable[[], AbstractContextManager[Any]]] = find("torch:_C._DisableAutocast")
-#: Returns the operators that TorchScript uses for functions, by the ids of these. torch is removing TorchScript.
-script_operators: Final[Callable[[], dict[int, str]]] = find_or("torch.jit._builtins:_get_builtin_table", lambda: dict)
-is_tracing: Final[Callable[[], bool]] = find_or("torch.jit:is_tracing", lambda: bool)
+#: Returns True inside `torch.onnx.export(dynamo=False)`.
+is_tracing: Final[Callable[[], bool]] = find("torch.jit:is_tracing")
 
 # nested containers
 
@@ -97,19 +73,8 @@ def accumulation_hooks(parameters: Sequence[Any]) -> list[dict[int, Callable[[Te
     return [table for _, table in map(gradient_hooks_of, parameters)]
 
 
-def _probe_saved_tensors_hooks(_: bool) -> object:
-    """Return True if saved-tensor hooks are active, else None. Before torch 2.8, the only sign is that disabling them fails."""
-    try:
-        with torch.autograd.graph.disable_saved_tensors_hooks("Grapevine looks for hooks"):
-            return None
-    except RuntimeError:
-        return True
-
-
 #: Returns None unless hooks for saved tensors are active. Its argument says whether they also count while the compiler traces.
-saved_tensors_hooks: Final[Callable[[bool], object]] = find_or(
-    "torch:_C._autograd._top_saved_tensors_default_hooks", lambda: _probe_saved_tensors_hooks
-)
+saved_tensors_hooks: Final[Callable[[bool], object]] = find("torch:_C._autograd._top_saved_tensors_default_hooks")
 #: The function behind `backward` and `autograd.grad`. It gets the roots, their gradients, retain_graph, create_graph and the inputs.
 RUN_BACKWARD: Final = member("torch.autograd:_engine_run_backward")
 AccumulateGrad: Final[type] = find(f"{NODES}.AccumulateGrad")
@@ -243,17 +208,14 @@ class Compiler(NamedTuple):
 def load_compiler() -> Compiler:
     """Import torch's compiler. Raises UntestedTorch."""
     find(f"{COMPILER}:callback_handler.start_callbacks")
-    # Older compilers trace only the classes that a script has listed.
-    classes = f"{COMPILER}:config.nontraceable_tensor_subclasses"
-    is_opt_in = find_or(classes, lambda: None) is None
-    find(f"{COMPILER}:config.traceable_tensor_subclasses" if is_opt_in else classes)
+    find(f"{COMPILER}:config.nontraceable_tensor_subclasses")
     if not hasattr(find("torch.compiler:disable")(lambda: None), NOT_INLINED):
         raise missing(NOT_INLINED)
     module = import_compiler()
     return Compiler(
         lambda: module.callback_handler.start_callbacks,
         find(f"{COMPILER}:callback_handler.register_start_callback"),
-        set if is_opt_in else lambda: module.config.nontraceable_tensor_subclasses,
+        lambda: module.config.nontraceable_tensor_subclasses,
     )
 
 
@@ -267,7 +229,7 @@ def build_function_tables() -> None:
             f"{COMPILER}.variables.torch:TorchInGraphFunctionVariable._get_handlers",
         ]
     for path in paths:
-        find_or(path, lambda: dict)()
+        find(path)()
 
 
 def loaded_compiler() -> Compiler | None:

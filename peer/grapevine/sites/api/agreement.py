@@ -5,7 +5,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from torch import Tensor
 
@@ -15,8 +15,6 @@ from grapevine.sites.api.site_rank import SiteRank
 from grapevine.sites.channel.gossip import Agreed
 from grapevine.sites.core.agreement import agree
 from grapevine.system.own_process import print_warning
-
-T = TypeVar("T")
 
 INCOMPLETE: Final = (
     "the state_dict of this site's best checkpoint lacks trained weights, so it does not count for the best model of all sites; "
@@ -85,7 +83,7 @@ class Agreement:
         yield
         self._lead(lambda: self._own.leader.model.show(kept.pop()))
 
-    def _lead(self, work: Callable[[], T]) -> T:
+    def _lead[T](self, work: Callable[[], T]) -> T:
         self._own.replica.before_write()
         return self._own.ranks.lead(work)
 

@@ -1,9 +1,6 @@
 """Finds the objects of a script that it has not passed, such as its GradScaler."""
 
 import gc
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def instances_of[T](kind: type[T]) -> list[T]:

@@ -4,7 +4,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial, wraps
-from typing import Any, Concatenate, Final, NamedTuple, NoReturn, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, NamedTuple, NoReturn
 
 from torch.optim import LBFGS, Optimizer
 
@@ -50,9 +50,6 @@ from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 from grapevine.training.step.copy_search import Copy
 from grapevine.training.step.weight_copies import KNOWN_MODULES
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: The interval between two reports of the progress, in seconds.
 PROGRESS_SECONDS: Final = 1.0

@@ -32,8 +32,7 @@ class FirstBatches:
         self._sizes: list[int] = []
         self._first: nn.Module | None = None
         inner = unwrapped(model)
-        modules = (each for each in {model, inner, *inner.children()} if not isinstance(each, torch.jit.ScriptModule))
-        self._hooks = EagerHooks(modules, self._see)
+        self._hooks = EagerHooks({model, inner, *inner.children()}, self._see)
 
     def _see(self, module: nn.Module, args: Any, options: Any) -> None:
         if not torch.is_grad_enabled():

@@ -117,7 +117,7 @@ class OptimizerStates:
             if (classes := state.get("classes", self._classes)) != self._classes:
                 raise StateError(f"it belongs to {' and '.join(classes)}")
             states = [*states_by_parameter(state, self._parameters).values()]
-            outlines = [*map(_outline, states, self._parameters)]
+            outlines = [*map(_outline, states, self._parameters, strict=False)]
             groups = without_nan([[dict(group) for group in each] for each in state.get("groups", [])])
             copies = self._saved_copies(state.get(COPIES, {}))
         except (StateError, LookupError, TypeError, AttributeError, ValueError) as error:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -12,8 +12,6 @@ from torch import Tensor
 
 from grapevine.sites.api.rank_group import RankGroup
 from grapevine.sites.core.daemon_connection import ClusterError
-
-T = TypeVar("T")
 
 #: While rank 0 waits for other sites, it shows this often in each timeout that it is alive.
 SIGNS_OF_LIFE: Final = 10
@@ -51,7 +49,7 @@ class Ranks:
         """Allow `asking` and `everywhere` to call these methods. Their names must differ."""
         self._handlers |= {each.__name__: each for each in handlers}
 
-    def lead(self, work: Callable[[], T]) -> T:
+    def lead[T](self, work: Callable[[], T]) -> T:
         """Run a function on rank 0, while the others serve its requests. All ranks return its result, or raise its error."""
         if self.rank:
             return cast(T, self._follow())
@@ -84,7 +82,7 @@ class Ranks:
             message, self._announced_at = self._group.broadcast_object(message), time.monotonic()
         return message
 
-    def all_gather(self, value: T) -> list[T]:
+    def all_gather[T](self, value: T) -> list[T]:
         return self._group.all_gather_object(value) if self.size > 1 else [value]
 
     def meet(self) -> bool:
@@ -144,7 +142,7 @@ class Ranks:
         yield
         self._is_asking = False
 
-    def everywhere(self, handler: Callable[..., T], *arguments: object) -> T:
+    def everywhere[T](self, handler: Callable[..., T], *arguments: object) -> T:
         """Run a handler on all ranks, and return the result of rank 0."""
         with self.asking(handler, *arguments):
             return handler(*arguments)

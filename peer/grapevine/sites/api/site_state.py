@@ -209,7 +209,7 @@ class SiteState(OptimizerStates):
             for key, each in items:
                 saved[key] = self._laid_out(each, live.get(key))
         elif type(saved) in (list, tuple) and isinstance(live, list | tuple) and len(saved) == len(live):
-            return type(saved)(map(self._laid_out, saved, live))
+            return type(saved)(map(self._laid_out, saved, live, strict=True))
         return saved
 
     def _warn(self, message: str) -> None:

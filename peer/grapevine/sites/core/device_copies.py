@@ -7,7 +7,7 @@ mixed dtypes. Models and gradients are copied in single-dtype buckets through pi
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,8 +19,6 @@ from grapevine.training.devices import has_pinned_memory, has_streams, is_accele
 BUCKET_BYTES: Final = 1 << 25
 #: A larger copy synchronizes again after this many bytes. This limits the pinned memory on the host.
 PINNED_BYTES: Final = 1 << 28
-
-T = TypeVar("T")
 
 
 # into new tensors
@@ -216,4 +214,4 @@ def copy_from_host(pairs: Sequence[Pair]) -> None:
 
 def pairs_of(vector: Tensor, tensors: Sequence[Tensor]) -> list[Pair]:
     """Pair each tensor with its slice of a flat vector."""
-    return [*map(Pair, vector.split_with_sizes([each.numel() for each in tensors]), tensors)]
+    return [*map(Pair, vector.split_with_sizes([each.numel() for each in tensors]), tensors, strict=True)]

@@ -238,7 +238,7 @@ class ModelVector:
         return [*self.tensors(), *(each.parameter for each in self.copies.stand_ins)]
 
     def _pairs(self, vector: Tensor) -> list[Pair]:
-        return [*map(Pair, vector.split_with_sizes(self.message.sizes), self.tensors())]
+        return [*map(Pair, vector.split_with_sizes(self.message.sizes), self.tensors(), strict=True)]
 
 
 def _pieces(*tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:

@@ -7,7 +7,7 @@ depends on wrappers such as DDP or a LightningModule.
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from torch import Tensor
 
@@ -22,7 +22,6 @@ IN_VECTOR_ORDER: Final = "parameter states"
 NOT_RESTORED: Final = "some of the saved optimizer state could not be restored: {}"
 
 type ParameterState = dict[str, Any]
-T = TypeVar("T")
 
 _warn_once: Final = cache(print_warning)
 

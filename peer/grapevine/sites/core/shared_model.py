@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from torch.optim import Optimizer
 
@@ -18,8 +18,6 @@ from grapevine.sites.core.model_vector import ModelVector
 from grapevine.sites.core.second_moments import SecondMoments
 from grapevine.training.footprint import script_footprint
 
-V_co = TypeVar("V_co", bound=ModelVector, covariant=True)
-
 
 class GradientMemory:
     """A slot for the gradient of each parameter, one for the change of all buffers, and then a flag for each slot. Raises OSError."""
@@ -31,7 +29,7 @@ class GradientMemory:
         self.slots, self.flags = map_slots(self.path, self.shapes)
 
 
-class SharedModel[V_co: ModelVector](NamedTuple):
+class SharedModel[V: ModelVector](NamedTuple):
     """The shared memory of one phase.
 
     Attributes:
@@ -39,16 +37,16 @@ class SharedModel[V_co: ModelVector](NamedTuple):
         moments: None unless its neighbours average Adam's second moments.
     """
 
-    model: V_co
+    model: V
     gradients: GradientMemory | None
     moments: SecondMoments | None
     message: PhaseModel
 
 
 @contextmanager
-def shared_model[V_co: ModelVector](
-    make_vector: Callable[[], V_co], request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None
-) -> Iterator[SharedModel[V_co]]:
+def shared_model[V: ModelVector](
+    make_vector: Callable[[], V], request: ClusterRequest, optimizers: Sequence[Optimizer], opaque: str | None
+) -> Iterator[SharedModel[V]]:
     """Yield the memory for the plan of these optimizers. The daemon must map its files inside the block. Raises ClusterError.
 
     Args:

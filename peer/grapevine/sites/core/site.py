@@ -110,12 +110,12 @@ class Site:
         awaits_reply: Whether a request is open. One stays open if the script catches a ctrl-C that comes meanwhile.
     """
 
-    def __init__(
+    def __init__[V: ModelVector](
         self,
         daemon: DaemonConnection,
         request: ClusterRequest,
         times: StepTimes,
-        shared: SharedModel[ModelVector],
+        shared: SharedModel[V],
         loop: Loop,
     ) -> None:
         self.reply, self.facts, self.say_once = MixedModel(), SiteFacts(), cache(print_notice)

@@ -81,7 +81,7 @@ def _differences(groups: list[Group], text: str) -> list[tuple[Group, str, Any]]
 
 def _fits(value: Any, own: Any) -> bool:
     if isinstance(own, list):
-        return isinstance(value, list) and len(value) == len(own) and all(map(_fits, value, own))
+        return isinstance(value, list) and len(value) == len(own) and all(map(_fits, value, own, strict=True))
     return type(value) in (int, float) and abs(value) <= torch.finfo(torch.float32).max
 
 

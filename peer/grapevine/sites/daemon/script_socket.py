@@ -6,11 +6,8 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from typing import TypeVar
 
 from grapevine.sites.channel.connection import set_no_delay
-
-M = TypeVar("M")
 
 
 class ScriptSocket:
@@ -23,7 +20,7 @@ class ScriptSocket:
         self._events = asyncio.get_running_loop()
         self._writing = threading.Lock()
 
-    def listen(
+    def listen[M](
         self, decode: Callable[[bytes], M], on_message: Callable[[M], object], on_end: Callable[[], object]
     ) -> None:
         """Read the messages of the script from now on.

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import torch
 
@@ -54,7 +54,6 @@ from grapevine.training.loading import load_task_class
 from grapevine.transport.client import PeerClient, PeerUnreachable
 from grapevine.wire.gossip_pb2 import STATE_RESTING, STATE_TRAINING, StatusReply
 
-T = TypeVar("T")
 #: A file with the own model of a peer, and its weight in the mean.
 type Dump = tuple[str, float]
 #: Browsers that run in the terminal, by their names in the standard library. They would cover the output of the command.
@@ -269,7 +268,7 @@ class LocalRun:
         self.view.ready(address_here(launcher.children[0].address))
         return ready_at
 
-    async def _show_wait(self, work: Coroutine[Any, Any, T], explain: Callable[[], str]) -> T:
+    async def _show_wait[T](self, work: Coroutine[Any, Any, T], explain: Callable[[], str]) -> T:
         """Wait for `work`, and return its result. If this takes long, show the user regularly the reason, which `explain` returns."""
         began, working, pause = time.monotonic(), asyncio.ensure_future(work), LONG_WAIT
         try:

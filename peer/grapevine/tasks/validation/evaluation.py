@@ -7,12 +7,10 @@ An evaluation runs on its own thread, so the event loop is not blocked. It takes
 import asyncio
 import threading
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from grapevine.system.event_loop import IsCancelled
 from grapevine.system.stopping import abandon, detached
-
-T = TypeVar("T")
 
 #: How long a peer waits at the end of the training until an evaluation has finished its batch.
 STOP_SECONDS: Final = 2.0
@@ -30,7 +28,7 @@ class EvaluationThread:
         """Return a number that changes with each function, or None while none runs."""
         return None if self._thread is None else self._progress
 
-    async def run(self, function: Callable[[IsCancelled], T]) -> T:
+    async def run[T](self, function: Callable[[IsCancelled], T]) -> T:
         """Return `function(cancelled)`, which begins when the last one has ended. `cancelled()` is True once this call is cancelled."""
         has_ended = threading.Event()
 

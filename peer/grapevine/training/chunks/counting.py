@@ -47,7 +47,8 @@ def divisors_of(loss: Tensor) -> list[Factors]:
         inputs = [each for each in node.next_functions if each[0] is not None]
         shapes = [_shape(*each) for each in inputs]
         if name.startswith("DivB") and (divisor := _constant_divisor(node)) is not None:
-            pending.append((*inputs[0], (*factors, divisor)))
+            source, index = inputs[0]
+            pending.append((source, index, (*factors, divisor)))
         elif name.startswith("Sum") or (name.startswith(ON_SCALARS) and not any(shapes)):
             pending += [(each, output, factors) for each, output in reversed(inputs)]
         elif is_mean or name.startswith("Mean"):

@@ -148,7 +148,7 @@ class Ledger:
         if self._rank:
             starts = claims[claims[:, 0] == self._rank, 1]
             last = self._rank, starts.max() if len(starts) else position, ENDLESS
-            claims = np.vstack([claims[claims[:, 2] > position], last])
+            claims = np.vstack([claims[claims[:, 2] > position], np.array(last)])
         return self.deal.take(self._rank, claims, position, count)
 
     def _renew(self) -> None:

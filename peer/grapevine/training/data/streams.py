@@ -75,7 +75,7 @@ def is_slice(shard: IterableDataset[Any], whole: IterableDataset[Any], first: in
     if not any(each is whole for each in attributes):
         return False
     ours, theirs = tree_leaves(peek(shard, 2)), tree_leaves(peek(whole, 2 * step)[first::step])
-    return len(ours) == len(theirs) and all(map(_is_equal, ours, theirs))
+    return len(ours) == len(theirs) and all(map(_is_equal, ours, theirs, strict=True))
 
 
 def _is_equal(left: Any, right: Any) -> bool:

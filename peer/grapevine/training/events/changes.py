@@ -54,7 +54,9 @@ class Originals:
                             partial(now.__setitem__, key, before[key]) if key in before else partial(now.pop, key, None)
                         )
                         self._undo.setdefault((id(now), ("item", key)), undo)
-            elif len(now) != len(before) or (now != before if isinstance(now, set) else not all(map(is_, now, before))):
+            elif len(now) != len(before) or (
+                now != before if isinstance(now, set) else not all(map(is_, now, before, strict=False))
+            ):
                 self._undo.setdefault((id(now), "items"), partial(refill, now, [*before]))
         for tensor, flag in flags:
             if tensor.requires_grad != flag:

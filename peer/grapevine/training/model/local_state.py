@@ -145,8 +145,7 @@ class LocalState:
         yield from self._model.other_tensors().items()
         for path, layer in [*self._model.module.named_modules()]:
             if type(layer).get_extra_state is not nn.Module.get_extra_state:
-                with suppress(RuntimeError):  # TorchScript's method only raises
-                    yield f"{path}.{EXTRA_STATE}".lstrip("."), layer.get_extra_state()
+                yield f"{path}.{EXTRA_STATE}".lstrip("."), layer.get_extra_state()
 
     def _attributes(self) -> list[tuple[str, Any]]:
         found = {name: value for name, value in [*vars(self._task).items()] if not isinstance(value, Dataset)}

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from grapevine.training.task import Task
-from grapevine.training.torch_internals import SCRIPT_MODULE
 
 CONTAINERS: Final = (dict, list, set, deque)
 #: A longer container holds data instead of training state.
@@ -41,8 +40,6 @@ def reachable(roots: Iterable[object], *, without: Iterable[object] = ()) -> Ite
         if isinstance(value, (*CONTAINERS, tuple)):
             if len(value) <= MAX_ITEMS:
                 pending += dict.values(value) if isinstance(value, dict) else value
-        elif isinstance(value, nn.Module) and isinstance(value, SCRIPT_MODULE):  # its attributes are in C++
-            pending += [*value.children(), *value.parameters(recurse=False), *value.buffers(recurse=False)]
         elif has_state(kind) and hasattr(value, "__dict__"):  # type: ignore[arg-type]
             pending.append(vars(value))
 

@@ -20,7 +20,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from grapevine.system.torch_internals import is_compiler_loaded, tree_leaves
 from grapevine.training.model.references import CONTAINERS, MAX_ITEMS, reachable
-from grapevine.training.torch_internals import SCRIPT_MODULE, TorchDispatchMode, has_storage, schema_of, storage_id
+from grapevine.training.torch_internals import TorchDispatchMode, has_storage, schema_of, storage_id
 
 #: Tensors and arrays up to this number of elements are always copied.
 SMALL: Final = 1 << 16
@@ -98,9 +98,6 @@ class Rollback:
             self._undo.append(partial(setattr, value.bit_generator, "state", value.bit_generator.state))
         elif type(value) is random.Random:
             self._undo.append(partial(value.setstate, value.getstate()))
-        elif isinstance(value, nn.Module) and isinstance(value, SCRIPT_MODULE):
-            attributes = [*value.named_buffers(recurse=False), ("training", getattr(value, "training", False))]
-            self._undo += [partial(setattr, value, name, each) for name, each in attributes]
         elif isinstance(value, nn.Module) and is_parametrized(value):  # `remove_parametrizations` changes the class
             self._undo.append(partial(setattr, value, "__class__", kind := type(value)))
             self._undo += [
@@ -169,7 +166,7 @@ def refill(container: Any, before: Any) -> bool:
             for key, value in before.items():  # `Counter.update` would add
                 container[key] = value
         return is_changed
-    is_changed = len(container) < len(before) or not all(map(operator.is_, container, before))
+    is_changed = len(container) < len(before) or not all(map(operator.is_, container, before, strict=False))
     if is_changed or len(container) != len(before):
         container.clear()
         (container.update if isinstance(container, set) else container.extend)(before)

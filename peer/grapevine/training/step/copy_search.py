@@ -83,7 +83,7 @@ def in_order(parameters: Sequence[Tensor], tensors: Sequence[Tensor]) -> list[Co
     trained, shapes = [each for each in parameters if each.requires_grad], [each.shape for each in tensors]
     for chosen in (parameters, trained, *([p for p in each if p.itemsize < 4] for each in (parameters, trained))):
         if [each.shape for each in chosen] == shapes:
-            return [*map(Copy, chosen, tensors)]
+            return [*map(Copy, chosen, tensors, strict=False)]
     return []
 
 

@@ -7,7 +7,7 @@ remainder of Kahan summation is no copy, and stays valid. The optimizers of torc
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
@@ -16,8 +16,6 @@ from torch import Tensor
 from grapevine.training.step.copy_gains import AVERAGE, gain, has_modes, is_evaluating, slope, try_eval
 from grapevine.training.step.copy_search import Copy, Likeness, have_other_gradients, likeness, parameters_in, roles_in
 from grapevine.training.step.step_probe import StepGuard
-
-T = TypeVar("T")
 
 #: The optimizers in these modules add no noise, and their steps begin at the parameters.
 KNOWN_MODULES: Final = ("torch.optim.", "transformers.optimization")
@@ -42,19 +40,19 @@ class Group(Protocol):
 
     def serve(self, *handlers: Callable[..., object]) -> None: ...
 
-    def everywhere(self, handler: Callable[..., T], *arguments: object) -> T: ...
+    def everywhere[T](self, handler: Callable[..., T], *arguments: object) -> T: ...
 
-    def all_gather(self, value: T) -> list[T]: ...
+    def all_gather[T](self, value: T) -> list[T]: ...
 
 
 class _OneProcess:
     def serve(self, *handlers: Callable[..., object]) -> None:
         pass
 
-    def everywhere(self, handler: Callable[..., T], *arguments: object) -> T:
+    def everywhere[T](self, handler: Callable[..., T], *arguments: object) -> T:
         return handler(*arguments)
 
-    def all_gather(self, value: T) -> list[T]:
+    def all_gather[T](self, value: T) -> list[T]:
         return [value]
 
 

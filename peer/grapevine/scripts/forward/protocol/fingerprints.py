@@ -45,7 +45,7 @@ class Fingerprint(NamedTuple):
         """Return the largest relative difference between corresponding inputs."""
         if len(self.inputs) != len(other.inputs):
             return math.inf
-        return max(map(distance, self.inputs, other.inputs), default=0.0)
+        return max(map(distance, self.inputs, other.inputs, strict=True), default=0.0)
 
 
 def distance(a: tuple[float, ...], b: tuple[float, ...]) -> float:

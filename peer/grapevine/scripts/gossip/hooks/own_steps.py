@@ -48,7 +48,7 @@ class OwnSteps(Participant):
         if not self.model.fits:
             return True
         return (
-            not all(map(are_equal, self._sample, self.model.sample()))
+            not all(map(are_equal, self._sample, self.model.sample(), strict=False))
             if self.site.has_update
             else self.model.has_changed
         )

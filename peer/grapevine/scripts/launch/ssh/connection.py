@@ -6,15 +6,13 @@ import re
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 from grapevine.scripts.launch.ssh import messages
 from grapevine.scripts.launch.ssh.messages import Ended, Events, Failed, Message, Output, Part, Ping, Progress
 from grapevine.scripts.launch.ssh.pythons import MISSING, Search
 from grapevine.system.event_loop import first_of
 from grapevine.system.version import __version__
-
-T = TypeVar("T")
 
 #: Several connections can't ask for passwords in one terminal. All other settings come from the user's configuration.
 OPTIONS: Final = (
@@ -94,7 +92,7 @@ class Connection:
         if self.closed.done():
             raise self.closed.result()
 
-    async def ask(self, message: Message, kind: type[T]) -> T:
+    async def ask[T](self, message: Message, kind: type[T]) -> T:
         """Send a request and return the reply. Raise Lost or Unusable."""
         self._num_asked += 1
         await self.send(message)

@@ -154,11 +154,8 @@ class Translation(NamedTuple):
 
 TRANSLATIONS: Final = (
     Translation(torch, "save", _save, "obj f"),
-    Translation(torch.jit, "save", _save, "m f"),
-    Translation(getattr(torch.jit, "RecursiveScriptModule", None), "save", _save, "self f"),
-    Translation(getattr(torch.jit, "ScriptModule", None), "save", _save, "self f"),  # of traced modules
     Translation(torch.export, "save", _save, "ep f"),
-    *(Translation(owner, "load", _load, "f") for owner in (torch, torch.jit, torch.export)),
+    *(Translation(owner, "load", _load, "f") for owner in (torch, torch.export)),
     # A program can import `save_file` and `load_file` before it joins. They call `serialize_file` and `safe_open`.
     Translation(safetensors.torch, "save_file serialize_file", _save, "tensors filename"),
     Translation(safetensors.torch, "load_file safe_open", _load, "filename"),

@@ -14,15 +14,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 from grapevine.scripts.runtime.file_access.policy import paused, this_thread
 from grapevine.scripts.runtime.patching import Method, patched, unpatched
 from grapevine.scripts.system.mirror import original
 from grapevine.system.user_code import is_user_file
-
-T = TypeVar("T")
 
 
 class Entries:
@@ -107,7 +105,7 @@ def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager
         os.path.join(prefix, name, "") for prefix in (sys.prefix, sys.base_prefix) for name in ("lib", "Lib")
     )
 
-    def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
+    def ordered[T](path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
         folder = os.path.abspath(os.fsdecode(path or "."))
         if folder.startswith(libraries) or not is_user_file(folder):
             return entries
@@ -129,7 +127,7 @@ def original_order() -> AbstractContextManager[None]:
     """List a private copy of a folder in the order of its original, inside a `with` block."""
     listdir = unpatched(os, "listdir")
 
-    def ordered(path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
+    def ordered[T](path: Any, entries: list[T], names: Sequence[Any]) -> list[T]:
         folder = Path(os.path.realpath(os.fsdecode(path or ".")))
         if original(folder) != folder:
             with suppress(OSError):

@@ -20,7 +20,7 @@ CACHES: Final = re.compile(r"(HF|TORCH)_HOME|\w+_CACHE(_DIR|_HOME)?")
 #: The suffixes of the checkpoints that scripts save.
 CHECKPOINTS: Final = (".ckpt", ".pt", ".pth", ".safetensors")
 #: These and the suffixes of exported models.
-MODELS: Final = (*CHECKPOINTS, ".pt2", ".onnx", ".ts", ".jit", ".torchscript")
+MODELS: Final = (*CHECKPOINTS, ".pt2", ".onnx")
 #: The script may also write into the folder of `--checkpoint`. So Grapevine's files there must have this prefix, or be in these folders.
 OWN_NAMES: Final = re.compile(r"script-.*|(peer|phase|before-round)-\d+(-old-\d+)?")
 #: Each entry of these folders belongs to another program.

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import torch
 from torch import nn
@@ -54,8 +54,6 @@ from grapevine.scripts.system.torch_internals import (
     dataset_of,
 )
 from grapevine.training.data.own_order import rotated, start_of
-
-T = TypeVar("T")
 
 #: A script that starts more empty epochs than this after training is complete is stopped: it waits for a step count that it can't reach.
 MAX_EMPTY_PASSES: Final = 1000
@@ -326,7 +324,7 @@ class Batches:
         is_stopped = error is not None and isinstance(error.__cause__, StopIteration)
         return self.num_empty_passes > 0 and (isinstance(error, kinds) or lacks_values or is_stopped)
 
-    def take_part(self, batch: T) -> T:
+    def take_part[T](self, batch: T) -> T:
         """Return this peer's shard of a batch that the loop has made itself. Each call counts as one batch."""
         if not torch.is_grad_enabled() or self._steps.has_divided_batch:
             return batch  # an evaluation, or a DataLoader has sharded it already

@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.fx import GraphModule
 
 from grapevine.scripts.runtime.patching import Method, patched
 from grapevine.scripts.runtime.state.heap import instances_of
@@ -53,10 +54,9 @@ class NormLayers:
         if self._num_searches > MAX_SEARCHES or not all(width for _, width in kinds):  # a lazy layer changes its kind
             return True
         gc.collect()
-        # TorchScript and `torch.export` keep the computation of a layer without the layer.
-        graphs = (torch.jit.ScriptModule, torch.fx.GraphModule)
-        found = [*self._built.values(), *instances_of(BatchNorm, *graphs)]
-        return any(isinstance(each, graphs) or _kind(each) in kinds for each in found)
+        # `torch.export` keeps the computation of a layer without the layer.
+        found = [*self._built.values(), *instances_of(BatchNorm, GraphModule)]
+        return any(isinstance(each, GraphModule) or _kind(each) in kinds for each in found)
 
     @contextmanager
     def active(self) -> Iterator[None]:

@@ -76,8 +76,8 @@ class GlobalGenerators:
     def watched(self) -> Iterator[None]:
         """Notice the seeds that the script sets inside a `with` block."""
 
-        def recording(seed: Method) -> Method:
-            def new() -> int | None:
+        def recording(seed: Callable[[], int]) -> Method:
+            def new() -> int:
                 self._system_seed = seed()
                 return self._system_seed
 

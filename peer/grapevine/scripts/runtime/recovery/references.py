@@ -4,7 +4,6 @@ Two peers at the same step have the same variables, so a reference path such as 
 Checkpoints contain these paths. Other threads may change the objects during a walk.
 """
 
-import ctypes
 import io
 import os
 import re
@@ -269,21 +268,11 @@ def _roots() -> list[Reference]:
 
 def assign_variables(frame: FrameType, values: dict[str, Any]) -> None:
     frame.f_locals.update(values)
-    if sys.version_info < (3, 13):
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-        variables_of(frame)  # empties the copy
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:
     names = frame.f_locals
-    variables = {} if names is frame.f_globals else dict(names)
-    # Before Python 3.13, `f_locals` is a copy that would keep this step's batch alive. A fourth reference is the script's `locals()`.
-    if sys.version_info < (3, 13) and frame.f_code.co_flags & CO_OPTIMIZED and sys.getrefcount(names) <= 3:
-        # Without this call, a running trace function would write the emptied copy back when it returns.
-        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-        for name in (*frame.f_code.co_varnames, *frame.f_code.co_cellvars, *frame.f_code.co_freevars):
-            names.pop(name, None)
-    return variables
+    return {} if names is frame.f_globals else dict(names)
 
 
 def elements_of(container: Any) -> list[Any]:

@@ -132,7 +132,7 @@ def write_values(pairs: Iterable[tuple[Tensor, Tensor]], start: Baseline) -> Non
 
 def padded(value: Any, own: Any) -> Any:
     """Extend a saved value with the rest of a larger tensor or array. A script that now runs more epochs allocates a longer history."""
-    if own.shape == value.shape or own.ndim != value.ndim or any(map(int.__lt__, own.shape, value.shape)):
+    if own.shape == value.shape or own.ndim != value.ndim or any(map(int.__lt__, own.shape, value.shape, strict=False)):
         return value
     extended = own.detach().to(value, copy=True) if isinstance(own, Tensor) else own.copy()
     extended[tuple(map(slice, value.shape))] = value

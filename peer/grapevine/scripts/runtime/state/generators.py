@@ -30,4 +30,5 @@ def restore_random(state: Sequence[Any], accelerators: Sequence[torch.device]) -
             restore_generator(device, of_device)
     random.setstate((version, tuple(words), gauss))
     if of_numpy is not None:
-        numpy.random.set_state(("MT19937", *of_numpy))
+        twister: Any = ("MT19937", *of_numpy)
+        numpy.random.set_state(twister)

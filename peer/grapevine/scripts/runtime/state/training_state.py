@@ -68,7 +68,11 @@ def restore_state(
         _check_shapes(own, saved["tensors"])
         pairs += [*zip(own, saved["tensors"], strict=True)]
     untrained = untrained_weights(everything) if state.get("untrained") else []  # a checkpoint without an inventory
-    if untrained and len(untrained) == len(state["untrained"]) and all(map(_has_shape, untrained, state["untrained"])):
+    if (
+        untrained
+        and len(untrained) == len(state["untrained"])
+        and all(map(_has_shape, untrained, state["untrained"], strict=False))
+    ):
         pairs += [*zip(untrained, state["untrained"], strict=True)]
     for tensor, value in pairs:
         if not isinstance(value, Tensor | None):

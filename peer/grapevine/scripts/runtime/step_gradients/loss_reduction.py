@@ -229,7 +229,7 @@ class ReductionInference:
             return False
         key, ratios = (len(counts), *(term.form for term in terms)), [count / total for count in counts]
         earlier, self._ratios[key] = self._ratios.get(key, ratios), ratios
-        return not all(map(is_close, ratios, earlier))
+        return not all(map(is_close, ratios, earlier, strict=False))
 
     def _num_averaged(self, terms: list[_TermReduction], size: float) -> float:
         """Return the weight of one loss. If its terms need different weights, return the number of samples."""

@@ -129,7 +129,7 @@ class LazyResult(Deferred):
         with as_plain_tensors():
             plain = torch.empty_strided(like.shape, [0] * like.dim(), dtype=like.dtype, device=device)
             plain = call.attach(tokens, output, plain)
-            lazy: Any = _Alias.apply(plain, [empty]) if plain.requires_grad else empty  # type: ignore[no-untyped-call]
+            lazy: Any = _Alias.apply(plain, [empty]) if plain.requires_grad else empty
         lazy.call = call
         lazy.output = output
         lazy._plain = plain

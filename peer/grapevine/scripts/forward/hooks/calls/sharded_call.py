@@ -383,14 +383,14 @@ class ShardedCall:
         """
         if not tokens or not torch.is_grad_enabled() or not value.is_floating_point():
             return value
-        return _OutputNode.apply(self, output, [value], *tokens)  # type: ignore[no-untyped-call,no-any-return]
+        return _OutputNode.apply(self, output, [value], *tokens)  # type: ignore[no-any-return]
 
     def dependency_token(self, token: Sequence[Tensor], output: ShardedOutput, value: Tensor) -> list[Tensor]:
         """Return a token that links an output to the outputs computed from it, or an empty list if it needs no gradient."""
         if not (token and value.requires_grad):
             return []
         with torch.enable_grad():
-            return [_DependencyNode.apply(self, token[0].grad_fn, output, value)]  # type: ignore[no-untyped-call]
+            return [_DependencyNode.apply(self, token[0].grad_fn, output, value)]
 
 
 def _expanded_zeros(like: Tensor) -> Tensor:

@@ -141,7 +141,7 @@ class ShardComparison:
             self._compare_with_gradients(halves)
         else:
             self._compare(leaves, whole, [SandboxOptions(self.batch_dims, rows) for rows in halves])
-        if not any(map(varies_with_samples, whole.results, self._spec.merge_rules)):
+        if not any(map(varies_with_samples, whole.results, self._spec.merge_rules, strict=False)):
             raise NotShardable(CONSTANT_OUTPUTS)
 
     def _compare_with_gradients(self, halves: Sequence[range]) -> None:
@@ -213,14 +213,14 @@ class ShardComparison:
         for random_value in EXTREMES:
             self._random_value = random_value
             self._probe_run = run = self._run(self._probe, SandboxOptions())
-            if not (_has_nan(run) or all(map(torch.equal, run.results, usual))):
+            if not (_has_nan(run) or all(map(torch.equal, run.results, usual, strict=False))):
                 self._independent.clear()
                 self._compare(self._probe, run, [SandboxOptions(self.batch_dims, rows) for rows in halves])
 
     def repeats_results(self) -> bool:
         """Return whether a second consecutive forward pass has the same outputs as the first."""
         again = self._run(self._probe, SandboxOptions(repeats=True)).results
-        return max(map(error_of, again, self._probe_run.results), default=0.0) <= EQUAL
+        return max(map(error_of, again, self._probe_run.results, strict=False), default=0.0) <= EQUAL
 
     def _compare(self, leaves: list[Any], whole: RunResult, shard_options: Sequence[SandboxOptions]) -> list[RunResult]:
         """Run two shards, and compare their merged outputs with those of the full batch. The first comparison chooses the merge rules.
@@ -290,7 +290,7 @@ class ShardComparison:
             return True
         # A kernel that uses atomic additions is nondeterministic. Then the limit is the difference between two identical runs.
         again = self._run(leaves, SandboxOptions()).results
-        return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results))
+        return max(errors.values()) <= MARGIN**2 * max(map(error_of, again, whole.results, strict=False))
 
     def _errors_of_kept_rows(self, leaves: list[Any], whole: RunResult, size: int) -> dict[int, float]:
         """Return how much the per-sample outputs of the first quarter of the batch change when the other samples are replaced.
@@ -358,8 +358,8 @@ class ShardComparison:
         run = self._run(
             leaves, SandboxOptions(grad_outputs_fn=_grad_outputs if plain.gradients else None, jitters=True)
         )
-        noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results)]
-        self._noise = [*map(max, noise, self._noise or noise)]
+        noise = [each if each < math.inf else 0.0 for each in map(error_of, run.results, plain.results, strict=False)]
+        self._noise = [*map(max, noise, self._noise or noise, strict=False)]
         if plain.gradients:
             errors = _gradient_errors(torch.stack(run.gradients), torch.stack(plain.gradients))
             # The error of a gradient with few elements can be small by chance.

@@ -49,7 +49,9 @@ class ContainerSnapshot:
     def changes(self) -> Iterator[tuple[Any, Any]]:
         """Yield each container that has changed, with its earlier content."""
         current = chain(*self._views, *self._others)
-        if self._current_sizes() == self._sizes and all(map(is_, current, chain(self.keys, self.values, self._items))):
+        if self._current_sizes() == self._sizes and all(
+            map(is_, current, chain(self.keys, self.values, self._items), strict=False)
+        ):
             return
         keys = iter(self.keys)
         items = chain(self.values, self._items)
@@ -59,7 +61,7 @@ class ContainerSnapshot:
             content = dict(zip(islice(keys, size), old, strict=True)) if is_dict else old
             now = dict.values(container) if is_dict else container
             is_renamed = is_dict and not dict.keys(container) >= {*content}
-            if len(now) != size or is_renamed or not all(map(is_same, old, now)):
+            if len(now) != size or is_renamed or not all(map(is_same, old, now, strict=False)):
                 yield container, content
 
     def restore(self) -> None:
@@ -96,7 +98,7 @@ def _is_equivalent(old: Any, new: Any) -> bool:
         return False
     if type(old) is partial:
         return _is_equivalent(*([each.func, *each.args, *chain(*each.keywords.items())] for each in (old, new)))
-    return type(old) is list and len(old) == len(new) and all(map(_is_equivalent, old, new))
+    return type(old) is list and len(old) == len(new) and all(map(_is_equivalent, old, new, strict=True))
 
 
 def is_same(old: Any, new: Any) -> bool:

@@ -59,7 +59,7 @@ class ContentSnapshot:
         """Return a value that differs from the snapshot, or None. Without `may_synchronize`, it leaves out what `differences` compares."""
         now = _storage_versions(self._tensors)
         if now != self._storage_versions:
-            return next(compress(self._tensors, map(ne, now, self._storage_versions)))
+            return next(compress(self._tensors, map(ne, now, self._storage_versions, strict=False)))
         for data, _ in self._changed_data(may_synchronize=may_synchronize):
             return next(compress(self._tensors, map(is_, self._data, repeat(data))))
         for other, state in zip(self._others, self._states, strict=True):
@@ -152,5 +152,5 @@ def _set_state(value: Any, state: Any) -> None:
 
 def _is_equal(a: Any, b: Any) -> bool:
     if isinstance(a, dict):
-        return all(map(_is_equal, a.values(), b.values()))
+        return all(map(_is_equal, a.values(), b.values(), strict=False))
     return bool(a.tobytes() == b.tobytes() if isinstance(a, numpy.ndarray) else a == b)

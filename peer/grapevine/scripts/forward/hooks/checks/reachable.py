@@ -69,7 +69,7 @@ class ReachableState:
         spaces = ContainerSnapshot([*map(vars, layers)], ())
         self.settings, members, hooks = [[*compress(spaces.values, mask)] for mask in _masks_by_role(spaces.keys)]
         if len(members) != 3 * len(layers) or not set(map(type, members)) <= {dict, OrderedDict}:
-            # TorchScript has its own containers, which can't be restored.
+            # A layer may have its own kind of container, which can't be restored.
             members = [*map(own_parameters, layers), *map(own_buffers, layers), *map(own_children, layers)]
             self.settings += values_in(members)
             members = _instances(members, dict)

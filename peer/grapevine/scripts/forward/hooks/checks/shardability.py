@@ -21,7 +21,6 @@ from grapevine.scripts.forward.hooks.profile.sharding_spec import (
     IMPURE,
     ONE_SAMPLE,
     READS_VALUES,
-    SCRIPTED,
     NotShardable,
     ShardingSpec,
     raising,
@@ -29,7 +28,6 @@ from grapevine.scripts.forward.hooks.profile.sharding_spec import (
 )
 from grapevine.scripts.forward.hooks.tensors.call_context import has_hooks
 from grapevine.scripts.forward.hooks.tensors.trees import FlatTree
-from grapevine.training.torch_internals import SCRIPT_MODULE
 
 
 class ShardabilityCheck:
@@ -78,8 +76,6 @@ class ShardabilityCheck:
         found: list[ShardingSpec] = []
         if has_hooks(sandbox.layers, sandbox.parameters):
             return ShardingSpec(HOOKS)
-        if any(isinstance(layer, SCRIPT_MODULE) for layer in sandbox.layers):
-            return ShardingSpec(SCRIPTED)
         with warnings.catch_warnings(action="ignore"), sandbox.opened():
             for batch_dims, size in self._candidates(before):
                 rules = before.counts if before is not None and before.batch_dims == batch_dims else {}

@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable, Iterable, Mapping
 from operator import call
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
@@ -49,8 +49,6 @@ OTHER_PATH: Final = (
     "can't resume: the replay ran other forward passes than the run, such as fewer evaluations, so its best score may be wrong. "
     "If the script decides by the time, read it with grapevine.clock(). To continue anyway, add --resume-changed"
 )
-
-T = TypeVar("T")
 
 
 class WeakRegistry[T]:

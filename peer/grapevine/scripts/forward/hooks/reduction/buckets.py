@@ -279,4 +279,4 @@ def _bucket_ranges(layout: GradientLayout, min_bytes: int) -> list[slice]:
     """Return the buckets. The last one holds the parameters' has-gradient flags, so it is never complete during the backward pass."""
     num_bytes = min(max(layout.size * layout.dtype.itemsize // NUM_BUCKETS + 1, min_bytes), MAX_BYTES)
     starts = range(0, max(layout.stops[-1], 1), num_bytes // layout.dtype.itemsize)
-    return [*map(slice, starts, (*starts[1:], layout.size))]
+    return [*map(slice, starts, (*starts[1:], layout.size), strict=True)]

@@ -36,7 +36,7 @@ def get_grads(parameters: Iterable[Tensor]) -> list[Any]:
 
 def set_grads(parameters: Iterable[Tensor], gradients: Iterable[Tensor | None]) -> None:
     """Assign each parameter's gradient, without triggering an all-reduce."""
-    list(map(GRAD.__set__, parameters, gradients))
+    list(map(GRAD.__set__, parameters, gradients, strict=False))
 
 
 class VectorFormat:

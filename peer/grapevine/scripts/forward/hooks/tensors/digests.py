@@ -57,7 +57,7 @@ def _from_values(settings: tuple[float, ...], num_weights: int, tolerance: float
     return Fingerprint(
         settings,
         tuple(map(float, chain.from_iterable(weights))),
-        tuple(map(_folded, sums[::3], sums[1::3], sums[2::3])),
+        tuple(map(_folded, sums[::3], sums[1::3], sums[2::3], strict=False)),
         tolerance,
     )
 
@@ -99,7 +99,7 @@ def _sums(tensor: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 def _folded(sums: Sequence[float], rest: Sequence[float], norm: Any) -> tuple[float, ...]:
     """Add the leftover elements to the sums, and append the norm."""
-    return *map(add, sums, rest), *sums[len(rest) :], norm
+    return *map(add, sums, rest, strict=False), *sums[len(rest) :], norm
 
 
 def settings_of(groups: Iterable[dict[str, object]]) -> tuple[float, ...]:

@@ -178,7 +178,7 @@ def _are_equal(a: Any, b: Any) -> bool:
     if isinstance(a, dict):
         return a.keys() == b.keys() and all(_are_equal(each, b[key]) for key, each in a.items())
     if isinstance(a, list | tuple):
-        return len(a) == len(b) and all(map(_are_equal, a, b))
+        return len(a) == len(b) and all(map(_are_equal, a, b, strict=True))
     if isinstance(a, numpy.ndarray):
         return bool((a.shape, a.dtype, a.tobytes()) == (b.shape, b.dtype, b.tobytes()))
     if isinstance(a, Tensor):

@@ -207,5 +207,5 @@ def has_changed(given: FlatTree, arguments: Any) -> bool:
         return True
     if now.shape != given.shape or now.metadata.keys() != given.metadata.keys():
         return True
-    is_replaced = any(map(is_not, now.leaves, given.leaves))
+    is_replaced = any(map(is_not, now.leaves, given.leaves, strict=False))
     return is_replaced or not all(each.equals(given.metadata[place]) for place, each in now.metadata.items())
