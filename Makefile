@@ -170,12 +170,10 @@ $(VENV)/compiled: $(VENV)/test-ready
 	-$(BIN)/python -c 'import pytest, torch._dynamo; pytest.main(["-n", "0", "--collect-only"])' >/dev/null
 	touch $@
 
-# PyPI's torchvision can't register its compiled operators with a CPU build of torch. The datasets and timm use none of them, so the
-# registration is removed. Both packages get their own folder, because transformers imports them if it finds them.
+# torchvision and timm get their own folder, because transformers imports them if it finds them.
 $(VENV)/scripts-ready: $(VENV)/test-ready
 	$(PIP) -c constraints.txt -e '.[dev,scripts]'
 	$(PIP) -c constraints.txt --no-deps --upgrade --target $(VENV)/vision torchvision timm
-	: > $(VENV)/vision/torchvision/_meta_registrations.py
 	touch $@
 
 $(VENV)/docs-ready: pyproject.toml constraints.txt | $(VENV)/made

@@ -31,7 +31,7 @@ hypothesis.settings.load_profile("any machine")
 
 forks.preload()
 atexit.register(gc.unfreeze)  # otherwise Triton reports its frozen objects as leaks
-# With the default of Python 3.14, a DataLoader would start a fork server without torch, which all later tests would use.
+# By default, a DataLoader would start a fork server without torch, which all later tests would use.
 if sys.platform == "linux":
     multiprocessing.set_start_method("fork", force=True)
 

@@ -9,7 +9,7 @@ import textwrap
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, get_origin
+from typing import Any, Final, TypeAliasType, get_origin
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "docs" / "reference" / "api.md"
 HEADER: Final = """\
@@ -65,10 +65,16 @@ def reference() -> str:
     return "\n\n".join(blocks) + "\n"
 
 
+def _class_of(alias: Any) -> Any:
+    """Return the class behind a generic alias, also through `type` statements."""
+    origin = get_origin(alias)
+    return _class_of(origin.__value__) if isinstance(origin, TypeAliasType) else origin
+
+
 def _entry(name: str, value: Any) -> Iterator[str]:
     """Yield the Markdown blocks for a type alias, a function, or a class and its members."""
     if get_origin(value) is not None:
-        yield f"A type alias for annotations: a `{get_origin(value).__name__}`."
+        yield f"A type alias for annotations: a `{_class_of(value).__name__}`."
         return
     source = inspect.getsource(value)
     node = ast.parse(source).body[0]

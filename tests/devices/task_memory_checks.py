@@ -118,7 +118,7 @@ class MuonAndAdamW(Own):
     def optimizer(self, parameters: Mapping[str, nn.Parameter], name: str, lr: float) -> Any:
         hidden = [each for each in parameters.values() if each.shape == (WIDTH, WIDTH)]
         others = [each for each in parameters.values() if each.shape != (WIDTH, WIDTH)]
-        return torch.optim.AdamW(others, lr), getattr(torch.optim, "Muon", Greedy)(hidden, lr)
+        return torch.optim.AdamW(others, lr), torch.optim.Muon(hidden, lr)
 
 
 class Activations(Deep):

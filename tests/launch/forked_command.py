@@ -109,7 +109,7 @@ def _fork_and_execute(path: bytes, args: Sequence[Any], passfds: Sequence[int]) 
     for low, high in zip(open_fds, [*open_fds[1:], os.sysconf("SC_OPEN_MAX")], strict=True):
         os.closerange(low + 1, high)
     try:
-        command, *arguments = args[args.index("-c") + 1 :]  # Python 3.15 appends the arguments of the parent
+        command, *arguments = args[args.index("-c") + 1 :]  # Python appends the arguments of the parent
         sys.argv = ["-c", *arguments]
         exec(command, {})
     finally:

@@ -60,7 +60,7 @@ def test_only_the_trainer_uses_several_cores() -> None:
 def test_a_peer_uses_its_part_of_the_cores(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     limit = tmp_path / "cpu.max"
     monkeypatch.setattr(placement, "CPU_LIMIT", limit)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(12))
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 12)
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     here = config(peers=4)
     spread = config(peers=3, addresses=["10.0.0.1:7000", "10.0.0.2:7000", "10.0.0.2:7001"])

@@ -84,6 +84,7 @@ def hashes(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyP
         ('"data"', '"/mnt/data"'),
         ("return 4", "return 5"),
         ("import torch\n", "import torch.nn\nimport torch\ntorch.get_num_threads()\n"),
+        ("import hashed_helper\nfrom", "lazy import hashed_helper\nlazy from"),
         ("100", "200"),
         ("option(8)", "option(8, 'the width')"),
         ('"num_workers": 2', '"num_workers": 8, "pin_memory": True'),
@@ -173,3 +174,14 @@ def test_the_cells_of_a_notebook_count_without_their_numbers(monkeypatch: pytest
 def test_the_hashes_are_those_of_stored_checkpoints_with_any_python(hashes: Hashes) -> None:
     model = next(each for each in hashes().code if each.name.startswith("model()"))
     assert (model.key, model.values) == (1694695387, (14226564, -1.0, 16133161))
+    with_imports = hashes("    def loss", "    def f():\n        import a\n        from b import c\n    def loss")
+    assert [each.values for each in with_imports.code if each.name.startswith("f()")] == [(6097302,)]
+
+
+def test_a_module_counts_before_its_lazy_import_has_run(hashes: Hashes, monkeypatch: pytest.MonkeyPatch) -> None:
+    eager = hashes()
+    lazy = JOB.replace("\nimport hashed", "\nlazy import hashed").replace("\nfrom hashed", "\nlazy from hashed")
+    monkeypatch.setitem(globals(), "JOB", lazy.replace("hashed_helper.pad", "lambda x: hashed_helper.pad(x)"))
+    helpers = [[each for each in found.code if "in hashed_helper" in each.name] for found in (eager, hashes())]
+    assert helpers[0] == helpers[1] != []
+    assert difference(hashes(), hashes("0.1", "0.2"))

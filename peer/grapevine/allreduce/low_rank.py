@@ -244,13 +244,8 @@ def _precise(p: Tensor, q: Tensor) -> tuple[Tensor, Tensor]:
 
     Peers with and without TF32 then get the same gradient, and the script's precision settings stay untouched.
     """
-    flags: Any = getattr(torch.backends.mkldnn, "matmul", None) if p.is_cpu else torch.backends.cuda.matmul
-    is_coarse = (
-        flags.fp32_precision in ("tf32", "bf16")
-        if hasattr(torch.backends, "fp32_precision")
-        else torch.get_float32_matmul_precision() != "highest"
-    )
-    if not is_coarse:
+    backend: Any = torch.backends.mkldnn if p.is_cpu else torch.backends.cuda
+    if backend.matmul.fp32_precision not in ("tf32", "bf16"):
         return p, q
     high_p, high_q = p.bfloat16().float(), q.bfloat16().float()
     return torch.cat([high_p, high_p, p - high_p]), torch.cat([high_q, q - high_q, q])

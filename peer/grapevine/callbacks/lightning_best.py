@@ -3,7 +3,6 @@
 import os
 from functools import partial
 from importlib import import_module
-from inspect import signature
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -13,6 +12,7 @@ import torch
 from grapevine.callbacks.framework_site import BEST_NAME
 from grapevine.sites.api.agreement import Agreement, Best
 from grapevine.system.own_process import print_warning
+from grapevine.system.user_code import signature_of
 
 UNREADABLE: Final = "can't read the best checkpoint {}, so it does not count for the best model of all sites: {}"
 
@@ -69,5 +69,5 @@ def _read(trainer: Any, path: str) -> Any:
     if type(files).__name__ == "AsyncCheckpointIO":
         files.teardown()  # waits for the last file
     # It can have the user's classes as hyperparameters.
-    options = {"weights_only": False} if "weights_only" in signature(files.load_checkpoint).parameters else {}
+    options = {"weights_only": False} if "weights_only" in signature_of(files.load_checkpoint).parameters else {}
     return files.load_checkpoint(path, **options)

@@ -7,11 +7,10 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    import torch
-    from torch import Tensor
+lazy import torch  # loading torch takes seconds, and not every user of this module needs vectors
+lazy from torch import Tensor
 
 MEMORY_FOLDER: Final = "/dev/shm"
 #: A vector leaves at least this many bytes of that folder free, because the workers of a DataLoader need it. Docker gives it only 64 MB.
@@ -66,8 +65,6 @@ def map_vector(path: Path | None, num_elements: int, dtype: torch.dtype | None =
         num_elements: The length of the vector.
         dtype: Its type; float32 by default.
     """
-    import torch  # loading torch takes seconds, and not every user of this module needs vectors
-
     dtype = dtype or torch.float32
     num_bytes = num_elements * dtype.itemsize
     if path is None:
@@ -85,8 +82,6 @@ def take_vector(path: Path, num_elements: int, dtype: torch.dtype | None = None)
 
 def take_bytes(path: str) -> Tensor:
     """Map an entire file that the other process created as a uint8 vector, and delete the file."""
-    import torch
-
     return take_vector(Path(path), os.path.getsize(path), torch.uint8)
 
 

@@ -236,7 +236,7 @@ def _virtual(cells: Mapping[Cell, Config], base: Config) -> Generator[tuple[Cell
         return
     # The terminal sends Ctrl-C to all processes. Only this one handles it, and then ends the others.
     ignore_interrupts = partial(signal.signal, signal.SIGINT, signal.SIG_IGN)
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.process_cpu_count() or 1
     pool = ProcessPoolExecutor(min(cores, len(cells)), context(base), initializer=ignore_interrupts)
     try:
         alone = partial(train_alone, simulated=True)

@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 from rich.table import Table
 from rich.text import Text
@@ -126,10 +126,7 @@ def write_csv(rows: Sequence[Mapping[str, Any]], path: Path) -> None:
     with path.open("w", newline="", encoding="utf-8", errors="replace") as file:
         columns = dict.fromkeys([*COLUMNS, *(name for row in rows for name in row)])
         lines: list[list[object]] = [[*columns], *([*map(row.get, columns)] for row in rows)]
-        for cells in lines:
-            # Before Python 3.13, a carriage return alone does not cause quotes, and so ends the row for a reader.
-            quoting: Literal[0, 1] = csv.QUOTE_ALL if any("\r" in str(cell) for cell in cells) else csv.QUOTE_MINIMAL
-            csv.writer(file, lineterminator="\n", quoting=quoting).writerow(map(_as_text, cells))
+        csv.writer(file, lineterminator="\n").writerows(map(_as_text, cells) for cells in lines)
 
 
 def _as_text(cell: object) -> object:

@@ -1,8 +1,8 @@
 """Convert the texts of --task-option, --algorithm-option and --topology-option to the types that an imported class declares."""
 
-import inspect
 import json
 import re
+from annotationlib import Format, get_annotations
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, ClassVar, get_args, get_origin, get_type_hints
@@ -92,7 +92,7 @@ def _is_collection(adapter: TypeAdapter[Any], text: str) -> bool:
 def type_of(plug_in: type, name: str, option: DeclaredOption) -> Any:
     """Return the type of an option. Raise TypeError if it has none."""
     for base in plug_in.__mro__:
-        if name in (annotations := inspect.get_annotations(base)):
+        if name in (annotations := get_annotations(base, format=Format.FORWARDREF)):
             # Resolve only this annotation, because others may use names that exist only for type checkers.
             only = type(name, (), {"__annotations__": {name: annotations[name]}, "__module__": base.__module__})
             hint = get_type_hints(only, include_extras=True)[name]

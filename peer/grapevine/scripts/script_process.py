@@ -100,7 +100,7 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
     search_as_script(path.parent, LOADER_ENGINE)
     main = ModuleType("__main__")
     main.__file__ = str(Path(name).absolute())
-    main.__dict__.update(__builtins__=builtins, __cached__=None, __loader__=SourceFileLoader("__main__", main.__file__))
+    main.__dict__.update(__builtins__=builtins, __loader__=SourceFileLoader("__main__", main.__file__))
     sys.modules["__main__"] = main  # worker processes of a DataLoader find the script there
     code: CodeType = compile(path.read_bytes(), main.__file__, "exec", dont_inherit=True)
     exec(code, main.__dict__)

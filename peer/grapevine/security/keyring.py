@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from grapevine.security.secret import (
     VARIABLE,
@@ -31,8 +31,9 @@ from grapevine.system.exit_codes import ConfigError
 from grapevine.system.output import write_atomically
 from grapevine.system.text_file import read_text
 
-if TYPE_CHECKING:  # the scripts of `grapevine run` would wait for the import of cryptography
-    from grapevine.security.certificates import Credentials
+# The scripts of `grapevine run` would wait for the import of cryptography.
+lazy from grapevine.security.certificates import Credentials
+lazy from grapevine.security.revocation import CRL_FILE, RevocationList
 
 #: The files in the folder of `--certificates`. The Kubernetes tool cert-manager uses these names.
 FILES: Final = ("ca.crt", "tls.crt", "tls.key")
@@ -99,9 +100,6 @@ def find_keyring(certificates: Path | None, secret_file: Path | None, environmen
     else:
         accepted = ()
     if certificates is not None:
-        from grapevine.security.certificates import Credentials
-        from grapevine.security.revocation import CRL_FILE, RevocationList
-
         authorities, certificate, key = (_read(certificates / name, "--certificates").encode() for name in FILES)
         # tls.crt may also contain the intermediate authority that signs the list.
         revocations = RevocationList(certificates / CRL_FILE, authorities + b"\n" + certificate)

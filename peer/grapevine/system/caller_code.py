@@ -8,10 +8,13 @@ import linecache
 import marshal
 import os
 import pickle
+from annotationlib import Format, ForwardRef, get_annotations
+from contextlib import suppress
 from pathlib import Path
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, LazyImportType
 from typing import Any, Final
 
+from grapevine.system.user_code import global_value, names_in
 from grapevine.system.user_modules import searched_first
 
 #: The environment variable with the private folder of a call of `grapevine.fit`.
@@ -34,7 +37,17 @@ def store_class(kind: type, folder: Path, labels: dict[str, str]) -> None:
         def reducer_override(self, obj: object) -> Any:
             if isinstance(obj, CodeType):  # cloudpickle would drop the name of its file
                 return marshal.loads, (marshal.dumps(_labelled(obj, labels)),)
-            reduced = super().reducer_override(obj)
+            if isinstance(obj, ForwardRef):  # the type of a dataclass's field holds all global variables
+                return ForwardRef, (obj.__forward_arg__,)
+            if isinstance(obj, LazyImportType):  # it has failed here, and only fails there if the code reaches it
+                return _lazy_import, (repr(obj).split("'")[1],)
+            if isinstance(obj, FunctionType):
+                with suppress(
+                    NameError, ImportError
+                ):  # cloudpickle evaluates the annotations of a function that it copies
+                    if super().reducer_override(obj) is NotImplemented:
+                        return NotImplemented
+            reduced = super().reducer_override(_portable(obj) if isinstance(obj, FunctionType) else obj)
             is_own = getattr(obj, "__module__", None) in ("__main__", kind.__module__)
             if reduced is not NotImplemented and isinstance(obj, type | FunctionType) and is_own:
                 defined.append(obj)
@@ -44,6 +57,26 @@ def store_class(kind: type, folder: Path, labels: dict[str, str]) -> None:
         pickler = Recording(file)
         pickler.dump(kind)
         pickler.dump((defined, {label: linecache.getlines(name) for name, label in labels.items()}))
+
+
+def _portable(function: FunctionType) -> FunctionType:
+    """Return a function that can be pickled by value. Its lazy imports are completed, and annotations with unknown names are strings."""
+    for name in names_in(function.__code__) & function.__globals__.keys():
+        global_value(function.__globals__, name)
+    with suppress(NameError, ImportError):
+        get_annotations(function)
+        return function
+    parts = function.__code__, function.__globals__, function.__name__, function.__defaults__, function.__closure__
+    copy = FunctionType(*parts, function.__kwdefaults__)
+    copy.__module__, copy.__qualname__, copy.__doc__ = function.__module__, function.__qualname__, function.__doc__
+    copy.__dict__, copy.__annotations__ = function.__dict__, get_annotations(function, format=Format.STRING)
+    return copy
+
+
+def _lazy_import(name: str) -> object:
+    scope: dict[str, object] = {}
+    exec(f"lazy import {name} as module", scope)  # a function can't contain this statement
+    return scope["module"]
 
 
 def _labelled(code: CodeType, labels: dict[str, str]) -> CodeType:

@@ -143,7 +143,7 @@ def device_on_host(config: Config, peer: int) -> torch.device:
 
 def available_cores() -> int:
     """Return how many processor cores this process may use. A container may have a limit that the number of cores does not show."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    cores = os.process_cpu_count() or 1
     with suppress(OSError, ValueError):  # there is no limit
         quota, period = CPU_LIMIT.read_text().split()
         cores = min(cores, math.ceil(int(quota) / int(period)))

@@ -34,7 +34,7 @@ def state_size(optimizers: Iterable[Optimizer], element_size: int = 0) -> tuple[
     """Return the bytes of the optimizers' state, and whether that is assumed. The default `element_size` is that of each parameter."""
     total, is_assumed = 0, False
     for optimizer in optimizers:
-        is_muon = type(optimizer) is getattr(torch.optim, "Muon", None)
+        is_muon = type(optimizer) is torch.optim.Muon
         is_assumed |= not (is_muon or isinstance(optimizer, SGD | Adam | AdamW))
         for group in optimizer.param_groups:
             count = bool(group.get("momentum")) if isinstance(optimizer, SGD) else 2 + bool(group.get("amsgrad"))

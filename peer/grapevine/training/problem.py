@@ -30,6 +30,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
 from grapevine.options.problem import Problem, Sketch
+from grapevine.system.user_code import ANNOTATE, global_value
 from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import ShardedStream, generator
 from grapevine.training.devices import CPU
@@ -390,9 +391,10 @@ def _num_bytes(value: object) -> int:
 def _uses_open_source(code: object) -> bool:
     """Return whether a function, or a stream's class, refers to an outer variable that reading consumes."""
     if isinstance(code, type) and issubclass(code, IterableDataset):
-        return any(_uses_open_source(member) for _, member in inspect.getmembers(code) if not isinstance(member, type))
+        members = (getattr(code, name, None) for name in dir(code) if name not in (ANNOTATE, "__annotations__"))
+        return any(_uses_open_source(member) for member in members if not isinstance(member, type))
     values = [code]
     if isinstance(code, FunctionType):
         variables = inspect.getclosurevars(code)
-        values = [*variables.nonlocals.values(), *variables.globals.values()]
+        values = [*variables.nonlocals.values(), *(global_value(code.__globals__, name) for name in variables.globals)]
     return any(isinstance(value, Iterator | Queue | SimpleQueue | socket) for value in values)

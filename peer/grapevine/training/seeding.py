@@ -61,7 +61,7 @@ def seed_accelerators(seed: int) -> None:
     """Seed the generators of all accelerators, for code that may create tensors on any of them. This initializes no GPU."""
     # torch.manual_seed would queue a lazy call, with a stack trace, for each backend that this build does not support.
     is_built = torch.backends.cuda.is_built() or torch.backends.mps.is_built()  # type: ignore[no-untyped-call]
-    if is_built or getattr(torch.version, "xpu", None) is not None or hasattr(torch, custom_backend_name()):
+    if is_built or torch.version.xpu is not None or hasattr(torch, custom_backend_name()):
         with preserved_generators():
             torch.manual_seed(seed)
 

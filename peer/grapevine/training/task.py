@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset, TensorDataset
 
+from grapevine.system.user_code import names_in, signature_of
 from grapevine.system.user_errors import describe_error
 from grapevine.training.devices import CPU, share_default_device
 from grapevine.training.fake_quantizers import observe_weights
@@ -425,9 +426,9 @@ def check_attributes(task: Task) -> None:
             raise TaskError(
                 f"the attribute {method} of task {task.name!r} hides Task.{method}(); give it another name."
             )
-        arguments = list(inspect.signature(getattr(Task, method)).parameters)
+        arguments = list(signature_of(getattr(Task, method)).parameters)
         try:
-            inspect.signature(own, follow_wrapped=False).bind(*arguments[1:])
+            signature_of(own, follow_wrapped=False).bind(*arguments[1:])
         except TypeError:
             raise TaskError(
                 f"{method}() of task {task.name!r} must take the arguments ({', '.join(arguments)}), or have another name."
@@ -468,7 +469,7 @@ def share_attribute(task: Task, writer: str, reader: str) -> bool:
 def _names(code: object) -> set[str]:
     if inspect.isfunction(code):
         code = getattr(inspect.unwrap(code), "__code__", None)
-    return {*code.co_names}.union(*map(_names, code.co_consts)) if inspect.iscode(code) else set()
+    return {*names_in(code)} if inspect.iscode(code) else set()
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Hashes the definitions that a task uses, so that peers and checkpoints show different code without containing any.
 
 A definition is a member of the task, or a name in one of the user's modules that a member uses, directly or not. Its hash covers the
-syntax tree. So comments, docstrings, annotations, formatting, `print`, logging, unused code and the version of Python do not count.
+syntax tree. So comments, docstrings, annotations, formatting, `print`, logging, `lazy`, unused code and the version of Python do not count.
 Strings have hashes of their own, so that a path can match any other string.
 """
 
@@ -15,13 +15,14 @@ import warnings
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from importlib.machinery import PathFinder
 from importlib.util import resolve_name
 from pathlib import Path
 from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from grapevine.options.problem import PATH, Sketch
-from grapevine.system.user_code import file_of_module, is_user_code, origin_of
+from grapevine.system.user_code import ANNOTATE, file_of_module, globals_of, is_user_code, origin_of
 from grapevine.training.task import Task
 from grapevine_topology.declared_option import DeclaredOption
 
@@ -232,19 +233,19 @@ class _Program:
             yield from ((file, name) for file in self._imported(node, piece.file, wanted) for name in wanted)
 
     def _imported(self, node: ast.AST, file: str, attributes: Iterable[str]) -> Iterator[str]:
-        """Yield the files of the user's loaded modules that an import refers to, and of their submodules with these names."""
+        """Yield the files of the user's modules that an import refers to, and of their submodules with these names."""
         pending = [alias.name for alias in node.names] if isinstance(node, ast.Import) else []
         if isinstance(node, ast.ImportFrom):
             with suppress(ImportError):
                 package = self._globals.get(file, {}).get("__package__")
                 pending.append(resolve_name("." * node.level + (node.module or ""), package))
         while pending:
-            module = sys.modules.get(name := pending.pop())
-            if self._is_own(name, found := file_of_module(module) or ""):
-                self._globals.setdefault(found, vars(module))
+            scope = _globals_of(name := pending.pop())
+            if self._is_own(name, found := scope.get("__file__") or ""):
+                self._globals.setdefault(found, scope)
                 yield found
-            if module is not None:
-                pending += [f"{name}.{each}" for each in attributes if f"{name}.{each}" in sys.modules]
+            if scope:
+                pending += [f"{name}.{each}" for each in attributes]
 
     def sketches(self, names: Iterable[_Name], is_private: bool) -> tuple[Sketch, ...]:
         """Return one sketch for each definition, those of the task's members first."""
@@ -273,8 +274,20 @@ class _Program:
         return str(self._globals[file].get("__name__")) if is_module else "__main__"
 
 
+def _globals_of(name: str) -> Mapping[str, Any]:
+    """Return the variables of a module. If it is not loaded yet, as after `lazy import`, return only those that say where it is."""
+    if name in sys.modules:
+        return globals_of(sys.modules[name])
+    package, _, last = name.rpartition(".")
+    folders = _globals_of(package).get("__path__") if package else sys.path
+    if not folders or (spec := PathFinder.find_spec(last, folders)) is None:
+        return {}
+    inner = spec.submodule_search_locations
+    return {"__name__": name, "__package__": name if inner else package, "__file__": spec.origin, "__path__": inner}
+
+
 def _functions_of(value: object) -> list[FunctionType]:
-    members = vars(value).values() if isinstance(value, type) else [value]
+    members = [each for name, each in vars(value).items() if name != ANNOTATE] if isinstance(value, type) else [value]
     unwrapped = (inspect.unwrap(each) for each in members if isinstance(each, FunctionType))
     return [each for each in unwrapped if isinstance(each, FunctionType)]
 
@@ -474,7 +487,8 @@ def _values(pieces: Sequence[_Piece], is_private: bool) -> tuple[float, ...]:
             case ast.List() | ast.Tuple() | ast.UnaryOp() if is_private and _is_literal(node):
                 words.append("literal")  # its length and its signs are data too
             case _:
-                plain = [(field, each) for field, each in ast.iter_fields(node) if isinstance(each, str | int)]
+                fields = (pair for pair in ast.iter_fields(node) if pair[0] != "is_lazy")
+                plain = [(field, each) for field, each in fields if isinstance(each, str | int)]
                 words += type(node).__name__, ascii(plain)
                 stack += ")", *(part for child in _children(node) for part in child)
     values = [PATH if _PATH.search(text) else _hash(text) for text in strings]

@@ -45,7 +45,7 @@ def test_the_copies_share_the_cores_that_this_process_may_use(monkeypatch: pytes
     """Slurm and containers allow only some of them."""
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr(os, "cpu_count", lambda: 64)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(8)), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 8)
     found = launcher._resources(1, 2)
     assert (found["OMP_NUM_THREADS"], found[CORES]) == ("4", "8")
 

@@ -213,7 +213,6 @@ def train_with_closure(machine: Machine, make_optimizer: Callable[..., Optimizer
     ],
     ids=["adam", "lbfgs", "lbfgs-search"],
 )
-@pytest.mark.filterwarnings("ignore:Converting a tensor with requires_grad")  # from the LBFGS of torch 2.8
 def test_closures(share: Share, optimizer: Callable[..., Optimizer], clips: bool) -> None:
     check(share, partial(train_with_closure, make_optimizer=optimizer, clips=clips), tolerance=1e-3)
 

@@ -118,7 +118,6 @@ SCHEDULERS: dict[str, Callable[[Optimizer], schedulers.LRScheduler]] = {
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR of torch 2.8 causes this warning itself
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_a_machine_that_has_missed_steps_continues_the_schedule_of_the_others(name: str) -> None:
     member, joining = Training(SGD), Training(SGD)

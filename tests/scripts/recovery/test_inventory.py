@@ -83,6 +83,7 @@ def execute(
 
 
 KEPT = {
+    "beside a lazy import": ("lazy import not_installed\npool: Unknown = []", "pool.append(out)", "pool"),
     "pool": ("pool = []", "pool = [*pool[-4:], out.repeat(1, 20_000)]", "pool"),
     "data attribute": ("ema = torch.zeros(5 << 20)", "ema.data.add_(out.mean())", "ema[::999]"),
     "closure": (
@@ -361,22 +362,6 @@ def test_scans_are_safe_while_another_thread_builds_tuples_and_changes_container
         sys.setswitchinterval(interval)
         ballast.clear()
     assert not errors
-
-
-def test_a_walk_inside_a_trace_function_leaves_the_variables_bound() -> None:
-    def trace(*_: object) -> Any:
-        references.follow([])
-        return trace
-
-    def traced(number: int) -> int:
-        return number
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        assert traced(3) == 3
-    finally:
-        sys.settrace(before)
 
 
 @pytest.mark.slow

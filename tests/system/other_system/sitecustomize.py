@@ -21,8 +21,7 @@ for module, names in (
     for name in names:
         if hasattr(module, name):
             delattr(module, name)
-if hasattr(os, "process_cpu_count"):  # Python 3.13 defines it like this where it lacks `sched_getaffinity`
-    vars(os)["process_cpu_count"] = os.cpu_count
+vars(os)["process_cpu_count"] = os.cpu_count  # as Python defines it where it lacks `sched_getaffinity`
 
 without: dict[str, Any] = dict.fromkeys(("fcntl", "resource", "uvloop"))
 sys.modules.update(without)  # importing them raises ImportError

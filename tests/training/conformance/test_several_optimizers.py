@@ -38,7 +38,7 @@ from tests.training.conformance.compare import (
 from tests.training.conformance.idioms import Params
 from tests.virtual.trainer import in_virtual_time
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not hasattr(optim, "Muon"), reason="torch 2.9 has added Muon")]
+pytestmark = pytest.mark.slow
 
 
 def muon_and_adamw(params: Params, lr: float) -> tuple[optim.Optimizer, optim.Optimizer]:

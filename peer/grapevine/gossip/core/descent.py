@@ -47,7 +47,7 @@ def normalizes_steps(optimizer: Any) -> bool:
 def _descent_of_one(optimizer: Any) -> Descent:
     import torch  # the launcher of scripts imports this module, and must start before torch is loaded
 
-    if type(optimizer) is getattr(torch.optim, "Muon", None):  # torch 2.9 has added it
+    if type(optimizer) is torch.optim.Muon:
         rates = [
             _rate(group) * _muon_step(group, each.shape) for group in optimizer.param_groups for each in group["params"]
         ]

@@ -112,7 +112,6 @@ GROUPS: Final = (
         EVERY,
         "the same order of files",
         Targets("os", "listdir scandir"),
-        Targets("glob:_StringGlobber", "scandir lstat"),
     ),
     Group(
         EVERY,

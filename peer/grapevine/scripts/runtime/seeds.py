@@ -83,7 +83,7 @@ def _entropy_of_process(lineage: list[int]) -> Iterator[None]:
 def _inherited(for_child: Callable[[], _Patches]) -> Iterator[None]:
     """Inside a `with` block, pass patches on to `multiprocessing` children that are not forked from this process.
 
-    From Python 3.14 on, these include DataLoader workers.
+    By default, these include DataLoader workers.
 
     Args:
         for_child: Called for each child. Its result is pickled.

@@ -1,7 +1,6 @@
 """Finds the learning-rate schedulers of a script, reads their positions, and takes back their steps. schedule.py decides when."""
 
 import gc
-import inspect
 import math
 import warnings
 from collections.abc import Iterator, Sequence
@@ -17,6 +16,7 @@ from grapevine.sites.core.daemon_connection import ClusterError
 from grapevine.sites.core.optimizers import without_wrapper
 from grapevine.sites.core.step_settings import rate_of, replace
 from grapevine.sites.torch_internals import INNER_SCHEDULERS
+from grapevine.system.user_code import signature_of
 
 #: The settings of a parameter group that schedulers change.
 SCHEDULED: Final = ("lr", "momentum", "betas", "weight_decay")
@@ -30,7 +30,7 @@ def can_follow(scheduler: Any) -> bool:
     """Return whether a site can tell the position of a scheduler, and advance it."""
     try:
         position_of(scheduler)
-        inspect.signature(scheduler.step).bind()
+        signature_of(scheduler.step).bind()
     except ClusterError, TypeError:
         return isinstance(scheduler, ReduceLROnPlateau)
     return True

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.system.logs import event
+from grapevine.system.user_code import signature_of
 from grapevine.training.hooks import VALIDATION_END, hooks_of
 from grapevine.training.model.references import reachable, tensors_in
 from grapevine.training.model.rollback import Rollback
@@ -32,7 +33,7 @@ class OwnOptimizers(NamedTuple):
 
 def takes_num_steps(task: Task) -> bool:
     """Return whether the task's `optimizer()` has the parameter `num_training_steps`."""
-    return overrides(task, "optimizer") and "num_training_steps" in inspect.signature(task.optimizer).parameters
+    return overrides(task, "optimizer") and "num_training_steps" in signature_of(task.optimizer).parameters
 
 
 def build_optimizers(
@@ -160,14 +161,14 @@ def _default_rate(optimizer: Optimizer, lr: float) -> Any:
     is_passed_on = any(rate >= lr / 4 for rate in _rates(optimizer))
     if is_passed_on and not isinstance(optimizer, torch.optim.SGD):
         for base in type(optimizer).__mro__[:-1]:
-            if (parameter := inspect.signature(base).parameters.get("lr")) is not None:
+            if (parameter := signature_of(base).parameters.get("lr")) is not None:
                 return parameter.default if isinstance(parameter.default, float | int) else lr
     return lr
 
 
 def _needs_arguments(value: Any) -> bool:
     try:
-        inspect.signature(type(value).step).bind(value)
+        signature_of(type(value).step).bind(value)
     except TypeError:
         return True
     except AttributeError:  # a wrapper forwards the method

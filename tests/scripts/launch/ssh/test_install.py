@@ -265,8 +265,8 @@ async def test_a_requirements_file_brings_what_it_names(world: World, tmp_path: 
 
 @pytest.mark.nightly
 async def test_an_old_python_and_a_cache_without_room_are_named(world: World, tmp_path: Path) -> None:
-    old = write(tmp_path / "old", '#!/bin/sh\n[ "$1" = -V ] && echo Python 3.9.2')
-    with pytest.raises(Unusable, match=r"old is Python 3\.9\.2; install Python 3\.11 or newer"):
+    old = write(tmp_path / "old", '#!/bin/sh\n[ "$1" = -V ] && echo Python 3.11.2')
+    with pytest.raises(Unusable, match=r"old is Python 3\.11\.2; install Python 3\.15 or newer"):
         await world.install(python=str(old))
     write(world.home / ".cache")
     with pytest.raises(Unusable, match=r"can't create its environment: .*XDG_CACHE_HOME"):

@@ -361,7 +361,7 @@ def _resources(number: int, num_workers: int) -> Mapping[str, str]:
         return {}
     found: dict[str, str] = {}
     if "OMP_NUM_THREADS" not in os.environ:
-        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        cores = os.process_cpu_count() or 1
         found |= {"OMP_NUM_THREADS": str(max(cores // num_workers, 1)), CORES: str(cores)}
     if number:  # a tracker then shows one run, and not one for each worker
         found["WANDB_MODE"] = "disabled"

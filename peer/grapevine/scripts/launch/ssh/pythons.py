@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from grapevine.system.version import __version__
 
 #: The minor versions of Python 3 that a host is searched for. The first is the oldest that Grapevine supports.
-MINORS: Final = range(11, 20)
+MINORS: Final = range(15, 20)
 MISSING: Final = "grapevine missing"
 #: This goes to the input of `sh`, so it needs no quoting for the user's shell. It is one command, which `sh` reads before it runs it.
 SEARCH: Final = """{{

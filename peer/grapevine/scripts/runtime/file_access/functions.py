@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import safetensors.torch
 import torch
 
-from grapevine.scripts.runtime.file_access.listing_order import Entries, PlacedEntry, patchable_glob
+from grapevine.scripts.runtime.file_access.listing_order import Entries, PlacedEntry
 from grapevine.scripts.runtime.file_access.paths import is_path
 from grapevine.scripts.runtime.file_access.policy import Delete, FilePolicy, Read, Write, this_thread
 from grapevine.scripts.runtime.patching import Method, patched
@@ -216,5 +216,4 @@ def translated(policy: FilePolicy) -> Iterator[None]:
         for each in (*TRANSLATIONS, *databases):
             for name in filter(partial(hasattr, each.owner), each.names.split()):
                 stack.enter_context(patched(each.owner, name, partial(wrap, each)))
-        stack.enter_context(patchable_glob())
         yield

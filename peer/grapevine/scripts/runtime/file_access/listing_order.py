@@ -4,15 +4,12 @@ All peers adopt the order of the first peer that lists the folder. Sorting would
 copy of a folder is listed in the order of its original.
 """
 
-import glob
-import inspect
 import os
 import stat
 import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from functools import partial
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -46,7 +43,7 @@ class Entries:
 
 
 class PlacedEntry:
-    """An `os.DirEntry` whose path is in the listed folder, wherever the file is stored. Since Python 3.14, `Path.glob` uses this path."""
+    """An `os.DirEntry` whose path is in the listed folder, wherever the file is stored. `Path.glob` uses this path."""
 
     def __init__(self, folder: Any, name: Any, stored: Path) -> None:
         self.name, self.path, self._stored = name, os.path.join(folder, name), stored
@@ -78,21 +75,6 @@ class PlacedEntry:
         with suppress(FileNotFoundError):
             return self.stat(follow_symlinks=follow_symlinks).st_mode
         return 0
-
-
-@contextmanager
-def patchable_glob() -> Iterator[None]:
-    """Let `Path.glob` call the current functions of `os` inside a `with` block. Python 3.13 binds them at import."""
-
-    def look_up(name: str, old: Method) -> Method:
-        return lambda *args, **options: getattr(os, name)(*args, **options)
-
-    globber = getattr(glob, "_StringGlobber", None)
-    with ExitStack() as stack:
-        for name in ("scandir", "lstat"):
-            if inspect.isbuiltin(getattr(globber, name, None)):
-                stack.enter_context(patched(globber, name, partial(look_up, name)))
-        yield
 
 
 def common_order(agree: Callable[[int, bytes], bytes]) -> AbstractContextManager[None]:
@@ -164,5 +146,5 @@ def _reordered(order: Callable[[Any, list[Any], Sequence[Any]], list[Any]]) -> I
 
         return scandir
 
-    with patched(os, "listdir", listing), patched(os, "scandir", scanning), patchable_glob():
+    with patched(os, "listdir", listing), patched(os, "scandir", scanning):
         yield

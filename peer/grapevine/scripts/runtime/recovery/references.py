@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import cache, partial
 from inspect import CO_OPTIMIZED
 from itertools import accumulate
-from types import FrameType, FunctionType, GeneratorType, MethodType, ModuleType, SimpleNamespace
+from types import FrameType, FunctionType, GeneratorType, LazyImportType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
 import numpy
@@ -24,9 +24,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset
 
-from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS
 from grapevine.scripts.system.torch_internals import LoaderIterator
-from grapevine.system.user_code import is_user_file, origin_of
+from grapevine.system.user_code import global_value, globals_of, is_user_file, origin_of
 from grapevine.training.torch_internals import CHILDREN
 
 #: A walk follows at most this many references inside the objects of libraries. The user's own objects have no limit.
@@ -45,6 +44,7 @@ _LEAVES: Final = (
     float,
     type(None),
     ModuleType,
+    LazyImportType,
     numpy.ndarray,
     numpy.generic,
     GradScaler,
@@ -54,7 +54,7 @@ _LEAVES: Final = (
 _CLOSED: Final = frozenset({"grapevine", "logging", "threading", "queue", "concurrent", "multiprocessing", "asyncio"})
 _OF_MODULES: Final = {name for name in vars(nn.Module()) if name != CHILDREN and not name.endswith("hooks")}
 _OF_OPTIMIZERS: Final = {"state", "param_groups", "defaults"}
-#: The parts of a qualified name that only Python 3.11 has, as in `train.<locals>.<listcomp>` or `<listcomp>.<lambda>`.
+#: The parts of a qualified name that only checkpoints from Python 3.11 have, as in `train.<locals>.<listcomp>` or `<listcomp>.<lambda>`.
 _COMPREHENSION: Final = re.compile(r"(\.<locals>)?(\.?<(list|set|dict)comp>)+$|<(list|set|dict)comp>\.")
 
 
@@ -117,6 +117,8 @@ def walk(
         items = _items(owner.value)
         num_left -= 0 if owner.is_users else len(items)
         for index, (key, value) in enumerate(items):
+            if type(value) is LazyImportType and f"{owner.path}/{key}" in (paths or ()):
+                value = global_value(owner.value, key)  # only a skipped step has used it
             kind: Any = type(value)
             if type(kind).__hash__ is None or (is_leaf(kind) and (paths is None or value is not None)):
                 continue
@@ -153,7 +155,7 @@ def substitute(new: dict[int, Any], find: Callable[[], list[Reference]]) -> list
     replaced = []  # keeps their ids in use
     for frame in _frames():
         if _are_users(frame.f_globals) and frame.f_code.co_flags & CO_OPTIMIZED:
-            assign_variables(frame, {name: new[id(old)] for name, old in variables_of(frame).items() if id(old) in new})
+            frame.f_locals.update({name: new[id(old)] for name, old in variables_of(frame).items() if id(old) in new})
     for _ in range(MAX_TUPLES + 1):
         owners = {id(each.parent.value): each.parent.value for each in find() if each.parent and id(each.value) in new}
         if not owners:
@@ -210,17 +212,13 @@ def _module_of(kind: type) -> str:
 
 
 def _is_users(kind: type) -> bool:
-    return _are_users(_globals_of(sys.modules.get(_module_of(kind))))
+    return _are_users(globals_of(sys.modules.get(_module_of(kind))))
 
 
 def _are_users(names: dict[str, Any]) -> bool:
     """Return whether these are the globals of one of the user's modules. A notebook has no file."""
     file = names.get("__file__")
     return names.get("__name__") == "__main__" or (type(file) is str and is_user_file(file))
-
-
-def _globals_of(module: object) -> dict[str, Any]:
-    return object.__getattribute__(module, "__dict__") if issubclass(type(module), ModuleType) else {}
 
 
 def _is_grapevines(frame: FrameType) -> bool:
@@ -240,20 +238,13 @@ def _frames() -> list[FrameType]:
 def _roots() -> list[Reference]:
     """Return the variables of the running functions, the outermost first, and those of the user's modules."""
     stack: list[tuple[str, dict[str, Any], bool]] = []
-    inner: dict[str, Any] = {}  # the variables of a comprehension belong to its function, as they do since Python 3.12
     for frame in _frames():
         module = str(frame.f_globals.get("__name__"))
         if not (module.startswith(("torch.", "contextlib")) or _is_grapevines(frame)):
             code, is_users = frame.f_code, _are_users(frame.f_globals)
-            inner = variables_of(frame) | inner
-            if code.co_name not in COMPREHENSIONS:
-                name = "" if code.co_name == "<module>" else code.co_qualname
-                stack += [
-                    (without_comprehensions(f"{module}:{name}"), inner, is_users),
-                    (module, frame.f_globals, is_users),
-                ]
-                inner = {}
-    modules = ((name, _globals_of(module)) for name, module in sys.modules.copy().items())
+            name = "" if code.co_name == "<module>" else code.co_qualname
+            stack += [(f"{module}:{name}", variables_of(frame), is_users), (module, frame.f_globals, is_users)]
+    modules = ((name, globals_of(module)) for name, module in sys.modules.copy().items())
     roots: dict[str, Reference] = {}
     seen: set[int] = set()
     for path, names, is_users in (*reversed(stack), *((*each, True) for each in modules if _are_users(each[1]))):
@@ -262,12 +253,8 @@ def _roots() -> list[Reference]:
             while path in roots:  # a recursive call
                 path += "'"
             roots[path] = Reference(path, names, None, is_users)
-    # Python 3.12 hides the variables of a comprehension outside a function, so other paths are preferred.
+    # A module's frame has variables of its own only during a comprehension, so other paths are preferred.
     return sorted(roots.values(), key=lambda each: (each.path.endswith(":"), not each.is_users))
-
-
-def assign_variables(frame: FrameType, values: dict[str, Any]) -> None:
-    frame.f_locals.update(values)
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:

@@ -20,8 +20,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from grapevine.scripts.runtime.recovery.framework_scores import framework_frames, framework_scores
 from grapevine.scripts.runtime.recovery.number_roles import number_roles
-from grapevine.scripts.runtime.recovery.references import assign_variables, variables_of
-from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS, callers
+from grapevine.scripts.runtime.recovery.references import variables_of
+from grapevine.scripts.runtime.state.read_keys import callers
 from grapevine.system.user_code import is_user_file
 
 #: The search does not enter a container of other objects that is longer than this, and visits at most MAX_OBJECTS objects.
@@ -148,13 +148,12 @@ def user_numbers(*, writes: bool = False) -> Iterator[UserNumbers]:
     frames = {frame: dict(before[frame]) if frame in before else frame.f_globals for frame in stack}
     yield UserNumbers(frames)
     for frame, old in before.items() if writes else ():
-        assign_variables(frame, {name: value for name, value in frames[frame].items() if value is not old[name]})
+        frame.f_locals.update({name: value for name, value in frames[frame].items() if value is not old[name]})
 
 
 def user_frames() -> Iterator[FrameType]:
     """Return the frames of the user's code in this thread, the innermost first."""
-    own = (each for each in callers() if is_user_file(each.f_code.co_filename))
-    return (each for each in own if each.f_code.co_name not in COMPREHENSIONS)
+    return (each for each in callers() if is_user_file(each.f_code.co_filename))
 
 
 def _items(owner: Any) -> list[tuple[str | int, Any]]:

@@ -2,7 +2,6 @@
 
 A key is a checksum of the statement's text and of the names of the calling functions. It leaves out what differs between versions:
 
-- Comprehensions have frames of their own only in Python 3.11.
 - The versions attribute some operations to different lines of a statement, such as those in an f-string.
 - The functions of the standard library change."""
 
@@ -23,8 +22,6 @@ OPTIMIZER: Final = "torch.optim.optimizer"
 IGNORED: Final = ("grapevine.", OPTIMIZER, "torch._", "safetensors")
 #: A key contains the names of this many functions.
 NUM_CALLERS: Final = 8
-#: The names of the frames that only Python 3.11 has.
-COMPREHENSIONS: Final = frozenset(("<listcomp>", "<setcomp>", "<dictcomp>"))
 
 
 def module_of(frame: FrameType) -> str:
@@ -41,8 +38,6 @@ def callers(frame: FrameType | None = None) -> Iterator[FrameType]:
 
 def read_key(method: str, caller: FrameType) -> str | None:
     """Return the key for a call of this method of a tensor, or None if the read is not logged."""
-    while caller.f_code.co_name in COMPREHENSIONS and caller.f_back is not None:
-        caller = caller.f_back
     if (module := module_of(caller)).startswith(IGNORED):
         return None
     place: FrameType | None = caller
@@ -55,7 +50,7 @@ def read_key(method: str, caller: FrameType) -> str | None:
         origin = _origin(module_of(frame), code.co_filename)
         if origin == "loader":
             return None
-        if origin == "script" and code.co_name not in COMPREHENSIONS:
+        if origin == "script":
             names.append(code.co_name)
             place = place or frame
         frame = frame.f_back

@@ -11,10 +11,10 @@ import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
 from contextvars import copy_context
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from itertools import chain, compress, filterfalse, repeat
 from operator import attrgetter, is_, methodcaller, not_
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 import numpy
@@ -26,7 +26,7 @@ from grapevine.scripts.forward.hooks.tensors.inventory import values_in
 from grapevine.scripts.forward.hooks.tensors.trees import PLAIN
 from grapevine.scripts.system.torch_internals import hooks_of
 from grapevine.system.torch_internals import own_buffers, own_parameters
-from grapevine.system.user_code import is_user_code
+from grapevine.system.user_code import ANNOTATE, global_value, is_user_code, names_in
 from grapevine.training.torch_internals import own_children
 
 #: Containers are watched down to MAX_DEPTH. For those with more than MAX_ITEMS items, only the length is watched.
@@ -136,7 +136,7 @@ class ReachableState:
         """Add the attributes and methods of the classes that the script defines, except their constructors."""
         members = [*chain(*map(methodcaller("items"), map(vars, chain(*map(script_classes, values)))))]
         self._pending[1] += _instances([value for name, value in members if name[:2] != "__"], (*_CONTAINERS, *KINDS))
-        others = [value for name, value in members if name != "__init__"]
+        others = [value for name, value in members if name not in ("__init__", ANNOTATE)]
         # A dict whose items are also its attributes can raise KeyError for a missing one.
         others = [*compress(others, map(not_, map(isinstance, others, repeat(_CONTAINERS))))]
         self._pending[depth] += _instances([*map(getattr, others, repeat("__wrapped__"), others)], FunctionType)
@@ -148,15 +148,19 @@ class ReachableState:
         found: list[Variable] = []
         scopes = [each.__globals__ for each in functions]
         for scope in dict(zip(map(id, scopes), scopes, strict=True)).values():
-            used = dict.fromkeys([_names(each.__code__) for each in functions if each.__globals__ is scope])
+            used = dict.fromkeys([names_in(each.__code__) for each in functions if each.__globals__ is scope])
             names = dict.fromkeys(chain(*used))
             self.names.update(names)
-            found += [(scope, name, scope[name]) for name in names if name in scope]
+            found += [(scope, name, global_value(scope, name)) for name in names if name in scope]
             for alias in [name for name in names if name in scope and type(scope[name]) is ModuleType]:
                 space = vars(scope[alias])
                 if (file := space.get("__file__")) and is_user_code(file):
                     found += [
-                        (space, name, space[name]) for each in used if alias in each for name in each if name in space
+                        (space, name, global_value(space, name))
+                        for each in used
+                        if alias in each
+                        for name in each
+                        if name in space
                     ]
         found += [
             (cell, name, read(cell, name))
@@ -220,9 +224,3 @@ def script_classes(cls: Any) -> tuple[type, ...]:
     """Return those of a class and its bases that the script defines."""
     files = (getattr(sys.modules.get(each.__module__), "__file__", None) for each in cls.__mro__)
     return tuple(each for each, file in zip(cls.__mro__, files, strict=True) if file and is_user_code(file))
-
-
-@cache
-def _names(code: CodeType) -> frozenset[str]:
-    """Return the global and attribute names that a code object uses, including its nested functions."""
-    return frozenset(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))

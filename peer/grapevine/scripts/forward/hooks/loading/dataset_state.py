@@ -18,6 +18,8 @@ import numpy
 import torch
 from torch import nn
 
+from grapevine.system.user_code import global_value
+
 #: The search visits at most this many objects, and does not enter larger containers.
 MAX_OBJECTS: Final = 2000
 MAX_ITEMS: Final = 64
@@ -99,7 +101,9 @@ def _members(owner: Any) -> Iterator[tuple[Any, Any]]:
         tables.append({"self": owner.__self__, "func": owner.__func__})
     elif kind is FunctionType:
         if not _is_in(owner, {"torch", "grapevine", *sys.stdlib_module_names}):
-            yield from ((owner.__globals__, name) for name in owner.__code__.co_names if name in owner.__globals__)
+            for name in filter(owner.__globals__.__contains__, owner.__code__.co_names):
+                global_value(owner.__globals__, name)
+                yield owner.__globals__, name
             for name, cell in zip(owner.__code__.co_freevars, owner.__closure__ or (), strict=True):
                 with suppress(ValueError):  # the variable has no value yet
                     tables.append({name: cell.cell_contents})

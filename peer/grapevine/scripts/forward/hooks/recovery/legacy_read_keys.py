@@ -6,7 +6,6 @@ The keys of that format depend on the Python version, which the checkpoint does 
 import ast
 import dis
 import linecache
-import sys
 from collections.abc import Container, Iterable
 from functools import lru_cache
 from itertools import islice
@@ -15,10 +14,12 @@ from typing import Final
 from zlib import crc32
 
 from grapevine.scripts.runtime.recovery.syntax import nodes_of
-from grapevine.scripts.runtime.state.read_keys import COMPREHENSIONS, module_of, statement_lines
+from grapevine.scripts.runtime.state.read_keys import module_of, statement_lines
 
 _PREFIX: Final = "#"
 _NUM_CALLERS: Final = 8
+#: The names of the frames that only Python 3.11 has.
+_COMPREHENSIONS: Final = frozenset(("<listcomp>", "<setcomp>", "<dictcomp>"))
 
 
 def are_legacy(keys: Iterable[str]) -> bool:
@@ -31,7 +32,7 @@ def legacy_key(method: str, caller: FrameType, logged: Container[str]) -> str | 
     path = caller.f_code.co_filename
     line = caller.f_lineno
     stack = _stack(caller)
-    versions = _names(stack), _names([each for each in stack if each[1] not in COMPREHENSIONS])
+    versions = _names(stack), _names([each for each in stack if each[1] not in _COMPREHENSIONS])
     for lines in (line,), statement_lines(path, line):
         for names in versions:
             keys = (_key(path, number, method, *names) for number in lines)
@@ -46,7 +47,7 @@ def _stack(frame: FrameType | None) -> list[tuple[str, str]]:
     stack: list[tuple[str, str]] = []
     while frame is not None:
         code = frame.f_code
-        inlined = _inlined(code.co_filename, code, frame.f_lasti) if sys.version_info >= (3, 12) else ()
+        inlined = _inlined(code.co_filename, code, frame.f_lasti)
         stack += [(module_of(frame), name) for name in (*inlined, code.co_name)]
         frame = None if code.co_name == "<module>" else frame.f_back
     return stack
