@@ -229,6 +229,8 @@ def test_sites_count_by_their_batches_or_else_by_their_ranks() -> None:
 def test_only_sites_in_the_same_loop_set_the_step() -> None:
     others = [LoopProgress(steps=7), LoopProgress(steps=90, is_skipping=True), LoopProgress(steps=80, num_left=1)]
     assert highest_step(LoopProgress(steps=3), others) == 7
+    for total, expected in ((20, 20), (30, 7)):  # a loop that has left early does not count
+        assert highest_step(LoopProgress(), [*others, LoopProgress(steps=20, total=total, num_left=1)]) == expected
 
 
 @pytest.mark.parametrize(("own", "others", "is_same"), [(5, [5, 0, 6], True), (5, [5, 6, 7], False), (0, [0], False)])

@@ -23,9 +23,12 @@ def highest_step(own: LoopProgress, others: Collection[LoopProgress]) -> int:
     """Return the step of the run.
 
     A site adopts it only between two of its steps. So it is the length of a chain of steps that have really run one after the other.
-    The round would be no such bound, because a timeout can close it.
+    The round would be no such bound, because a timeout can close it. A loop that has just reached its total still counts, so a site that
+    has paused meanwhile sees the last step.
     """
-    return max((each.steps for each in others if each.num_left == own.num_left and not each.is_skipping), default=0)
+    finished = [each for each in others if each.num_left == own.num_left + 1 and 0 < each.total <= each.steps]
+    training = [each for each in others if each.num_left == own.num_left]
+    return max((each.steps for each in (*finished, *training) if not each.is_skipping), default=0)
 
 
 def scheduled_ahead(own: LoopProgress, others: Collection[LoopProgress]) -> tuple[int, ...]:
