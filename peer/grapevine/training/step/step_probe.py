@@ -30,6 +30,8 @@ KEPT, RETURNED = 0.3, 0.75
 
 
 class _Change(NamedTuple):
+    """All but the parameter are on the host, because an optimizer that runs out of memory moves there during its step."""
+
     parameter: Tensor
     elements: tuple[Tensor, ...]
     before: Tensor
@@ -53,9 +55,9 @@ class _Probe:
         usable = [each for each in usable if each.grad is not None] or usable
         for parameter in sorted(usable, key=Tensor.numel, reverse=True)[:NUM_PARAMETERS]:
             if count := min((weights := tensors_of(parameter)[0]).numel(), len(FRACTIONS)):
-                largest = weights.reshape(-1)[:WINDOW].abs().topk(count).indices
+                largest = weights.reshape(-1)[:WINDOW].abs().topk(count).indices.cpu()
                 elements = torch.unravel_index(largest, weights.shape)
-                before = weights[elements].to(torch.promote_types(weights.dtype, torch.float32))
+                before = weights[elements].to("cpu", torch.promote_types(weights.dtype, torch.float32))
                 shrunk = before * (1 - before.new_tensor(FRACTIONS).roll(turn)[:count])
                 self._changes.append(_Change(parameter, elements, before, shrunk.to(weights.dtype) - before))
         self._add(1)
@@ -63,15 +65,14 @@ class _Probe:
     def _add(self, sign: int) -> None:
         for parameter, elements, _, amount in self._changes:
             for tensor in self._tensors_of(parameter):
-                places = tuple(each.to(tensor.device) for each in elements)
-                tensor[places] = (tensor[places] + sign * amount.to(tensor.device)).to(tensor.dtype)
+                tensor[elements] = (tensor[elements] + sign * amount.to(tensor.device)).to(tensor.dtype)
 
     @torch.no_grad()
     def count(self) -> Counts:
         """Return how many elements have returned to their former values, and how many were changed."""
         num_returned = num_changed = 0
         for parameter, elements, before, amount in self._changes:
-            distance = (self._tensors_of(parameter)[0][elements] - before).abs()
+            distance = (self._tensors_of(parameter)[0][elements].cpu() - before).abs()
             num_returned += int((distance < KEPT * amount.abs()).sum())
             num_changed += int(amount.count_nonzero())
         return num_returned, num_changed
