@@ -1,5 +1,6 @@
 """Tests that a script runs in `grapevine run` as with `python SCRIPT`."""
 
+import multiprocessing.context
 import signal
 import subprocess
 import sys
@@ -75,6 +76,24 @@ def test_an_error_has_the_traceback_of_python(
     script.print_error(error.value.with_traceback(error.value.__traceback__.tb_next))  # without the call in this test
     expected = [line for line in errors_of(words, tmp_path).splitlines() if "runpy" not in line]
     assert capsys.readouterr().err.splitlines() == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems can't fork safely")
+@pytest.mark.parametrize(
+    ("line", "method"),
+    [("", "fork"), ("if __name__ == '__main__': pass", "forkserver"), ("context.set_start_method('spawn')", "spawn")],
+)
+def test_the_workers_of_a_script_without_a_main_guard_are_forked(
+    line: str, method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "train.py").write_text(f"from multiprocessing.context import _default_context as context\n{line}\n")
+    context = multiprocessing.context.DefaultContext(multiprocessing.get_context("forkserver"))
+    monkeypatch.setattr(multiprocessing.context, "_default_context", context)
+    for name in ("path", "argv"):
+        monkeypatch.setattr(sys, name, [*getattr(sys, name)])
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
+    script.run([str(tmp_path / "train.py")], is_module=False)
+    assert context.get_start_method() == method
 
 
 def test_a_traceback_has_no_calls_inside_grapevine(capsys: pytest.CaptureFixture[str]) -> None:

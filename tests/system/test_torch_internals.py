@@ -26,7 +26,7 @@ MODULES = {*SOURCE.rglob("torch_internals.py"), Path(site_internals.__file__)}
 OF_OTHERS = {
     *("_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_instances", "_target", "_args", "_fd"),
     *("_processes", "_result_queue", "_writer", "_forkserver", "_forkserver_pid", "_stop", "_resource_tracker"),
-    *("_field_defaults", "_combined_loader", "_data_fetcher", "_ex_iterable", "_distributed"),
+    *("_default_context", "_field_defaults", "_combined_loader", "_data_fetcher", "_ex_iterable", "_distributed"),
 }
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 #: The private names that torch is known to have.

@@ -8,6 +8,7 @@ The script behaves as under `python SCRIPT`, except that its training is distrib
 import builtins
 import gc
 import json
+import multiprocessing.context
 import os
 import runpy
 import shutil
@@ -103,6 +104,9 @@ def run(words: Sequence[str], *, is_module: bool) -> None:
     main.__dict__.update(__builtins__=builtins, __loader__=SourceFileLoader("__main__", main.__file__))
     sys.modules["__main__"] = main  # worker processes of a DataLoader find the script there
     code: CodeType = compile(path.read_bytes(), main.__file__, "exec", dont_inherit=True)
+    if sys.platform == "linux" and "__main__" not in code.co_consts:
+        # Workers can't import a script without a main guard, and an edit would keep it from resuming. It can still set a start method.
+        vars(multiprocessing.context)["_default_context"]._default_context = multiprocessing.get_context("fork")
     exec(code, main.__dict__)
 
 
