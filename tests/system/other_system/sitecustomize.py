@@ -33,7 +33,7 @@ def find_function(library: ctypes.CDLL, name: str, find: Any = ctypes.CDLL.__get
     return find(library, name)
 
 
-ctypes.CDLL.__getattr__ = find_function  # type: ignore[assignment,method-assign]
+ctypes.CDLL.__getattr__ = find_function  # type: ignore[method-assign]
 
 
 def add_signal_handler(*_: object) -> NoReturn:
