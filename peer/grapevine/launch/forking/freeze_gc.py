@@ -3,5 +3,7 @@ peer would write to the half million objects of torch, and so each peer would ge
 
 import gc
 
-gc.collect()
-gc.freeze()
+from grapevine.system.quick_imports import quick_imports
+
+with quick_imports():  # this also ends the freeze in time for Triton
+    gc.collect()
