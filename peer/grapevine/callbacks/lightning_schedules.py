@@ -4,6 +4,7 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from functools import partial
+from operator import add
 from typing import Any, Final
 
 from torch import nn
@@ -12,7 +13,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from grapevine.sites.api.gossip import FrameworkGossip
 from grapevine.sites.api.replica import refusal
 from grapevine.sites.api.schedule import Planned
-from grapevine.sites.api.schedulers import can_follow, position_of
+from grapevine.sites.api.schedulers import SavedScheduler, advance, can_follow, position_of
 
 NO_POSITION: Final = (
     "{} lacks `last_epoch` or a plain step(), so it can't follow the run at a slow site; return a scheduler of "
@@ -47,6 +48,7 @@ class LightningSchedules:
         self.unfreezes = [each for callback in self._finetuning for each in _frozen_by(callback, trainer)]
         self._next_epoch = -(-self.own_steps // self._epoch) if self._epoch else 0
         self._global_step, self._num_batches = trainer.global_step, 0
+        self._save_schedulers()
 
     def _followed(self, config: Any) -> Any:
         plan = self._plan(config)
@@ -92,15 +94,44 @@ class LightningSchedules:
             vars(each).pop("on_train_epoch_start", None)
 
     def begin_batch(self, gossip: FrameworkGossip) -> None:
-        trainer = self._trainer
         self._follow_swaps(gossip)
-        while self._finetuning and self._next_epoch * self._epoch <= gossip.step < gossip.total:
-            for each in self._finetuning:
-                type(each).on_train_epoch_start(
-                    each, TrainerAt(trainer, current_epoch=self._next_epoch), trainer.lightning_module
-                )
-            self._next_epoch += 1
+        if self._finetuning and self._next_epoch * self._epoch <= gossip.step < gossip.total:
+            self._finetune(gossip.step)
         gossip.begin_iteration()
+
+    def _finetune(self, step: int) -> None:
+        """Begin the epochs up to that of this step. The callbacks read and set rates, so the schedulers return to each start."""
+        trainer, saved = self._trainer, self._saved
+        reached = [position_of(config.scheduler) for config, _ in saved]
+
+        def positions_at(start: int) -> list[int]:
+            plans = (
+                self._plan(config) or partial(add, at - step) for (config, _), at in zip(saved, reached, strict=True)
+            )
+            return [min(plan(start), at) for plan, at in zip(plans, reached, strict=True)]
+
+        def advance_to(positions: list[int]) -> None:
+            for (config, _), position in zip(saved, positions, strict=True):
+                advance(config.scheduler, position)
+
+        if positions_at(self._next_epoch * self._epoch) != reached:
+            for _, state in saved:
+                state.restore()
+        for epoch in range(self._next_epoch, step // self._epoch + 1):
+            advance_to(positions_at(epoch * self._epoch))
+            for each in self._finetuning:
+                type(each).on_train_epoch_start(each, TrainerAt(trainer, current_epoch=epoch), trainer.lightning_module)
+        self._next_epoch = step // self._epoch + 1
+        self._save_schedulers()
+        advance_to(reached)
+
+    def _save_schedulers(self) -> None:
+        """Keep their states for `_finetune`, unless the script or a validation steps one, which can't be repeated."""
+        configs = self._configs
+        can_repeat = not self._is_manual and all(
+            can_follow(each.scheduler) and not each.reduce_on_plateau for each in configs
+        )
+        self._saved = [(each, SavedScheduler(each.scheduler)) for each in configs if self._finetuning and can_repeat]
 
     def _follow_swaps(self, gossip: FrameworkGossip) -> None:
         """Follow a scheduler that a callback has put in, as `StochasticWeightAveraging` does."""
@@ -113,7 +144,7 @@ class LightningSchedules:
             if id(each) not in map(id, before) and can_follow(each.scheduler) and (plan := self._plan(each))
         ]
         gossip.schedule.replace([each.scheduler for each in before if id(each) not in map(id, now)], added)
-        self._configs = [*now]
+        self._configs, self._saved = [*now], []
 
     def end_batch(self, gossip: FrameworkGossip) -> None:
         num_calls, self._num_batches = self._trainer.global_step - self._global_step, self._num_batches + 1

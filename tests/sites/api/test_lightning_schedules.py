@@ -121,13 +121,14 @@ def test_a_gan_makes_the_steps_that_its_limit_stands_for(limit: dict[str, Any], 
     _check_rates(_fit(_gan, pace, **limit), _fit(_gan, None, **limit), pace)
 
 
-@pytest.mark.parametrize(("pace", "first"), [(1, 0), (4, 0), (1, 3 * BATCHES + 1)])
-def test_a_backbone_is_unfrozen_in_the_epoch_of_the_run(pace: int, first: int) -> None:
+@pytest.mark.parametrize(("pace", "first"), [(1, 0), (4, 0), (1, 3 * BATCHES + 1), (BATCHES + 7, 0)])
+@pytest.mark.parametrize("interval", [None, "epoch", "step"])
+def test_a_backbone_is_unfrozen_in_the_epoch_of_the_run(interval: str | None, pace: int, first: int) -> None:
     from lightning.pytorch.callbacks import BackboneFinetuning
 
+    configure = _decaying(interval=interval) if interval else lambda module: SGD(module.head.parameters())
     alone, site = (
-        _fit(lambda module: SGD(module.head.parameters()), each, step, [BackboneFinetuning(2)], max_epochs=5)
-        for each, step in ((None, 0), (pace, first))
+        _fit(configure, each, step, [BackboneFinetuning(2)], max_epochs=5) for each, step in ((None, 0), (pace, first))
     )
     assert [len(alone[2 * BATCHES + each]) for each in (-1, 0)] == [1, 2]
     _check_rates(site, alone, pace)
