@@ -94,6 +94,16 @@ def test_why_a_loop_has_ended_decides_whether_the_others_train_on(name: str) -> 
     assert outcome(loops) == expected
 
 
+@pytest.mark.parametrize("name", CASES)
+def test_the_mean_leaves_out_the_steps_with_which_sites_outrun_an_ended_one(name: str) -> None:
+    loops, ending = CASES[name][0], Ending(TIMEOUT, waits_for_all=False)
+    ending.is_due(1, loops, 0.1, 0)
+    is_outrun = name != "the total is reached" and all(each.ranks for each in loops)
+    assert ending.num_outrun == is_outrun * sum(each.num_ended for each in loops)
+    assert ending.is_due(1, [each._replace(num_ended=1) for each in loops], 0.1, 1)
+    assert not ending.num_outrun
+
+
 def test_a_loop_that_breaks_waits_while_the_others_validate() -> None:
     assert outcome([site(20, 400, OWN), site(20, 400)], pause=30) == (31, "open")
 

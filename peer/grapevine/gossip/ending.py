@@ -3,6 +3,8 @@
 A loop that has ended gets a mean of all models. That mean is *final* if no other loop has steps left, or if early stopping has ended the
 loop. Otherwise it is *open*: a loop that goes beyond the ended ones trains on, and gets the next mean. An unchanged script does not know
 its length, so a straggler first skips the steps up to there.
+
+While an ended loop waits, the others drift towards their own data. So if they train on, the mean is that of the models at its end.
 """
 
 import math
@@ -59,6 +61,7 @@ class Ending:
 
     Attributes:
         is_open: Whether the mean that is due leaves longer loops to train on.
+        num_outrun: How many loops have ended while loops of `grapevine.Gossip` train beyond them; 0 if none does.
         last_step: The highest step of the loops that it is for.
         num_lost: How many peers have participated in the current training loop, and are missing now.
         num_evicted: How many peers the operator has removed. They are not missing.
@@ -68,7 +71,7 @@ class Ending:
     def __init__(
         self, timeout: float, *, waits_for_all: bool, return_seconds: float = 0.0, stops_in_step: bool = False
     ) -> None:
-        self.num_lost = self.num_evicted = self.last_step = 0
+        self.num_lost = self.num_evicted = self.last_step = self.num_outrun = 0
         self.is_open = False
         self.failed_fetches = Counter[int]()
         self._timeout, self._waits_for_all, self._return_seconds = timeout, waits_for_all, return_seconds
@@ -91,6 +94,8 @@ class Ending:
         if (steps := sum(each.steps for each in loops)) != self._steps or not ended:
             self._steps, self._steps_at = steps, now
         self.last_step = max((each.steps for each in ended), default=0)
+        is_outrun = any(not 0 < each.total <= self.last_step for each in running)
+        self.num_outrun = len(ended) * (is_outrun and all(each.ranks for each in loops))
         waits = self._waits(ended, running)
         self._since = {(number, name): self._since.get((number, name), now) for name in waits}
         self._count(number, len(loops) + self.num_evicted, now)
@@ -98,7 +103,7 @@ class Ending:
             return False
         if not running or now >= self._steps_at + self._timeout:
             # A peer that is joining or cut off may have steps left.
-            self.is_open = all(_is_cut_short(each) and not each.stall for each in ended)
+            self.is_open, self.num_outrun = all(_is_cut_short(each) and not each.stall for each in ended), 0
             return True
         grace = max(GRACE_SECONDS, 2 * round_seconds)
         seconds = {"grace": grace, "patience": max(PATIENCE_SECONDS, grace)}

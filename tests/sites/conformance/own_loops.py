@@ -1,6 +1,7 @@
 """Recipes with `grapevine.Gossip`."""
 
 import itertools
+from pathlib import Path
 
 import torch
 from torch import Tensor, nn
@@ -124,6 +125,23 @@ def unfrozen_backbone(place: Place) -> Outcome:
             if step >= STEPS // 4 and not backbone.weight.requires_grad:
                 optimizer.add_param_group({"params": backbone.requires_grad_().parameters()})
             _step(place, model, optimizer)
+    return place.outcome(model)
+
+
+def stopped_early(place: Place, *, ends_run: bool) -> Outcome:
+    """The second site stops. The weight decay makes the first one forget its classes within a second."""
+    optimizer = Adam((model := network()).parameters(), 0.03, weight_decay=0.01)
+    with place.gossip(model, optimizer) as gossip:
+        for step in gossip.steps(10**6):
+            _step(place, model, optimizer)
+            if step >= STEPS and place.site != 0:
+                if ends_run and place.options:
+                    gossip.end_run()
+                break
+            if Path("left").exists():
+                break
+    if place.site:
+        Path("left").touch()
     return place.outcome(model)
 
 

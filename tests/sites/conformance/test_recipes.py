@@ -1,5 +1,6 @@
 """Two sites with different classes get the result of one process."""
 
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -82,6 +83,14 @@ def test_an_own_loop_gets_the_result_of_one_process(name: str, algorithm: str, t
 def test_a_shorter_loop_leaves_the_run(tmp_path: Path) -> None:
     alone, (longer, _) = _run(own_loops.shorter_loop, tmp_path)
     assert longer.accuracy > alone.accuracy - MARGIN / 4
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("ends_run", [False, True])
+def test_a_site_that_stops_early_gets_the_mean_of_that_moment(ends_run: bool, tmp_path: Path) -> None:
+    alone, (other, stopped) = _run(partial(own_loops.stopped_early, ends_run=ends_run), tmp_path)
+    assert stopped.accuracy > alone.accuracy - 2 * MARGIN
+    assert torch.equal(stopped.weights, other.weights) == ends_run
 
 
 @pytest.mark.scripts

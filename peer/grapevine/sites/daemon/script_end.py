@@ -25,6 +25,8 @@ CHECK_SECONDS: Final = 0.05
 ROUND_SECONDS: Final = 2.0
 #: How long a finished script waits for another script's next step. The other one may be running an evaluation.
 STUCK_SECONDS: Final = 3600.0
+#: In place of a round, this requests the mean of the models that the peers have kept since the last loop ended.
+KEPT: Final = (1 << 31) - 1
 
 
 def other_loops(control: ControlLinks) -> dict[int, LoopProgress]:
@@ -64,6 +66,8 @@ class ScriptEnd(FinalModel):
     ) -> None:
         self._publish, self._most_steps = publish, 0
         self._gives_up_at: dict[int, float] = {}
+        self._kept: Tensor | None = None
+        self._num_outrun = 0
         self._has_own_data = config.partition == "own"
         ending = Ending(
             max(config.round_timeout, STUCK_SECONDS),
@@ -93,6 +97,19 @@ class ScriptEnd(FinalModel):
             others = other_loops(self._control)
             self._most_steps = max(each.steps for each in (self._own, *others.values()))
             await self._advance(self._own.mean + 1, others)
+            await self._keep_model()
+
+    async def _keep_model(self) -> None:
+        """Copy the model when a loop has ended that others outrun. A transfer may be reading the former copy."""
+        num_outrun, own = self._ending.num_outrun, self._members.own
+        if num_outrun != self._num_outrun and not (self._kept is not None and self._is_transferring):
+            self._kept, self._num_outrun = None, num_outrun
+            if (
+                num_outrun
+                and own.state is State.TRAINING
+                and not (self.has_one_model or own.is_quarantined or own.is_behind)
+            ):
+                _, self._kept = await self._runner.snapshot()
 
     def _trusted(self, peer: int, loop: LoopProgress) -> LoopProgress:
         return loop._replace(is_skipping=True) if self._members.held[peer].member.is_quarantined else loop
@@ -125,10 +142,14 @@ class ScriptEnd(FinalModel):
 
     async def _average(self, others: Collection[int], round: int) -> Tensor:
         await self._reach(round)
-        return await super()._average(others, round)
+        await self._keep_model()
+        return await super()._average(others, KEPT if self._ending.num_outrun else round)
 
     async def _read(self, place: slice, round: int) -> Tensor:
-        await self._reach(round)
+        if round != KEPT:
+            await self._reach(round)
+        elif self._kept is not None:
+            return self._kept[place].clone()
         return await super()._read(place, round)
 
     async def _copy(self, round: int) -> Tensor:
@@ -153,6 +174,7 @@ class ScriptEnd(FinalModel):
         has_longer = any(trains_on(each, own) for each in loops[1:])
         self.means.mean, self.averaged = mean, report._replace(is_open=is_open, has_longer=has_longer)
         self._gives_up_at.clear()
+        self._kept, self._num_outrun, self._ending.num_outrun = None, 0, 0
         self._publish(mean=number, checksum=checksum, began=began, is_open=is_open)
 
     async def _reach(self, round: int) -> None:
