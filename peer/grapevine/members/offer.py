@@ -22,6 +22,7 @@ class Offer(NamedTuple):
     loop: int = 0
     checksum: int = 0
     is_agreed: bool = False
+    concluded: int = 0
 
     @property
     def key(self) -> tuple[int, int]:
@@ -30,7 +31,8 @@ class Offer(NamedTuple):
 
     @property
     def is_valid(self) -> bool:
-        return math.isfinite(self.score) and all(0 <= each <= MAX_COUNT for each in (*self.key, self.steps))
+        counts = *self.key, self.steps, self.concluded
+        return math.isfinite(self.score) and all(0 <= each <= MAX_COUNT for each in counts)
 
 
 NO_OFFER: Final = Offer()

@@ -1553,6 +1553,7 @@ class Offer(_message.Message):
     LOOP_FIELD_NUMBER: _builtins.int
     CHECKSUM_FIELD_NUMBER: _builtins.int
     IS_AGREED_FIELD_NUMBER: _builtins.int
+    CONCLUDED_FIELD_NUMBER: _builtins.int
     stage: _builtins.int
     """Tells apart the agreements after one training loop. Each site goes through them in ascending order."""
     has_weights: _builtins.bool
@@ -1571,6 +1572,8 @@ class Offer(_message.Message):
     """The CRC-32 of the weights."""
     is_agreed: _builtins.bool
     """Whether the member has the result. The other fields then describe that."""
+    concluded: _builtins.int
+    """The last stage of this loop that the member has left with agreed weights. It can't send those any more."""
     def __init__(
         self,
         *,
@@ -1583,10 +1586,11 @@ class Offer(_message.Message):
         loop: _builtins.int = ...,
         checksum: _builtins.int = ...,
         is_agreed: _builtins.bool = ...,
+        concluded: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "has_weights", b"has_weights", "is_agreed", b"is_agreed", "is_best", b"is_best", "loop", b"loop", "metric", b"metric", "score", b"score", "stage", b"stage", "steps", b"steps"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "concluded", b"concluded", "has_weights", b"has_weights", "is_agreed", b"is_agreed", "is_best", b"is_best", "loop", b"loop", "metric", b"metric", "score", b"score", "stage", b"stage", "steps", b"steps"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,7 +29,8 @@ class Site:
         loop = LoopProgress(mean=1, ranks=1)
         self.held = {j: Held(Member(j, state=State.TRAINING, loop=loop), 0.0) for j in range(len(sites.models))}
         control: Any = self
-        self.agree = Agreements(control, sites.models[peer], 60.0).agree
+        agreements = Agreements(control, sites.models[peer], 60.0)
+        self.agree, self.has_missed = agreements.agree, agreements.has_missed
 
     @property
     def own(self) -> Member:
@@ -100,6 +101,26 @@ async def test_a_site_that_leaves_out_a_stage_forwards_it_and_catches_up_later()
 
     await asyncio.gather(sites.all[0].agree(Offer(2)), *map(both, sites.all[1:]))
     assert all(each.equal(sites.offered[2]) for each in sites.models)
+    assert not any(each.has_missed() for each in sites.all)
+
+
+@pytest.mark.parametrize("has_weights", [False, True])
+@pytest.mark.parametrize("is_informed", [False, True])
+@in_virtual_time
+async def test_a_late_site_fails_if_the_others_have_agreed_on_weights(has_weights: bool, is_informed: bool) -> None:
+    sites = Sites("complete", 3)
+    late, before = sites.all[2], {**sites.all[2].held}
+    late.announce(State.STARTING)
+    await asyncio.sleep(1)
+    await sites.agree(*[AVERAGE._replace(has_weights=has_weights)] * 2)
+    await sites.agree(Offer(2), Offer(2))
+    await asyncio.sleep(1)
+    late.announce(State.TRAINING)
+    assert [each.has_missed() for each in sites.all] == [False, False, has_weights]
+    if not is_informed:  # the records arrive after its offer
+        asyncio.get_running_loop().call_later(1, late.held.update, {j: late.held[j] for j in range(2)})
+        late.held.update({j: before[j] for j in range(2)})
+    assert (await late.agree(AVERAGE)).is_missed == has_weights
 
 
 @pytest.mark.parametrize("lost", [0, 2])

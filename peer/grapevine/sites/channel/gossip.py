@@ -503,11 +503,13 @@ class Agreed(NamedTuple):
         has_model: Whether the vector holds other weights now.
         is_foreign: Whether the sites have agreed on weights that this one has not offered.
         score: That of the agreed weights, if it is known and has the metric of the offer.
+        is_missed: Whether the other sites have agreed on weights without this one.
     """
 
     has_model: bool = False
     is_foreign: bool = False
     score: float | None = None
+    is_missed: bool = False
 
 
 class MetricsReport(NamedTuple):

@@ -107,7 +107,8 @@ class LeftCluster(NamedTuple):
     """The reply to `Finish`: the loop may exit.
 
     Attributes:
-        difference: With gossip, why the final models differ, or "". "left" means that others train on.
+        difference: With gossip, why the final models differ, or "". "left" means that others train on, and "missed" that they
+            have agreed on further weights without this site.
         goes_on: With gossip, whether the daemon waits for the `PhaseModel` of the next training phase.
     """
 

@@ -9,7 +9,8 @@ from grapevine.members.absence import CAUSES
 from grapevine.options.request import ClusterRequest
 from grapevine.sites.channel.gossip import LoopEnded, MeanReport
 from grapevine.sites.channel.messages import LeftCluster
-from grapevine.sites.core.daemon_connection import DaemonConnection
+from grapevine.sites.core.agreement import MISSED
+from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection
 from grapevine.sites.core.deferred_exit import set_exit_code
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_warning
@@ -31,13 +32,15 @@ LEFT: Final = (
 
 
 def leave(daemon: DaemonConnection, ended: LoopEnded, save: Callable[[], object]) -> tuple[LeftCluster, str]:
-    """Wait for the other peers. Return the daemon's reply, and why the final models differ, or "".
+    """Wait for the other peers. Return the daemon's reply, and why the final models differ, or "". Raises ClusterError.
 
     Args:
         save: Sends the final state, if it is requested.
     """
     daemon.send(ended)
     left = daemon.finish(save)
+    if left.difference == "missed":
+        raise ClusterError(MISSED, ExitCode.LOST)
     if left.difference == "left":
         return left, LEFT
     return left, left.difference and DIFFERENT + DIFFERENCES[left.difference]

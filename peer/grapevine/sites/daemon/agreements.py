@@ -6,6 +6,8 @@ An agreement has a stage, and each loop goes through its stages in ascending ord
 2. The site with the lowest id averages the chosen offers (members/offer.py) with the tree all-reduce of daemon/mean_model.py, and publishes
    the checksum. If all offers are equal, nothing is sent. If that site is lost, the next one takes over.
 3. A site that has not received these weights fetches them from a neighbour. All sites stay in the stage until the others have them.
+
+No site keeps the weights of a former stage. So a site of `grapevine.Gossip` fails if it has missed them, for instance during a restart.
 """
 
 import asyncio
@@ -57,43 +59,67 @@ class Agreements:
 
     async def agree(self, offer: Offer) -> Agreed:
         """Offer the weights in the vector, and replace them by the agreed ones."""
-        vector, means = self._vector, self._means
-        means.received = None
+        if self.has_missed():
+            return Agreed(is_missed=True)
+        vector, means, loop = self._vector, self._means, self._own.loop.mean
+        means.received, concluded = None, self._offer.concluded * (self._offer.loop == loop)
         is_usable = offer.has_weights and not self._own.is_quarantined and await asyncio.to_thread(is_finite, vector)
         own = await asyncio.to_thread(checksum, vector)
-        self._publish(offer := offer._replace(has_weights=is_usable, loop=self._own.loop.mean, checksum=own))
+        self._publish(offer := offer._replace(has_weights=is_usable, loop=loop, checksum=own, concluded=concluded))
         await self._until(self._have_all_arrived, STUCK_SECONDS)
         failures = Counter[int]()
 
+        def is_too_late() -> bool:
+            return not self._offer.is_agreed and self._has_concluded(offer.stage)
+
         async def advance() -> None:
-            while not self._offer.is_agreed:
+            while not (self._offer.is_agreed or is_too_late()):
                 await self._advance(failures)
                 await asyncio.sleep(CHECK_SECONDS)
 
         advancing = asyncio.create_task(advance())
         try:
-            await self._until(lambda: all(each.is_agreed for each in self._offers().values()), self._timeout)
+            await self._until(
+                lambda: is_too_late() or all(each.is_agreed for each in self._offers().values()), self._timeout
+            )
             if advancing.done():
                 advancing.result()
         finally:
             advancing.cancel()
         result, mean, means.mean, means.received = self._offer, means.mean, None, None
+        if is_too_late():
+            return Agreed(is_missed=True)
         if mean is None or not result.has_weights:
             self._publish(result._replace(has_weights=False, is_agreed=True))  # also after a timeout
             return Agreed()
+        self._publish(result._replace(concluded=offer.stage))
         is_own = is_usable and (mean is vector or await asyncio.to_thread(torch.equal, mean, vector))
         if mean is not vector:
             await asyncio.to_thread(vector.copy_, mean)
         return Agreed(mean is not vector, not is_own, result.score if result.metric == offer.metric != 0 else None)
 
+    def has_missed(self) -> bool:
+        """Return whether another site has agreed on weights in a stage that this one has not reached. It would have waited for it."""
+        return self._has_concluded(self._offer.stage * (self._offer.loop == self._own.loop.mean) + 1)
+
+    def _has_concluded(self, stage: int) -> bool:
+        """Return whether another site, which may have exited, has left this stage or a later one with agreed weights."""
+        own, held = self._own, self._control.coordination.members.held
+        offers = (each.member.offer for j, each in held.items() if j != own.slot)
+        return bool(own.loop.ranks) and any(each.loop == own.loop.mean and each.concluded >= stage for each in offers)
+
     async def _advance(self, failures: Counter[int]) -> None:
         """Compute or fetch the agreed weights, if that is due."""
         offers, means = self._offers(), self._means
         if (result := next((each for _, each in sorted(offers.items()) if each.is_agreed), None)) is not None:
-            holders = {j for j, each in offers.items() if each == result and failures[j] < MAX_FETCHES}
+            holders = {
+                j
+                for j, each in offers.items()
+                if each.is_agreed and each.checksum == result.checksum and failures[j] < MAX_FETCHES
+            }
             source = min(holders.intersection(self._control.transport.linked()), default=None)
             if await self._take(result, source):
-                self._publish(result)
+                self._publish(result._replace(concluded=self._offer.concluded))
             elif source is not None:
                 failures[source] += 1
         elif min(offers) == self._control.peer:
@@ -104,7 +130,7 @@ class Agreements:
                 mean = await means.compute(self._others().keys(), 0)
                 result = offers.get(min(means.summands), result)._replace(has_weights=True)
                 result, means.mean = result._replace(checksum=await asyncio.to_thread(checksum, mean)), mean
-            self._publish(result._replace(is_agreed=True))
+            self._publish(result._replace(is_agreed=True, concluded=self._offer.concluded))
 
     async def _take(self, result: Offer, source: int | None) -> bool:
         """Get the weights that another site has agreed on. Return whether that succeeded."""

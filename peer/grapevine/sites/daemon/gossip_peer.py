@@ -347,7 +347,9 @@ class GossipPeer(ScriptPeer, Peer):
             if self._trainer.is_open:  # no update is half applied then
                 await self.snapshots.between_rounds(is_last=True)
             await link.end.wait_until_needless()
-            self.left = await self.phase_end.finish(has_longer=link.end.averaged.has_longer)
+            has_longer = link.end.averaged.has_longer
+            has_missed = not has_longer and self._agreements.has_missed()
+            self.left = LeftCluster("missed") if has_missed else await self.phase_end.finish(has_longer=has_longer)
             await self._checkpoints.finish()  # after its reply, `grapevine.join` gives the daemon only seconds
         self.is_complete = not self._is_stopped()
         if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
