@@ -38,5 +38,5 @@ and daemon/site_ring.py for the length of its rounds.
   grapevine/gossip/round_closing/policies.py). Otherwise the smallest site would run ahead, and all other gradients would be stale,
   without any speedup.
 - With common data, a loop with whole batches gets the weights and the factor of a task's peer (grapevine/gossip/core/site_paces.py). They
-  multiply its learning rate during each step (api/step_rates.py).
+  multiply its learning rate during each step (core/step_rates.py).
 """

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
-from unittest.mock import MagicMock
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -44,7 +44,7 @@ def test_a_site_on_a_slow_link_waits_within_its_share(mean_seconds: float, inter
 class _Gossip:
     """The model's weight is the step, and that of a mean is its negative."""
 
-    is_over, has_own_data, data = False, False, MagicMock(share=None)
+    is_over, has_own_data, data = False, False, Mock(spec_set=["share"], share=None)
 
     def __init__(self, model: Any, *_: Any, **__: Any) -> None:
         self.weight, self.step, self.asked = model.weight.detach(), 0, list[int]()
@@ -77,8 +77,14 @@ class _Gossip:
     def end_training(self, reason: str) -> None:
         self.weight.fill_(-self.step)
 
-    def __getattr__(self, name: str) -> Any:
-        return MagicMock(return_value=None)
+    def begin_iteration(self) -> None:
+        assert self.weight == self.step
+
+    def end_iteration(self, *, is_step: bool) -> int:
+        return is_step
+
+    def agreement(self) -> None:
+        assert self.weight == -self.step
 
     def close(self) -> None:
         assert self.weight == -self.step

@@ -9,8 +9,8 @@ from grapevine.gossip.core.descent import UNKNOWN
 from grapevine.gossip.core.run_weights import Pace
 from grapevine.gossip.core.site_paces import BATCH, per_step
 from grapevine.options.plan import Workload, resolve
-from grapevine.sites.api.step_rates import RateScales
 from grapevine.sites.channel.gossip import MixedModel, SiteStanding, StepsReport
+from grapevine.sites.core.step_rates import RateScales
 from grapevine.sites.core.step_settings import StepSettings
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
 

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from grapevine.options.request import ClusterRequest
-from grapevine.sites.api.step_rates import RateScales
 from grapevine.sites.channel.gossip import LoopEnded, SiteFacts, StepsReport
 from grapevine.sites.channel.messages import Finish, LeftCluster
+from grapevine.sites.core.step_rates import RateScales
 from tests.virtual.gossip import cluster
 from tests.virtual.gossip.cluster import Fault, Plan, simulate
 from tests.virtual.gossip.oracles import common_model

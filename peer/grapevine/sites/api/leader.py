@@ -21,7 +21,6 @@ from grapevine.sites.api.observations import Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.replica import Replica, refusal
 from grapevine.sites.api.shards import local_of
-from grapevine.sites.api.step_rates import RateScales
 from grapevine.sites.channel.gossip import (
     LATER_PHASE,
     Evidence,
@@ -43,6 +42,7 @@ from grapevine.sites.core.frozen_weights import OWN_BUFFERS, FrozenWeights, Untr
 from grapevine.sites.core.model_vector import ModelVector
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.shared_model import shared_model
+from grapevine.sites.core.step_rates import RateScales
 from grapevine.sites.core.step_times import StepTimes
 from grapevine.sites.core.transfers import Transfers
 from grapevine.sites.protocol.chunk_pace import ChunkPace

@@ -2,10 +2,10 @@
 
 from typing import Any, Final
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from grapevine.sites.core.step_settings import numbers, replace
+from grapevine.training.step.copy_search import parameters_of as parameters_of
 
 #: These packages wrap the optimizers of the user.
 WRAPPING_PACKAGES: Final = {"accelerate", "lightning", "lightning_fabric", "pytorch_lightning"}
@@ -13,10 +13,6 @@ WRAPPING_PACKAGES: Final = {"accelerate", "lightning", "lightning_fabric", "pyto
 
 class StateError(Exception):
     """The training state can't be serialized, or does not match the script."""
-
-
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def without_wrapper(optimizer: Any) -> Optimizer:

@@ -38,13 +38,13 @@ class Likeness(NamedTuple):
         return self.difference < self.parameters / 4 or (may_stray and self.difference < self.tensors)
 
 
-def parameters_in(optimizer: Any) -> list[Tensor]:
+def parameters_of(optimizer: Any) -> list[Tensor]:
     return [each for group in optimizer.param_groups for each in group["params"]]
 
 
 def roles_in(optimizer: Any) -> dict[str, list[Copy]]:
     """Return the float tensors of each role with their parameters. They need not be copies."""
-    parameters = parameters_in(optimizer)
+    parameters = parameters_of(optimizer)
     by_id, seen = {id(each): each for each in parameters}, set[int]()
     owned, listed = defaultdict[str, list[Copy]](list), defaultdict[str, list[Tensor]](list)
 
@@ -117,7 +117,7 @@ def stand_ins(
 
     Copies with equal values must have the order of their parameters.
     """
-    trained = {id(each): each for optimizer in optimizers for each in parameters_in(optimizer)}
+    trained = {id(each): each for optimizer in optimizers for each in parameters_of(optimizer)}
     left, found = defaultdict[torch.Size, list[Tensor]](list), []
     for each in {id(each): each for each in parameters}.values():
         if trained.pop(id(each), None) is None and each.requires_grad:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from grapevine.training.step.copy_search import parameters_in
+from grapevine.training.step.copy_search import parameters_of
 
 type Counts = tuple[int, int]
 
@@ -130,7 +130,7 @@ class StepGuard:
     def _begin(self, optimizer: Any, *_: object) -> None:
         if self._probe is None:  # the `step` of a base class runs the hooks again
             self._turn += 1
-            self._probe = _Probe(parameters_in(optimizer), self._tensors_of, self._turn)
+            self._probe = _Probe(parameters_of(optimizer), self._tensors_of, self._turn)
 
     def after_step(self, optimizer: Any) -> bool:
         """Return whether the optimizer has taken back two probes in a row."""

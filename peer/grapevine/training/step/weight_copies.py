@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from grapevine.training.step.copy_gains import AVERAGE, gain, has_modes, is_evaluating, slope, try_eval
-from grapevine.training.step.copy_search import Copy, Likeness, have_other_gradients, likeness, parameters_in, roles_in
+from grapevine.training.step.copy_search import Copy, Likeness, have_other_gradients, likeness, parameters_of, roles_in
 from grapevine.training.step.step_probe import StepGuard
 
 #: The optimizers in these modules add no noise, and their steps begin at the parameters.
@@ -141,7 +141,7 @@ class WeightCopies:
             if Likeness(*sums).is_copy(may_stray=has_modes(optimizer)):
                 slopes.setdefault(role, 0.0)
         if tries_eval and slopes and has_modes(optimizer) and not is_evaluating(optimizer):
-            weights = [self._local(each).data for each in parameters_in(optimizer) if each.requires_grad]
+            weights = [self._local(each).data for each in parameters_of(optimizer) if each.requires_grad]
             tried = try_eval(optimizer, weights, {role: roles.get(role, ()) for role in slopes})
             slopes |= {role: slope(*sums) or slopes[role] for role, sums in self._add_up(tried).items()}
 
@@ -151,7 +151,7 @@ class WeightCopies:
             if has_modes(optimizer) and not is_evaluating(optimizer):
                 found = roles_in(optimizer).items()
                 roles = {role: each for role, each in found if all(p.shape == c.shape for p, c in each)}
-                tried = try_eval(optimizer, [each.data for each in parameters_in(optimizer)], roles)
+                tried = try_eval(optimizer, [each.data for each in parameters_of(optimizer)], roles)
                 watched.slopes |= {role: value for role in tried if (value := slope(*tried[role], min_fit=0.999))}
 
     def _add_up(self, own: Mapping[str, Sequence[float]]) -> dict[str, list[float]]:

@@ -30,12 +30,12 @@ from grapevine.scripts.runtime.recovery.inventory import Inventory
 from grapevine.scripts.runtime.state.heap import one_scan
 from grapevine.scripts.runtime.step_gradients.gradient_vector import GradientVector
 from grapevine.scripts.runtime.step_gradients.hooks import Gradients
-from grapevine.sites.api.step_rates import RateScales
 from grapevine.sites.channel.gossip import Evidence, MixedModel, StepsReport
 from grapevine.sites.core.daemon_connection import DaemonConnection
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.shared_model import SharedModel
 from grapevine.sites.core.site import Site, common_rate
+from grapevine.sites.core.step_rates import RateScales
 from grapevine.sites.core.step_settings import rate_of, with_rate
 from grapevine.sites.core.step_times import StepTimes
 from grapevine.system.own_process import print_notice
