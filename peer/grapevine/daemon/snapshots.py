@@ -205,17 +205,21 @@ class Snapshots(ABC):
         checkpoints = self._checkpoints
         if is_last:
             await checkpoints.finish()
-        if not all(request.done() for request in self._requests):
-            try:
-                self._answer(await self.take())
-            except BadSnapshot:
-                self._answer(None)
+        await self.answer_waiting()
         if checkpoints.is_due(round, round_seconds, self.clock.seconds(), self.typical_bytes, is_last=is_last):
             take = partial(self._take, with_edges=True, position=position)
             try:
                 await checkpoints.write(take, self._sent.nbytes, is_last=is_last)
             except BadSnapshot as error:
                 checkpoints.failed(round, f": it {error}")
+
+    async def answer_waiting(self) -> None:
+        """Answer the waiting calls of `next`. No update may be half applied."""
+        if not all(request.done() for request in self._requests):
+            try:
+                self._answer(await self.take())
+            except BadSnapshot:
+                self._answer(None)
 
     def end(self) -> None:
         """Refuse all waiting and later calls of `next`, because the training has ended."""

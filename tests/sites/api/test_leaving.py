@@ -12,7 +12,8 @@ from torch import Tensor
 
 from grapevine import ClusterError, Gossip
 from grapevine.launch.addresses import free_address
-from tests.sites.api.groups import StartGroup, flat, network, random_rows, train_on
+from grapevine.sites.api.gossip import FrameworkGossip
+from tests.sites.api.groups import PATIENCE_SECONDS, StartGroup, flat, network, random_rows, train_on
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -81,6 +82,51 @@ def test_a_site_that_has_left_can_return(engine: str, group: StartGroup) -> None
 
     assert back[0]
     assert torch.equal(back[2], other.results()[0][2])
+
+
+def _with_average(address: str, is_late: bool, has_agreed: bool) -> Tensor:
+    """The first site stays in the run, before or after its agreement, until the late one has the final mean."""
+
+    def stay() -> None:
+        Path("ended").touch()
+        until = time.monotonic() + PATIENCE_SECONDS
+        while not (is_late or Path("returned").exists()) and time.monotonic() < until:
+            time.sleep(0.05)
+
+    optimizer = torch.optim.SGD((model := network()).parameters(), 0.02)
+    with FrameworkGossip(model, optimizer, address, peers=2, min_peers=1, metrics_port=-1) as gossip:
+        for step in gossip.steps(5):
+            train_on(model, optimizer, random_rows(gossip.seed, step))
+        gossip.end_training()
+        agreement = gossip.agreement()
+        assert agreement is not None
+        if is_late:
+            Path("returned").touch()
+        else:
+            next(model.parameters()).detach().mul_(0.5)
+        if not has_agreed:
+            stay()
+        agreement.average(1, 5 * (not is_late))
+        stay()
+    return flat(model)
+
+
+@nightly
+@pytest.mark.parametrize("has_agreed", [False, True])
+def test_a_site_that_starts_after_the_final_mean_gets_the_average_or_fails(
+    has_agreed: bool, group: StartGroup, tmp_path: Path
+) -> None:
+    first = group(0, _with_average, address := free_address(), False, has_agreed)
+    first.wait_until((tmp_path / "ended").exists)
+    late = group(0, _with_average, address, True, has_agreed)
+    (weights,) = first.results()
+
+    assert "different models" not in first.output
+    if has_agreed:
+        with pytest.raises(AssertionError, match=r"ClusterError: .*while this site was away"):
+            late.results()
+    else:
+        assert torch.equal(late.results()[0], weights)
 
 
 def _scheduled_site(address: str, total: int) -> str | int:

@@ -319,7 +319,8 @@ class GossipPeer(ScriptPeer, Peer):
         """Serve the script, and stop this peer when it has ended."""
         script, link = self._script, self._link_to_script
         works = [self._serve(), script.closed.wait(), link.end.run(), link.keep_publishing(), self._report_others()]
-        tasks = [*map(asyncio.ensure_future, [*works, link.interim.run(), self._agreements.run(script.send)])]
+        works += [link.interim.run(), self._agreements.run(script.send), self._admit_late_sites()]
+        tasks = [*map(asyncio.ensure_future, works)]
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
@@ -354,6 +355,15 @@ class GossipPeer(ScriptPeer, Peer):
         self.is_complete = not self._is_stopped()
         if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages
             self._script.send(self.left)
+
+    async def _admit_late_sites(self) -> None:
+        """Send snapshots after the final mean, when no round ends, so that a late site takes part in the agreements. Never returns."""
+        link = self._link_to_script
+        while True:
+            await asyncio.sleep(COUNT_SECONDS)
+            own = link.progress
+            if own.ranks and link.has_ended and own.mean >= own.num_left and not own.is_open and self._trainer.is_open:
+                await self.snapshots.answer_waiting()
 
     async def _report_others(self) -> None:
         """Notify the script whenever the number of peers changes, and track missing sites. Never returns."""
