@@ -15,10 +15,10 @@ from torch import Tensor, nn
 
 from grapevine.sites.api.agreement import Agreement
 from grapevine.sites.api.gossip import FrameworkGossip
-from grapevine.sites.api.options import as_list, checked_optimizers
+from grapevine.sites.api.options import as_list
 from grapevine.sites.api.results import usable_metrics
 from grapevine.sites.api.site_data import SiteData
-from grapevine.sites.api.unfreezing_code import foreseen, names_in_hooks
+from grapevine.sites.api.unfreezing_code import names_in_hooks
 from grapevine.system.invitation import hide
 
 #: The name of the checkpoint in which a site saves the best model of another one.
@@ -67,16 +67,14 @@ class FrameworkSite:
         is_estimate: bool,
         hooks: Sequence[object],
         unfreezes: Sequence[Tensor] = (),
+        may_unfreeze: Sequence[Tensor] = (),
     ) -> None:
         """Join the run. `step` is that of the framework's own checkpoint, and `hooks` are the objects that get its events."""
         self._fail(RuntimeError())  # an earlier training has failed
-        options = {**self._options}
-        if options.get("unfreezes") is None:
-            options["unfreezes"] = [
-                unfreezes,
-                foreseen(model, checked_optimizers(model, optimizers), names_in_hooks(hooks)),
-            ]
-        self.gossip = FrameworkGossip(model, optimizers, self._address, scheduler=schedulers, step=step, **options)
+        self.gossip = FrameworkGossip(
+            model, optimizers, self._address, scheduler=schedulers, step=step, **self._options
+        )
+        self.gossip.foresee(unfreezes, may_unfreeze, names_in_hooks(hooks))
         self.gossip.__enter__()
         self._is_open, self._is_in_run, self._stops_early = True, True, False
         with self._leaving_on_error():

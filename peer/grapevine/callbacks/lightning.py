@@ -47,6 +47,7 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             is_estimate=plan.is_estimate,
             hooks=[module, *trainer.callbacks],
             unfreezes=plan.unfreezes,
+            may_unfreeze=plan.may_unfreeze,
         )
         assert self.gossip is not None
         plan.begin(self.gossip)

@@ -7,7 +7,6 @@ from functools import partial
 from operator import add
 from typing import Any, Final
 
-from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from grapevine.sites.api.gossip import FrameworkGossip
@@ -29,7 +28,8 @@ class LightningSchedules:
         own_steps: The step of the Trainer's own checkpoint.
         total: The number of steps. With manual optimization, it is an upper bound until `end_batch` corrects it.
         is_estimate: Whether `total` may differ between the sites.
-        unfreezes: What the finetuning callbacks may unfreeze.
+        unfreezes: What a `BackboneFinetuning` unfreezes.
+        may_unfreeze: All parameters, if there is another finetuning callback, because that does not name any.
     """
 
     def __init__(self, trainer: Any) -> None:
@@ -45,7 +45,9 @@ class LightningSchedules:
         # Lightning counts the step of each optimizer, and a manual loop may leave some out.
         self._limits = _Limit(max_steps), _Limit(batches * trainer.max_epochs if trainer.max_epochs > 0 else math.inf)
         self._finetuning = [each for each in trainer.callbacks if hasattr(each, "finetune_function")]
-        self.unfreezes = [each for callback in self._finetuning for each in _frozen_by(callback, trainer)]
+        module, kinds = trainer.lightning_module, {type(each).__name__ for each in self._finetuning}
+        self.unfreezes = [*module.backbone.parameters()] if "BackboneFinetuning" in kinds else []
+        self.may_unfreeze = [*module.parameters()] if kinds - {"BackboneFinetuning"} else []
         self._next_epoch = -(-self.own_steps // self._epoch) if self._epoch else 0
         self._global_step, self._num_batches = trainer.global_step, 0
         self._save_schedulers()
@@ -185,12 +187,6 @@ class TrainerAt:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._trainer, name)
-
-
-def _frozen_by(callback: Any, trainer: Any) -> list[nn.Parameter]:
-    """Return the parameters that a finetuning callback may unfreeze. Only Lightning's own one says which they are."""
-    module = trainer.lightning_module
-    return [*(module.backbone if type(callback).__name__ == "BackboneFinetuning" else module).parameters()]
 
 
 def _shifted(plan: Callable[[int], int], lead: int, step: int) -> int:

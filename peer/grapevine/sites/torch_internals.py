@@ -15,6 +15,10 @@ from grapevine.system.torch_internals import COMPILER, field, find, member
 copy_each: Final[Callable[[Sequence[Tensor], Sequence[Tensor]], object]] = find("torch:_foreach_copy_")
 #: The base class of BatchNorm and InstanceNorm.
 NormBase: Final[type[nn.Module]] = find("torch.nn.modules.batchnorm:_NormBase")
+#: Calls a function at the end of the current backward pass.
+after_backward: Final[Callable[[Callable[[], object]], object]] = find(
+    "torch.autograd:Variable._execution_engine.queue_callback"
+)
 PRE_HOOKS: Final = field("torch.nn:Module._forward_pre_hooks")
 #: The iterator with the persistent workers.
 KEPT_ITERATOR: Final = field("torch.utils.data:DataLoader._iterator")

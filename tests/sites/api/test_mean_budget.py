@@ -49,6 +49,9 @@ class _Gossip:
     def __init__(self, model: Any, *_: Any, **__: Any) -> None:
         self.weight, self.step, self.asked = model.weight.detach(), 0, list[int]()
 
+    def foresee(self, named: list[Tensor], guessed: list[Tensor], names: set[str]) -> None:
+        assert [*named, *guessed] == []
+
     def __enter__(self) -> _Gossip:
         return self
 

@@ -221,3 +221,19 @@ def test_sites_differ_by_what_changes_the_training() -> None:
 
     assert "lr, which is 0.002 here" in what(resumed(initial_lr=0.002), plain)
     assert not what(resumed(initial_lr=0.002, swa_lr=0.002), plain)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_in_optimizer", [False, True])
+def test_sites_that_unfreeze_later_compare_their_optimizers(is_in_optimizer: bool) -> None:
+    def frozen(lr: float, unfreezes: slice) -> Problem:
+        (model := network()).get_submodule("0").requires_grad_(False)
+        trained = model if is_in_optimizer else model.get_submodule("2")
+        return describe(
+            Replica(model, [torch.optim.AdamW(trained.parameters(), lr)], [*model.children()][unfreezes]), 0, ()
+        )
+
+    named, foreseen = slice(1), slice(None)
+    assert "lr, which is 0.1 here" in str(difference(frozen(0.1, foreseen), frozen(0.01, foreseen)))
+    assert not difference(frozen(0.01, named), frozen(0.01, foreseen))
+    assert not difference(_problem(step=100), frozen(0.01, named))  # it has resumed after the unfreezing

@@ -293,6 +293,34 @@ class Hooks:
         _unfreeze(model)
 
 
+def _attack(model: nn.Module, x: Any) -> None:
+    x.requires_grad = True
+    model(x).sum().backward()
+    x.grad.sign()
+
+
+def _penalize(model: nn.Module, real: Any, fake: Any) -> None:
+    mixed = (real + fake).to("cpu").requires_grad_()
+    torch.autograd.grad(model(real.requires_grad_()).sum(), inputs=[real])
+    model(mixed + fake.detach().requires_grad_(True))
+
+
+def _unfreeze_and_read(model: nn.Module) -> None:
+    for _, each in model.named_parameters():
+        assert each.grad is None
+        each.requires_grad_()
+
+
+def test_the_gradient_of_an_input_is_no_unfreezing() -> None:
+    (model := nn.Linear(9, 9)).weight.requires_grad_(False)
+    with Block() as of_inputs:
+        _attack(model, torch.ones(9))
+        _penalize(model, torch.ones(9), torch.ones(9))
+    with Block() as of_weights:
+        _unfreeze_and_read(nn.Linear(1, 1))
+    assert [bool(foreseen(model, [SGD(model.parameters())], each)) for each in (of_inputs, of_weights)] == [False, True]
+
+
 @pytest.mark.parametrize("head", ["head", "lora_A"])
 def test_frozen_weights_are_mixed_only_if_the_loop_can_unfreeze_them(head: str) -> None:
     model = nn.ModuleDict({"backbone": nn.Linear(9, 9).requires_grad_(False), head: nn.Linear(1, 1)})

@@ -10,6 +10,8 @@ from torch.optim import SGD, Adam, lr_scheduler
 
 from grapevine import ClusterError, Gossip
 from grapevine.launch.addresses import free_address
+from grapevine.sites.api.ranks import Ranks
+from grapevine.sites.api.unfreezing import UnfrozenGradients
 from tests.sites.api.groups import StartGroup, flat, loss_of, network, random_rows, rank, train_on, wrapped
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -107,7 +109,8 @@ def _finetuned(address: str, layout: str, unfrozen_at: int, options: dict[str, A
     backbone, _, head = (inner := network()).children()
     before, model = flat(backbone.requires_grad_(False)), wrapped(inner, layout)
     optimizer = Adam((model if options == RING else head).parameters(), 0.01)
-    with Gossip(model, optimizer, address, closing="barrier", **TWO | options) as gossip:
+    named = backbone if "partition" in options else None
+    with Gossip(model, optimizer, address, closing="barrier", unfreezes=named, **TWO | options) as gossip:
         for step in gossip.steps(30):
             backbone.requires_grad_(step >= unfrozen_at)
             if step == unfrozen_at and options != RING:
@@ -167,7 +170,8 @@ def _with_input_gradients(address: str, **options: Any) -> str:
         with Gossip(model, optimizer, address, checkpoint="saved", min_peers=1, **TWO | options) as gossip:
             first = gossip.step
             for _ in gossip.steps(3):
-                model(torch.ones(1, 16).requires_grad_()).sum().backward()
+                x = torch.ones(1, 16)
+                model(x.requires_grad_()).sum().backward()
                 optimizer.step()
     except ClusterError as error:
         return str(error)
@@ -175,11 +179,51 @@ def _with_input_gradients(address: str, **options: Any) -> str:
 
 
 def _resumed_after_a_false_alarm(address: str) -> list[str]:
-    return [_with_input_gradients(address, unfreezes=each) for each in ((), None, ())]
+    return [_with_input_gradients(address, unfreezes=each) for each in ((), None)]
 
 
 @pytest.mark.nightly
-def test_a_checkpoint_without_the_frozen_weights_names_the_option_that_opens_it(group: StartGroup) -> None:
-    ((first, refused, resumed),) = group(0, _resumed_after_a_false_alarm, free_address()).results()
-    assert (first, resumed) == ("0", "3")
-    assert "pass unfreezes=[]" in refused
+def test_a_checkpoint_without_the_frozen_weights_resumes_after_a_false_alarm(group: StartGroup) -> None:
+    site = group(0, _resumed_after_a_false_alarm, free_address())
+    assert site.results() == [["0", "3"]]
+    assert "without the frozen weights" in site.output
+
+
+def _with_personal_head(address: str) -> bool:
+    """Return whether the site sends its head."""
+    backbone, _, head = (model := network()).children()
+    optimizer, personal = SGD(backbone.parameters()), SGD([next(head.parameters())])
+    with Gossip(model, optimizer, address, partition="own", min_peers=1, **TWO) as gossip:
+        personal.add_param_group({"params": head.bias})
+        return gossip._own.leader.model.message.num_params > len(flat(backbone))
+
+
+@pytest.mark.nightly
+def test_a_private_site_does_not_mix_a_personal_head(group: StartGroup) -> None:
+    site = group(0, _with_personal_head, free_address())
+    assert site.results() == [False]
+    assert "sends only those that you name" in site.output
+
+
+def _clipped_gradients() -> None:
+    """Compare the gradients after each backward pass with those of the whole batch."""
+    backbone = next((inner := network()).children()).requires_grad_(False)
+    model, alone = wrapped(inner, "ddp"), network()
+    unfrozen = UnfrozenGradients(Ranks(), inner, [*backbone.parameters()])
+    assert not any(each.requires_grad for each in backbone.parameters())
+    backbone.requires_grad_()
+    for rows in torch.arange(32).view(2, 2, 2, 4):  # steps, micro-batches, ranks
+        with model.no_sync():
+            torch.autograd.backward(loss_of(model, rows[0, rank()]))
+        torch.autograd.backward(loss_of(model, rows[1, rank()]))
+        torch.autograd.backward(2 * loss_of(alone, rows.flatten()))
+        for each in (model, alone):
+            torch.nn.utils.clip_grad_norm_(each.parameters(), 0.1)
+        unfrozen.before_update([*model.parameters()])
+        torch.testing.assert_close(*([each.grad for each in one.parameters()] for one in (model, alone)))
+        for each in (model, alone):
+            each.zero_grad()
+
+
+def test_the_ranks_of_ddp_clip_the_mean_gradient_of_unfrozen_weights(group: StartGroup) -> None:
+    assert group(2, _clipped_gradients).results() == [None, None]

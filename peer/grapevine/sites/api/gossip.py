@@ -25,13 +25,13 @@ from grapevine.sites.api.results import TOO_LATE, checked_metrics
 from grapevine.sites.api.schedule import Schedule
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_rank import SiteRank
-from grapevine.sites.api.unfreezing import parameters_in
+from grapevine.sites.api.unfreezing import OTHER_LAYOUT, parameters_in
 from grapevine.sites.api.unfreezing_code import foreseen, names_in_block
 from grapevine.sites.channel.gossip import MetricsReport, SiteFacts
 from grapevine.sites.channel.messages import Interrupt
 from grapevine.sites.core import daemon_connection
 from grapevine.system.invitation import hide
-from grapevine.system.own_process import print_warning
+from grapevine.system.own_process import print_notice, print_warning
 
 NOT_ALL_RANKS: Final = (
     "only some ranks of this site have entered gossip.mean(); enter it on all ranks, and put `if rank == 0:` inside the block. "
@@ -63,7 +63,8 @@ class Gossip:
         scheduler: The learning-rate scheduler, or a list of them. Step it as usual, after each step or epoch. It follows if `step` jumps.
         unfreezes: The frozen modules or parameters that the loop trains later, by `requires_grad_(True)` or `add_param_group`. They are
             mixed from the start, so each site may unfreeze them at another step. Other frozen weights are not sent. By default, these
-            are all frozen weights if the code of the block has such a call, except in a model with LoRA or other adapters.
+            are all frozen weights if the code of the block has such a call, except in a model with LoRA or other adapters. With
+            private data, the default has only those that are in an optimizer.
         batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
             measured in the first steps, from the first dimension of the model's input.
         weight: A factor for this site's updates, which replaces the one from the batch sizes and speeds.
@@ -122,7 +123,8 @@ class Gossip:
             )
         check_numbers(step, batch_size, weight)
         self._model, self._optimizers = model, checked_optimizers(model, optimizer)
-        self._unfreezes = None if unfreezes is None else [*parameters_in(unfreezes)]
+        self._unfreezes = [*parameters_in(() if unfreezes is None else unfreezes)]
+        self._foreseen: Sequence[Tensor] | None = None if unfreezes is None else ()
         self._position, self._arguments = Position(step, Schedule(as_list(scheduler))), [address, config, options]
         self._facts = SiteFacts(batch_size=batch_size or 0, weight=float(weight or 0))
         self._site = self._seed = 0
@@ -137,18 +139,18 @@ class Gossip:
         if self._state != "new":
             raise refusal("a Gossip object has only one `with` block; create another one")
         self._state, self._pid = "closed", os.getpid()
-        if self._unfreezes is None:
+        if self._foreseen is None:
             names = names_in_block(getattr(inspect.currentframe(), "f_back", None))
-            self._unfreezes = [*foreseen(self._model, self._optimizers, names)]
+            self._foreseen = foreseen(self._model, self._optimizers, names)
         try:
-            self._begin()
+            self._begin(self._foreseen)
         except BaseException:
             self._cleanup.close()
             raise
         self._state = "training"
         return self
 
-    def _begin(self) -> None:
+    def _begin(self, foreseen: Sequence[Tensor]) -> None:
         model, position, cleanup = self._model, self._position, self._cleanup
         own = SiteRank(
             model,
@@ -158,10 +160,20 @@ class Gossip:
             cleanup,
             lambda: self._loop.hooks.paused(),
             self._unfreezes,
+            foreseen,
         )
         self._own, self._daemon, request = own, own.daemon, own.request
         position.schedule.complete(self._optimizers)
-        joined, reply, step = own.join(position.step)
+        try:
+            joined, reply, step = own.join(position.step)
+        except daemon_connection.ClusterError as error:
+            if not (foreseen and "different model" in str(error)):
+                raise
+            if not own.ranks.rank:
+                print_notice(OTHER_LAYOUT)
+            cleanup.close()
+            self._begin(())
+            return
         self._site = joined.peer
         self._seed = zlib.crc32(f"{request.options.get('seed', 0)} {self._site} {step} {next(_BLOCKS)}".encode()) >> 1
         if (lead := position.begin(step, reply, keeps_training=request.keep_training)) and not own.ranks.rank:
@@ -443,6 +455,11 @@ class Gossip:
 
 class FrameworkGossip(Gossip):
     """Adds what `grapevine.callbacks` need, because a framework has its own loaders, and evaluates after its last step."""
+
+    def foresee(self, named: Sequence[Tensor], guessed: Sequence[Tensor], names: set[str]) -> None:
+        """Set the default of `unfreezes` before the block, from what callbacks unfreeze or may unfreeze, and from the names in hooks."""
+        if self._foreseen is None:
+            self._unfreezes, self._foreseen = [*named], [*guessed, *foreseen(self._model, self._optimizers, names)]
 
     @property
     def data(self) -> SiteData:

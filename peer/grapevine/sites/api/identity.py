@@ -56,7 +56,10 @@ def frozen_sketches(
 
 
 def _optimizers(replica: Replica, *, is_new: bool) -> Iterator[Sketch]:
-    """Yield each setting for all parameters in the order of the model, so that their groups do not count."""
+    """Yield each setting for all parameters in the order of the model, so that their groups do not count.
+
+    Some parameters may get their optimizer only later. A site is then compared only with those that lack the same ones.
+    """
     by_id: dict[int, dict[str, object]] = {}
     for optimizer in replica.optimizers:
         for group in optimizer.param_groups:
@@ -64,10 +67,12 @@ def _optimizers(replica: Replica, *, is_new: bool) -> Iterator[Sketch]:
             if "initial_lr" in group and (is_new or "swa_lr" not in group):  # Lightning's SWA overwrites it in mid-run
                 values["lr"] = float(group["initial_lr"])
             by_id |= dict.fromkeys(map(id, group["params"]), values)
-    found = [by_id[id(each)] for each in replica.parameters if id(each) not in replica.later]
+    found = [by_id[id(each)] for each in replica.parameters if id(each) in by_id]
+    lacking = [number for number, each in enumerate(replica.parameters) if id(each) not in by_id]
     for name in dict.fromkeys(name for values in found for name in values):
         if name != "lr" or all("lr" in values for values in found):
-            yield _sketch(f"the optimizer's {name}", [values.get(name) for values in found])
+            sketch = _sketch(f"the optimizer's {name}", [values.get(name) for values in found])
+            yield sketch._replace(key=_key(f"{sketch.key} {lacking}")) if lacking else sketch
 
 
 def _settings(group: dict[str, Any]) -> dict[str, object]:

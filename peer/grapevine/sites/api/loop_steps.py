@@ -22,7 +22,7 @@ from grapevine.sites.api.ring_ranks import fused_scale
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_rank import SiteRank
 from grapevine.sites.api.step_hooks import StepHooks
-from grapevine.sites.api.unfreezing import average_gradients
+from grapevine.sites.api.unfreezing import UnfrozenGradients
 from grapevine.sites.channel.gossip import MixedModel
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.site import common_rate
@@ -61,6 +61,7 @@ class LoopSteps:
         self._cadence, self._unchecked = Cadence(len(own.replica.optimizers)), {*range(len(own.replica.optimizers))}
         own.states.read_scheduled = position.schedule.positions
         self.chunks = Chunks(model, own.ranks, lambda: 0.0 if own.daemon is None else own.daemon.waited, own.ring)
+        self._unfrozen = UnfrozenGradients(own.ranks, own.replica.model, own.replica.frozen)
         restore, is_ignored = self._after_update, partial(own.replica.is_initializing, own.ranks)
         self.hooks = StepHooks(
             own.replica.optimizers, self._before_update, restore, self._after_step, is_ignored, self._has_gone_on
@@ -69,6 +70,7 @@ class LoopSteps:
     def close(self) -> None:
         self.hooks.close()
         self.chunks.close()
+        self._unfrozen.close()
 
     # iterations
 
@@ -156,7 +158,7 @@ class LoopSteps:
         for each in () if own.ranks.rank else range(len(optimizers)) if self.hooks.is_between_steps else (number,):
             own.leader.before_step(optimizers[each], each)
         own.states.complete(optimizer)
-        average_gradients(own.ranks, own.replica.unfrozen_in(optimizer))
+        self._unfrozen.before_update(parameters_of(optimizer))
         if own.ring is None:
             self._before_own_update(optimizer, number)
         else:

@@ -79,8 +79,7 @@ class Replica:
     Attributes:
         parameters: Those in the model vector. They have the order of the model, because sites may group them differently.
         copies: The other copies of these. If the optimizers train float32 copies of the model, those are the `parameters`.
-        later: The ids of the `parameters` that the script may train only later.
-        is_widened: Whether the vector would lack some of these without `unfreezes`.
+        frozen: The `parameters` that are frozen at the start.
         further: Other tensors that the ranks are about to transfer.
     """
 
@@ -98,10 +97,10 @@ class Replica:
         later = {id(self._stand_ins.get(id(each), each)) for each in parameters_in(unfreezes)}
         if not later <= {*map(id, self._named.values())}:
             raise refusal("unfreezes must be modules or parameters of the model, after fully_shard")
-        self.later = {id(each) for each in self._named.values() if id(each) in later and each.is_floating_point()}
-        self._frozen = {id(each) for each in self._named.values() if id(each) in later and not each.requires_grad}
-        self.is_widened = not self.later <= mixed
-        mixed |= self.later
+        mixed |= {id(each) for each in self._named.values() if id(each) in later and each.is_floating_point()}
+        self.frozen: list[Tensor] = [
+            each for each in self.model.parameters() if id(each) in mixed and not each.requires_grad
+        ]
         self.parameters: list[Tensor] = [each for each in self._named.values() if id(each) in mixed]
         if len(self.parameters) < len(mixed):
             raise refusal(
@@ -110,10 +109,6 @@ class Replica:
             )
         if not (self._stand_ins or any(each.requires_grad for each in self.parameters)):
             raise refusal("the optimizer has no parameter that requires a gradient, so there is nothing to train")
-
-    def unfrozen_in(self, optimizer: Optimizer) -> list[Tensor]:
-        """Return the parameters of `unfreezes` that were frozen at the start, and that this optimizer has now."""
-        return [each for each in parameters_of(optimizer) if id(each) in self._frozen] if self._frozen else []
 
     def lacks_optimizer(self) -> str:
         """Return the name of a parameter in the model vector that no optimizer has yet, or ""."""

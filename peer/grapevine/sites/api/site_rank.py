@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any, Final
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from grapevine.options.request import ClusterRequest
@@ -17,13 +17,14 @@ from grapevine.sites.api.ring import Ring, sums_gradients
 from grapevine.sites.api.site_data import data_rank
 from grapevine.sites.api.site_state import SiteState
 from grapevine.sites.api.stop_signals import StopSignals
-from grapevine.sites.api.unfreezing import OTHER_LAYOUT
+from grapevine.sites.api.unfreezing import NOT_NAMED
 from grapevine.sites.api.weight_averages import WeightAverages
 from grapevine.sites.channel.gossip import MixedModel, SiteFacts
 from grapevine.sites.channel.messages import Joined
 from grapevine.sites.core.background import MAX_LOSSES
-from grapevine.sites.core.daemon_connection import ClusterError, DaemonConnection, connect
+from grapevine.sites.core.daemon_connection import DaemonConnection, connect
 from grapevine.sites.core.daemon_process import start_daemon, wait_for
+from grapevine.sites.core.optimizers import parameters_of
 from grapevine.system.own_process import print_warning
 
 UNKNOWN_BATCH: Final = (
@@ -41,6 +42,7 @@ class SiteRank:
         cleanup: Gets the functions that free the parts, also if the constructor fails.
         without_hooks: See `RingRanks`.
         unfreezes: See `Gossip`.
+        foreseen: Further parameters that the loop seems to train later. With private data, only those in an optimizer count.
 
     Attributes:
         daemon: None except on rank 0.
@@ -60,6 +62,7 @@ class SiteRank:
         cleanup: ExitStack,
         without_hooks: Callable[[], AbstractContextManager[object]],
         unfreezes: object = (),
+        foreseen: Sequence[Tensor] = (),
     ) -> None:
         self.daemon: DaemonConnection | None = None
         self.ring: Ring | None = None
@@ -68,14 +71,20 @@ class SiteRank:
         cleanup.callback(self.signals.close)  # the last one to run, because it may end the process
         ranks = self.ranks = Ranks()
         cleanup.callback(ranks.close)
-        replica = self.replica = Replica(model, optimizers, unfreezes)
+        replica = Replica(model, optimizers, [unfreezes, foreseen])
         replica.check_layout(ranks)
+        request = self.request = ranks.lead(partial(self._start_daemon, arguments, cleanup))
+        if request.has_own_data and foreseen:  # the others may be personal layers
+            owned, widest = {id(p) for each in optimizers for p in parameters_of(each)}, len(replica.parameters)
+            replica = Replica(model, optimizers, [unfreezes, [each for each in foreseen if id(each) in owned]])
+            if len(replica.parameters) < widest and not ranks.rank:
+                print_warning(NOT_NAMED)
+        self.replica = replica
         replica.copies.connect(ranks)
         cleanup.callback(replica.copies.release)
         states = self.states = SiteState(replica, ranks)
         cleanup.callback(states.close)
         self.averages = WeightAverages(replica, ranks)
-        request = self.request = ranks.lead(partial(self._start_daemon, arguments, cleanup))
         self.losses, self.first_batches = Losses(ranks, request.local_steps + MAX_LOSSES), FirstBatches(model)
         cleanup.callback(self.first_batches.close)
         self._num_copies = ranks.size // data_rank(model, ranks)[1]  # tensor-parallel ranks have the same batch
@@ -99,14 +108,9 @@ class SiteRank:
 
     def join(self, step: int) -> tuple[Joined, MixedModel, int]:
         """Join the run, and load its state. `step` is that of the user's own checkpoint. Also return the step of the run."""
-        try:
-            (joined, reply, self.mixes_gradients), step, saved = self.ranks.lead(
-                lambda: (self.leader.begin(step), self.leader.steps, self.states.scheduled)
-            )
-        except ClusterError as error:
-            if self.replica.is_widened and "different model" in str(error):
-                raise ClusterError(OTHER_LAYOUT.format(error), error.code) from None
-            raise
+        (joined, reply, self.mixes_gradients), step, saved = self.ranks.lead(
+            lambda: (self.leader.begin(step), self.leader.steps, self.states.scheduled)
+        )
         self.averages.follow_join()
         standing = reply.standing._replace(scheduled=(*reply.standing.scheduled, *saved))
         return joined, reply._replace(standing=standing), step

@@ -3,11 +3,16 @@
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
+from grapevine.sites.api.instances import instances_of
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.shards import is_sharded
+from grapevine.sites.torch_internals import after_backward
 
 NOT_IN_RING: Final = (
     "unfreezes: with ring-all-reduce, all sites apply each gradient, so the optimizer needs {} from the start. Give it all "
@@ -15,8 +20,11 @@ NOT_IN_RING: Final = (
     "callbacks need"
 )
 OTHER_LAYOUT: Final = (
-    "{}. This site also mixes its frozen weights, because its loop may unfreeze them. If the run has begun without them, as all "
-    "runs up to version 0.7 did, pass unfreezes=[]"
+    "the run has another model; trying again without the frozen weights, which this loop seemed to unfreeze"
+)
+NOT_NAMED: Final = (
+    "this loop may give its optimizer further parameters, but a private site sends only those that you name. Pass them as "
+    "`unfreezes` at all sites, or the loop stops when it trains them. If it never does, pass unfreezes=[]"
 )
 
 
@@ -31,12 +39,56 @@ def parameters_in(parts: Any) -> Iterator[object]:
         yield parts
 
 
-def average_gradients(ranks: Ranks, parameters: Sequence[Tensor]) -> None:
-    """Average the gradients over the ranks. DDP leaves out the parameters that were frozen when it was created."""
-    replicated = [each for each in parameters if not is_sharded(each)]
-    if ranks.size == 1 or not any(each.requires_grad for each in replicated):
-        return
-    counts = ranks.add_up([each.grad is not None and not each.grad.is_sparse for each in replicated])
-    found = [each.grad for each, count in zip(replicated, counts, strict=True) if count == ranks.size]
-    for work in [dist.all_reduce(each.div_(ranks.size), async_op=True) for each in found if each is not None]:
-        work.wait()
+class UnfrozenGradients:
+    """Averages the gradients that DDP leaves out, because their parameters were frozen when it was created.
+
+    That happens at the end of each backward pass in which DDP averages the others, so the script clips the mean. All ranks create this
+    object, and call its methods.
+    """
+
+    def __init__(self, ranks: Ranks, model: nn.Module, frozen: Sequence[Tensor]) -> None:
+        self._ranks, self._frozen = ranks, [each for each in frozen if ranks.size > 1 and not is_sharded(each)]
+        self._averaged, self._is_queued = set[int](), False
+        own = {*map(id, self._frozen)}
+        wrappers = instances_of(DistributedDataParallel) if own else ()
+        self._wrappers = [each for each in wrappers if own & {*map(id, each.parameters())}]
+        # A rank whose pass has not used the unfrozen weights must take part too.
+        hooked = [each for each in model.parameters() if self._wrappers and each.is_floating_point()]
+        self._handles = [*map(self._hook, hooked)]
+
+    def _hook(self, parameter: Tensor) -> RemovableHandle:
+        was_trained = parameter.requires_grad  # torch refuses a hook for a frozen tensor, but keeps it
+        handle: RemovableHandle = parameter.requires_grad_().register_post_accumulate_grad_hook(self._see_gradient)  # type: ignore[no-untyped-call]
+        parameter.requires_grad_(was_trained)
+        return handle
+
+    def _see_gradient(self, _: Tensor) -> None:
+        if not self._is_queued and all(each.require_forward_param_sync for each in self._wrappers):
+            self._is_queued = True
+            after_backward(self._end_pass)
+
+    def _end_pass(self) -> None:
+        self._is_queued = False
+        self._average(self._frozen)
+        self._averaged = {*map(id, self._frozen)}
+
+    def before_update(self, parameters: Sequence[Tensor]) -> None:
+        """Average the gradients of these parameters, unless a backward pass has done that since their last update."""
+        due = {*map(id, parameters)} if self._frozen else set()
+        self._average([each for each in self._frozen if id(each) in due and id(each) not in self._averaged])
+        self._averaged, self._is_queued = self._averaged - due, False
+
+    def _average(self, parameters: Sequence[Tensor]) -> None:
+        if not (trained := [each for each in parameters if each.requires_grad]):
+            return
+        counts = self._ranks.add_up([each.grad is not None and not each.grad.is_sparse for each in trained])
+        pending = []
+        for each in (each for each, count in zip(trained, counts, strict=True) if count):
+            each.grad = torch.zeros_like(each) if each.grad is None else each.grad
+            pending.append(dist.all_reduce(each.grad.detach().div_(self._ranks.size), async_op=True))
+        for work in pending:
+            work.wait()
+
+    def close(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()

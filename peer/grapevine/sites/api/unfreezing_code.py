@@ -1,13 +1,15 @@
 """Foresees from a script's code that it will unfreeze weights, if it has not passed `unfreezes`.
 
-A false alarm only sends weights that stay frozen. A miss stops the loop before its first update of such a weight leaves the site.
+A false alarm only sends weights that stay frozen, and `Gossip` ignores it if the run has begun without them. A miss stops the loop before
+its first update of such a weight leaves the site.
 """
 
 import ast
 import dis
 import linecache
 import re
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from types import CodeType, FrameType, FunctionType
 from typing import Final
 
@@ -22,6 +24,7 @@ ADDS: Final = {"add_param_group", "unfreeze_and_add_param_group"}
 UNFREEZES: Final = {"requires_grad=", "requires_grad_", "unfreeze"}
 #: The base of a model with such parameters stays frozen.
 ADAPTERS: Final = re.compile("lora|adapter", re.IGNORECASE)
+WEIGHTS: Final = re.compile("param|weight")
 #: The methods of a module or a callback that a framework calls during the training.
 HOOKS: Final = re.compile(r"training_step|optimizer_step|on_(?!fit_|train_end|init_|load_|test_|predict_)\w+")
 LIBRARIES: Final = {"grapevine", "torch", "transformers", *WRAPPING_PACKAGES}
@@ -31,10 +34,7 @@ def names_in_block(frame: FrameType | None) -> set[str]:
     """Return the names in the `with` block that a frame is entering, and in the script's functions that it names."""
     if frame is None:
         return set()
-    try:
-        tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
-    except SyntaxError, ValueError:
-        return set()
+    tree = _parsed("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
     blocks = (each for each in ast.walk(tree) if isinstance(each, ast.With))
     if (block := next((each for each in blocks if each.lineno <= frame.f_lineno < each.body[0].lineno), None)) is None:
         return set()
@@ -85,7 +85,9 @@ def _with_callees(names: set[str], scope: Mapping[str, object]) -> set[str]:
 def _names_in(code: CodeType, lines: Container[object] | None = None) -> set[str]:
     """Return the variables and attributes in some lines of a function. An attribute that gets a value ends with "="."""
     found = [(each, each.positions and each.positions.lineno) for each in dis.get_instructions(code)]
-    names, freezing = set[str](), {line for each, line in found if each.argval is False}
+    names, ignored = set[str](), {line for each, line in found if each.argval is False}
+    if any(each.argval in ("requires_grad", "requires_grad_") for each, _ in found):
+        ignored |= {*_lines_for_inputs(_parsed("".join(linecache.getlines(code.co_filename))))}
     for each, line in found:
         if lines is not None and line not in lines:
             continue
@@ -93,5 +95,62 @@ def _names_in(code: CodeType, lines: Container[object] | None = None) -> set[str
             names |= _names_in(each.argval)
         elif isinstance(each.argval, str) and each.opcode not in dis.hasconst:
             name = each.argval + "=" * (each.opname == "STORE_ATTR")
-            names |= {name} - UNFREEZES if line in freezing else {name}
+            names |= {name} - UNFREEZES if line in ignored else {name}
     return names
+
+
+@lru_cache(maxsize=4)
+def _parsed(source: str) -> ast.Module:
+    try:
+        return ast.parse(source)
+    except SyntaxError, ValueError:
+        return ast.Module()
+
+
+def _lines_for_inputs(tree: ast.AST) -> Iterator[int | None]:
+    """Yield the lines that request the gradient of an input, as for a gradient penalty or an adversarial example."""
+    for scope in (each for each in ast.walk(tree) if isinstance(each, ast.Module | ast.FunctionDef)):
+        nodes = [*_own_nodes(scope)]
+        inputs = _differentiated(nodes)
+        for node in nodes:
+            match node:
+                case ast.Attribute(value, "requires_grad" | "requires_grad_") if _is_input(value, inputs):
+                    yield node.end_lineno
+
+
+def _own_nodes(node: ast.AST) -> Iterator[ast.AST]:
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.FunctionDef):
+            yield child
+            yield from _own_nodes(child)
+
+
+def _differentiated(nodes: Iterable[ast.AST]) -> set[str]:
+    """Return the variables whose gradient the code reads, except those that iterate over parameters."""
+    found, weights = list[ast.AST](), list[ast.AST]()
+    for node in nodes:
+        match node:
+            case ast.Attribute(ast.Name() as name, "grad"):
+                found.append(name)
+            case ast.Call(ast.Attribute(attr="grad") | ast.Name("grad"), arguments, keywords):
+                found += [*arguments[1:2], *(each.value for each in keywords if each.arg == "inputs")]
+            case ast.For(target, values) | ast.comprehension(target, values) if WEIGHTS.search(ast.unparse(values)):
+                weights.append(target)
+    return _variables(found) - _variables(weights)
+
+
+def _variables(nodes: Iterable[ast.AST]) -> set[str]:
+    parts = (part for each in nodes for part in (each.elts if isinstance(each, ast.List | ast.Tuple) else [each]))
+    return {each.id for each in parts if isinstance(each, ast.Name)}
+
+
+def _is_input(value: ast.expr, inputs: Container[str]) -> bool:
+    """Return whether an expression is one of these variables, or a new tensor."""
+    match value:
+        case ast.Name(name):
+            return name in inputs
+        case ast.BinOp() | ast.Call(ast.Attribute(attr="detach" | "clone") | ast.Attribute(ast.Name("torch"))):
+            return True
+        case ast.Call(ast.Attribute(owner)):
+            return _is_input(owner, inputs)
+    return False
