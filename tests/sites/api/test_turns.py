@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import pytest
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import SGD, Adam, lr_scheduler
 
 from grapevine import ClusterError, Gossip
@@ -208,7 +208,7 @@ def test_a_private_site_does_not_mix_a_personal_head(group: StartGroup) -> None:
 def _clipped_gradients() -> None:
     """Compare the gradients after each backward pass with those of the whole batch."""
     backbone = next((inner := network()).children()).requires_grad_(False)
-    model, alone = wrapped(inner, "ddp"), network()
+    model, alone = nn.parallel.DistributedDataParallel(inner), network()
     unfrozen = UnfrozenGradients(Ranks(), inner, [*backbone.parameters()])
     assert not any(each.requires_grad for each in backbone.parameters())
     backbone.requires_grad_()

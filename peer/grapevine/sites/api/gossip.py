@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from itertools import count
 from pathlib import Path
-from typing import Any, Final, Literal, cast
+from typing import Any, Final, Literal, Self, cast
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -135,7 +135,7 @@ class Gossip:
         self._cleanup, self._pid = ExitStack(), os.getpid()
         self._daemon: daemon_connection.DaemonConnection | None = None  # only on rank 0
 
-    def __enter__(self) -> Gossip:
+    def __enter__(self) -> Self:
         if self._state != "new":
             raise refusal("a Gossip object has only one `with` block; create another one")
         self._state, self._pid = "closed", os.getpid()
