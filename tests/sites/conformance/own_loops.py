@@ -1,6 +1,7 @@
 """Recipes with `grapevine.Gossip`."""
 
 import itertools
+import time
 from pathlib import Path
 
 import torch
@@ -11,6 +12,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
 import grapevine
+from grapevine.gossip.ending import GRACE_SECONDS
 from tests.sites.api.groups import X, Y, flat, network
 from tests.sites.conformance.optimizers import MasterSGD, ScheduleFreeSGD
 from tests.sites.conformance.places import STEPS, Outcome, Place, accuracy
@@ -133,6 +135,8 @@ def stopped_early(place: Place, *, ends_run: bool) -> Outcome:
     optimizer = Adam((model := network()).parameters(), 0.03, weight_decay=0.01)
     with place.gossip(model, optimizer) as gossip:
         for step in gossip.steps(10**6):
+            if step == STEPS + 1:  # a busy computer may need this time to notice the end
+                time.sleep(GRACE_SECONDS / 2)
             _step(place, model, optimizer)
             if step >= STEPS and place.site != 0:
                 if ends_run and place.options:

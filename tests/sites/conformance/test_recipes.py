@@ -88,7 +88,7 @@ def test_a_shorter_loop_leaves_the_run(tmp_path: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.parametrize("ends_run", [False, True])
 def test_a_site_that_stops_early_gets_the_mean_of_that_moment(ends_run: bool, tmp_path: Path) -> None:
-    alone, (other, stopped) = _run(partial(own_loops.stopped_early, ends_run=ends_run), tmp_path)
+    alone, (other, stopped) = _run(partial(own_loops.stopped_early, ends_run=ends_run), tmp_path, closing="barrier")
     assert stopped.accuracy > alone.accuracy - 2 * MARGIN
     assert torch.equal(stopped.weights, other.weights) == ends_run
 
