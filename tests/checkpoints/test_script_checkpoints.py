@@ -5,7 +5,7 @@ import os
 import random
 import sys
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType
 
 import pytest
 from rich.console import Console
@@ -103,7 +103,8 @@ def test_the_modules_in_a_config_map_have_the_same_path_in_each_pod(
         (real / name).touch()
         (tmp_path / name).symlink_to(real / name)
         path = (tmp_path if module == "__main__" else real) / name  # Python imports from the real folder of the script
-        monkeypatch.setitem(sys.modules, module, SimpleNamespace(__file__=str(path)))
+        monkeypatch.setitem(sys.modules, module, ModuleType(module))
+        sys.modules[module].__file__ = str(path)
     monkeypatch.chdir(tmp_path)
     (sources := SourceDigests(["train.py"])).update()
     assert {*sources.digests} == {"train.py", "helper.py"}

@@ -22,11 +22,12 @@ from tests.system.test_layout import LOOP
 MODULE = Path(torch_internals.__file__)
 SOURCE, ROOT = MODULE.parents[2], Path(__file__).parents[2]
 MODULES = {*SOURCE.rglob("torch_internals.py"), Path(site_internals.__file__)}
-#: The names of Python, tqdm, Lightning and datasets that begin with an underscore.
+#: The names of Python, tqdm, Lightning, transformers and datasets that begin with an underscore.
 OF_OTHERS = {
     *("_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_instances", "_target", "_args", "_fd"),
     *("_processes", "_result_queue", "_writer", "_forkserver", "_forkserver_pid", "_stop", "_resource_tracker"),
     *("_default_context", "_field_defaults", "_combined_loader", "_data_fetcher", "_ex_iterable", "_distributed"),
+    *("_load_distributed_checkpoint", "_average_model", "_swap_models", "_latest_update_step", "_load_best_model"),
 }
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 #: The private names that torch is known to have.

@@ -54,7 +54,7 @@ class FrameworkSite:
         self._address, self._options = address, options
         self._mean: ExitStack | None = None
         self._agreement: Agreement | None = None  # while the site is in the run with its final model
-        self._is_open = self._is_in_run = self._has_mean = self._stops_early = False
+        self._is_open = self._is_in_run = self._has_mean = self.stops_early = False
 
     def _begin(
         self,
@@ -76,7 +76,7 @@ class FrameworkSite:
         )
         self.gossip.foresee(unfreezes, may_unfreeze, names_in_hooks(hooks))
         self.gossip.__enter__()
-        self._is_open, self._is_in_run, self._stops_early = True, True, False
+        self._is_open, self._is_in_run, self.stops_early = True, True, False
         with self._leaving_on_error():
             self.gossip.set_total(total, is_estimate=is_estimate)
 
@@ -118,10 +118,10 @@ class FrameworkSite:
         return self._has_mean or not self._is_open
 
     @property
-    def _holds_mean(self) -> bool:
+    def holds_mean(self) -> bool:
         return self._mean is not None and self._has_mean
 
-    def _show_replica(self) -> None:
+    def show_replica(self) -> None:
         mean, self._mean = self._mean, None
         if mean is not None:
             mean.close()
@@ -136,14 +136,14 @@ class FrameworkSite:
             return
         self._is_open = False
         reason: Reason = (
-            "total" if self._is_finished or not is_stopped else "early_stop" if self._stops_early else "leave"
+            "total" if self._is_finished or not is_stopped else "early_stop" if self.stops_early else "leave"
         )
         with self._leaving_on_error():
-            self._show_replica()
+            self.show_replica()
             self.gossip.end_training(reason)
             self._agreement = self.gossip.agreement()
 
-    def _average(self, stage: Stage, own_steps: int) -> None:
+    def average(self, stage: Stage, own_steps: int) -> None:
         """Give all sites the mean of the weights that callbacks have put into their models."""
         if self._agreement is not None:
             with self._leaving_on_error():
@@ -155,7 +155,7 @@ class FrameworkSite:
             with self._leaving_on_error():
                 self._agreement.average_in(callbacks, range(Stage.IN_CALLBACKS, Stage.BEST))
 
-    def _leave(self) -> None:
+    def leave(self) -> None:
         """Leave the run after `_end_training`."""
         if self.gossip is not None and self._is_in_run:
             self._is_in_run, self._agreement = False, None
@@ -166,4 +166,4 @@ class FrameworkSite:
         if self.gossip is not None and self._is_in_run:
             self._is_open, self._is_in_run, self._agreement = False, False, None
             self.gossip.__exit__(type(error), error, None)
-            self._show_replica()  # this only forgets the mean
+            self.show_replica()  # this only forgets the mean

@@ -125,18 +125,18 @@ class LightningSite(FrameworkSite, *_BASES):  # type: ignore[misc]
             for each in ranking:
                 each.save_top_k = 0
 
-    def _show_replica(self) -> None:
+    def show_replica(self) -> None:
         for each, save_top_k in self._paused:
             each.save_top_k = save_top_k
         self._paused = ()
-        super()._show_replica()
+        super().show_replica()
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
         self._schedules.end()
         last = trainer.current_epoch - 1
         stoppers = [each for each in trainer.early_stopping_callbacks if _has_stopped(each, last)]
         if stoppers:  # one that monitors the training has judged only this site
-            self._stops_early = any(each.monitor in self._validated for each in stoppers)
+            self.stops_early = any(each.monitor in self._validated for each in stoppers)
         self._end_fit(trainer)
         if self._agreement is not None:
             self._averages.agree(self._agreement, Stage.LAST_AVERAGES)
@@ -156,7 +156,7 @@ class _Twin(*_BASES):  # type: ignore[misc]
         self._site, self._may_stop_early = site, False
 
     def on_train_batch_start(self, *_: Any) -> None:
-        self._site._show_replica()
+        self._site.show_replica()
         if self._site.gossip is not None and self._site._is_open:
             self._site._schedules.begin_batch(self._site.gossip)
 
@@ -164,13 +164,13 @@ class _Twin(*_BASES):  # type: ignore[misc]
         if trainer.should_stop:
             self._site._end_fit(trainer)
         if self._site._averages.is_updating_batch_norm and trainer.is_last_batch:
-            self._site._average(Stage.BATCH_NORM, 1)  # each site has measured the common average on its own data
+            self._site.average(Stage.BATCH_NORM, 1)  # each site has measured the common average on its own data
 
     def on_validation_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
-        self._may_stop_early = self._site._holds_mean and not trainer.should_stop  # a signal can come at any time
+        self._may_stop_early = self._site.holds_mean and not trainer.should_stop  # a signal can come at any time
 
     def on_validation_end(self, trainer: Any, module: Any) -> None:
-        self._site._stops_early |= self._may_stop_early and trainer.should_stop
+        self._site.stops_early |= self._may_stop_early and trainer.should_stop
 
     def on_train_epoch_end(self, trainer: Any, module: Any) -> None:
         if self._site._is_finished and not self._site._is_open:
@@ -181,13 +181,13 @@ class _Twin(*_BASES):  # type: ignore[misc]
             checkpoint["state_dict"] = checkpoint.get("current_model_state", checkpoint["state_dict"])
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
-        self._site._average(Stage.END, trainer.global_step)
+        self._site.average(Stage.END, trainer.global_step)
 
     def teardown(self, trainer: Any, module: Any, stage: str) -> None:
         """The module's own `on_train_end` and `on_fit_end` follow those of the callbacks."""
         trainer.callbacks = [each for each in trainer.callbacks if each is not self]
-        self._site._average(Stage.TEARDOWN, trainer.global_step)
-        self._site._leave()
+        self._site.average(Stage.TEARDOWN, trainer.global_step)
+        self._site.leave()
 
 
 def _has_stopped(callback: Any, epoch: int) -> bool:

@@ -91,7 +91,7 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
             control.should_evaluate = False
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._replica_saved_at = -1 if self._holds_mean else state.global_step
+        self._replica_saved_at = -1 if self.holds_mean else state.global_step
 
     def on_log(self, args: Any, state: Any, control: Any, *, logs: Any, **_: Any) -> None:
         if "loss" in logs:
@@ -105,7 +105,7 @@ class TrainerSite(FrameworkSite, TrainerCallback):  # type: ignore[misc]
         self._end_training(is_stopped=control.should_training_stop and state.global_step < state.max_steps)
 
     def on_evaluate(self, args: Any, state: Any, control: Any, *, metrics: Any, **_: Any) -> None:
-        self._may_stop_early = self._holds_mean and not control.should_training_stop
+        self._may_stop_early = self.holds_mean and not control.should_training_stop
         results = {name: value for name, value in metrics.items() if not name.endswith(NO_RESULTS)}
         self._log_metrics({name.removeprefix("eval_"): value for name, value in results.items()})
 
@@ -141,7 +141,7 @@ class _Twin(TrainerCallback):  # type: ignore[misc]
         self._site = site
 
     def on_step_begin(self, *_: Any, **__: Any) -> None:
-        self._site._show_replica()
+        self._site.show_replica()
         if self._site.gossip is not None:
             self._site.gossip.begin_iteration()
 
@@ -151,12 +151,12 @@ class _Twin(TrainerCallback):  # type: ignore[misc]
     on_epoch_end = on_step_end
 
     def on_evaluate(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._site._stops_early |= self._site._may_stop_early and control.should_training_stop
+        self._site.stops_early |= self._site._may_stop_early and control.should_training_stop
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._site._arrange()
-        self._site._average(Stage.END, state.global_step)
-        self._site._leave()
+        self._site.average(Stage.END, state.global_step)
+        self._site.leave()
 
 
 def _calling_trainer() -> Any:
