@@ -46,6 +46,7 @@ class Untrained(NamedTuple):
 
     common: list[tuple[str, Tensor]]
     private: list[Tensor]
+    has_own_data: bool = False
 
 
 def untrained_in(
@@ -56,7 +57,7 @@ def untrained_in(
     has_own_data: bool,
 ) -> Untrained:
     """Return the weights of these named modules, excluding the vector's tensors `mixed`."""
-    seen, found = {*map(id, mixed)}, Untrained([], [])
+    seen, found = {*map(id, mixed)}, Untrained([], [], has_own_data)
     for path, module in modules:
         for name, tensor in _saved_tensors(module).items():
             if id(tensor) in seen or not includes(tensor):
@@ -75,16 +76,19 @@ class FrozenWeights:
     def __init__(self, daemon: DaemonConnection, transfers: Transfers) -> None:
         self._daemon, self._transfers = daemon, transfers
         self._described: list[tuple[str, weakref.ref[Tensor]]] = []
+        self._personal: dict[int, int] = {}  # the first checksum of each weight that a private site may train by itself
         self._has_warned = False
         daemon.on_frozen = self._serve
 
     def describe(self, message: PhaseModel, untrained: Untrained) -> PhaseModel:
         """Add the checksums of these weights to a message. From then on, other peers can request the common ones."""
         self._described, self._has_warned = [(name, weakref.ref(each)) for name, each in untrained.common], False
-        weights = (
+        weights = [
             FrozenWeight(f"{name} {[*each.shape]} {each.dtype}", self._of([each]), each.numel() * each.itemsize)
             for name, each in untrained.common
-        )
+        ]
+        trainable = (number for number, (_, each) in enumerate(untrained.common) if each.requires_grad)
+        self._personal = {number: weights[number].checksum for number in trainable if untrained.has_own_data}
         return message._replace(frozen=tuple(weights), private=self._of(untrained.private) & SHORT)
 
     def checksum(self, untrained: Untrained) -> int:
@@ -98,8 +102,7 @@ class FrozenWeights:
         """Send these weights to the daemon, or load them. Raises ClusterError."""
         tensors = [self._described[number][1]() for number in message.numbers]
         if not message.path:
-            wholes = (None if each is None else self._transfers.whole(each) for each in tensors)
-            packed = pack_tree([each if each is not None and is_plain(each) else None for each in wholes])
+            packed = pack_tree([*map(self._to_send, message.numbers, tensors, strict=True)])
             self._daemon.send_frozen(message, packed)
             return
         names = [self._described[number][0] for number in message.numbers]
@@ -111,14 +114,22 @@ class FrozenWeights:
             raise ClusterError(f"the copy of the frozen weights {error}", ExitCode.LOST) from None
         finally:
             remove_file(Path(message.path))
-        for name, tensor, value in zip(names, tensors, values, strict=True):
+        for number, name, tensor, value in zip(message.numbers, names, tensors, values, strict=True):
             if tensor is None or not _can_replace(value, self._transfers.whole(tensor)):
                 problem = f"the frozen weight {name} differs from that on peer {message.peer}, and can't be copied"
                 raise ClusterError(f"{problem}; {FIX}", ExitCode.REFUSED)
             self._transfers.load(tensor, value)
+            if number in self._personal:
+                self._personal[number] = checksum_of([value])
         if not self._has_warned:
             self._has_warned = True
             print_warning(COPIED.format(names[0], message.peer))
+
+    def _to_send(self, number: int, tensor: Tensor | None) -> Tensor | None:
+        """Return the values of a weight, unless a private site has trained it outside the run, as it may with a personal head."""
+        if tensor is None or not is_plain(whole := self._transfers.whole(tensor)):
+            return None
+        return None if number in self._personal and checksum_of([whole]) != self._personal[number] else whole
 
 
 def _can_replace(value: object, own: Tensor) -> bool:
