@@ -100,13 +100,22 @@ def test_an_object_keeps_its_value_without_a_usable_state(
 
 
 def test_a_state_that_can_not_be_saved_is_refused_at_once(registry: Registry) -> None:
-    with _state_of(model := network()), pytest.raises(ClusterError, match=r"'best' can't be saved.*PosixPath"):
+    with _state_of(network()), pytest.raises(ClusterError, match=r"'best' can't be saved.*PosixPath"):
         register_state("best", {"file": Path()})
     assert not registry.objects
 
+
+def _with_a_path(address: str) -> None:
     register_state("best", {"file": Path()})
-    with pytest.raises(ClusterError, match="PosixPath"), Gossip(model, torch.optim.SGD(model.parameters()), "nowhere"):
+    optimizer = torch.optim.SGD((model := network()).parameters())
+    with pytest.raises(ClusterError, match="PosixPath"), Gossip(model, optimizer, address, peers=2, metrics_port=-1):
         pass
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_such_a_state_is_refused_before_the_site_waits_for_others(group: StartGroup) -> None:
+    assert group(0, _with_a_path, free_address()).results() == [None]
 
 
 def _scaled_run(folder: str, dies_at: int = -1) -> dict[str, Any]:

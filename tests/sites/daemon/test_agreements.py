@@ -107,7 +107,10 @@ async def test_a_site_that_leaves_out_a_stage_forwards_it_and_catches_up_later()
 @pytest.mark.parametrize("has_weights", [False, True])
 @pytest.mark.parametrize("is_informed", [False, True])
 @in_virtual_time
-async def test_a_late_site_fails_if_the_others_have_agreed_on_weights(has_weights: bool, is_informed: bool) -> None:
+async def test_a_late_site_fails_if_the_others_have_agreed_on_weights(
+    has_weights: bool, is_informed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("grapevine.sites.daemon.agreements.STUCK_SECONDS", 10.0)
     sites = Sites("complete", 3)
     late, before = sites.all[2], {**sites.all[2].held}
     late.announce(State.STARTING)
