@@ -4,6 +4,8 @@ scripts.py builds it. This module imports nothing that takes long, because each 
 type declare the options that only scripts have; config.py evaluates these types.
 """
 
+from __future__ import annotations  # otherwise the named tuple would evaluate them, and so import pydantic
+
 import json
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, Literal, NamedTuple

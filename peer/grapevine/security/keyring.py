@@ -40,13 +40,16 @@ FILES: Final = ("ca.crt", "tls.crt", "tls.key")
 #: The largest number of secrets that a process accepts. There are two while a cluster changes its secret: the old and the new one.
 MAX_SECRETS: Final = 2
 
+#: A dataclass evaluates the types of its fields, but not the value of an alias.
+type _GivenCredentials = Credentials | None
+
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
     """The secrets of a cluster that a process accepts. Its certificate is derived from the first one, unless there are `certificates`."""
 
     secrets: tuple[str, ...] = field(repr=False)
-    certificates: Credentials | None = None
+    certificates: _GivenCredentials = None
 
     def credentials(self, slot: int | None = None) -> Credentials:
         """Return the certificate and the key of a process.
