@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from grapevine.launch.forking.forkserver import context
 from grapevine.sites.api.shards import is_sharded
 from grapevine.system.own_process import exit_at_once
+from tests.sites.api.forked_daemon import fork_first_daemon
 
 PATIENCE_SECONDS: Final = 150.0
 _RANDOM: Final = torch.Generator().manual_seed(0)
@@ -90,6 +91,8 @@ def _run(folder: Path, number: int, ranks: int, work: Callable[..., object], arg
     os.dup2(log, 2)
     sys.stdout = sys.stderr = open(log, "w", buffering=1)  # noqa: SIM115
     try:
+        if not number:
+            fork_first_daemon()
         if ranks:
             backend = "nccl" if "cuda" in arguments else "gloo"
             dist.init_process_group(backend, f"file://{folder}/store", rank=number, world_size=ranks)
