@@ -7,6 +7,7 @@ tests/system/test_layout.py and the examples of the README start real ones.
 import multiprocessing
 import os
 import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -24,6 +25,7 @@ class ForkedDaemon:
         (commands, self._commands), (answers, output) = multiprocessing.Pipe(duplex=False), os.pipe()
         self._process = multiprocessing.get_context("fork").Process(target=self._run, args=(commands, answers, output))
         self._process.start()
+        self.pid = self._process.pid
         commands.close()
         os.close(output)
         self.stdout = open(answers)  # noqa: SIM115
@@ -48,8 +50,12 @@ class ForkedDaemon:
         with suppress(EOFError):  # the site has ended without a daemon
             folder, (program, *arguments), variables = commands.recv()
             os.chdir(folder)
+            sys.modules.pop("grapevine.sites.daemon.site_daemon", None)  # runpy warns if a test has imported it
             run_as_program(lambda: exec(program, {}), ["-c", *arguments], variables)
 
 
-def fork_first_daemon() -> None:
-    vars(daemon_process)["subprocess"] = SimpleNamespace(**vars(subprocess) | {"Popen": ForkedDaemon().start})
+def fork_first_daemon() -> int | None:
+    """Return its pid."""
+    daemon = ForkedDaemon()
+    vars(daemon_process)["subprocess"] = SimpleNamespace(**vars(subprocess) | {"Popen": daemon.start})
+    return daemon.pid

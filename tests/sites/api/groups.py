@@ -9,7 +9,7 @@ import time
 import traceback
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -68,16 +68,29 @@ class Group:
             each.kill()
             each.join()
 
+    def wait_for_orphan(self) -> None:
+        """Wait until the daemon of a dead site has left its run."""
+        until = time.monotonic() + PATIENCE_SECONDS
+        with suppress(FileNotFoundError, ProcessLookupError, ValueError):  # it is gone, or was never started
+            status = Path(f"/proc/{int((self._folder / 'daemon').read_text())}/status")
+            while not self.processes[0].is_alive() and "zombie" not in status.read_text():
+                assert time.monotonic() < until, self.output
+                time.sleep(0.05)
+
 
 type StartGroup = Callable[..., Group]
 
 
 @contextmanager
 def groups(folder: Path) -> Iterator[StartGroup]:
+    earlier: list[Group] = []
     with ExitStack() as started:
 
         def start(*arguments: Any) -> Group:
-            started.callback((group := Group(folder, *arguments)).kill)
+            for each in earlier:  # a fork starts so quickly that it would meet them
+                each.wait_for_orphan()
+            earlier.append(group := Group(folder, *arguments))
+            started.callback(group.kill)
             return group
 
         yield start
@@ -92,7 +105,7 @@ def _run(folder: Path, number: int, ranks: int, work: Callable[..., object], arg
     sys.stdout = sys.stderr = open(log, "w", buffering=1)  # noqa: SIM115
     try:
         if not number:
-            fork_first_daemon()
+            (folder / "daemon").write_text(str(fork_first_daemon()))
         if ranks:
             backend = "nccl" if "cuda" in arguments else "gloo"
             dist.init_process_group(backend, f"file://{folder}/store", rank=number, world_size=ranks)
