@@ -185,7 +185,7 @@ def _site(number: int, kind: str, layout: str, address: str, options: dict[str, 
             if count == TOTAL - 5 and not is_late:
                 with gossip.mean():
                     found["mean"] = flat(model)
-            time.sleep(0.01 * is_late)
+            time.sleep(0.1 * is_late)  # in a ring, the late site must apply missed steps faster than they come
             if is_late and number and count == TOTAL:
                 gossip.end_run()
         found["own ema"] = flat(ema.module)
