@@ -48,8 +48,8 @@ def _stalls(values: Sequence[float], name: str = "val_loss") -> Stalls:
     return stalls
 
 
-@given(st.lists(st.integers(0, 9), max_size=30), st.integers(1, 4))
-def test_early_stopping_is_recognized_whatever_its_patience(losses: list[int], patience: int) -> None:
+@given(st.lists(st.integers(0, 9), max_size=30), st.integers(3, 6))
+def test_early_stopping_is_recognized_from_a_patience_of_three(losses: list[int], patience: int) -> None:
     best, num_bad = math.inf, 0
     for step, loss in enumerate(losses, 1):
         best, num_bad = min(best, loss), (num_bad + 1) * (loss >= best)
@@ -60,6 +60,8 @@ def test_early_stopping_is_recognized_whatever_its_patience(losses: list[int], p
             return
 
 
-@pytest.mark.parametrize("losses", [[3], [3, 2, 1], [3, 4, 4, 2, 4, 4], [3, 4, math.nan]])
-def test_an_end_after_progress_or_after_a_tolerated_stall_is_no_early_stopping(losses: list[float]) -> None:
+@pytest.mark.parametrize(
+    "losses", [[3], [3, 2, 1], [3, 4], [3, 4, 4], [3, 4, 4, 4, 2, 4, 4, 4], [3, 4, 4, 4, math.nan]]
+)
+def test_an_end_after_progress_or_after_a_short_or_tolerated_stall_is_no_early_stopping(losses: list[float]) -> None:
     assert _stalls(losses).at_end(len(losses)) == 0

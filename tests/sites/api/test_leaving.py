@@ -49,7 +49,7 @@ def _site(number: int, address: str, options: dict[str, Any], losses: list[float
 @pytest.mark.parametrize("engine", ["dpsgd", *(pytest.param(each, marks=nightly) for each in [*ENGINES][1:])])
 def test_a_time_limit_after_a_validation_leaves_the_run(engine: str, group: StartGroup, tmp_path: Path) -> None:
     address = free_address()
-    leaver, other = (group(0, _site, number, address, ENGINES[engine], [3.0, 2.0, 1.0]) for number in range(2))
+    leaver, other = (group(0, _site, number, address, ENGINES[engine], [3.0, 2.0, 2.1]) for number in range(2))
     ((is_final, _, _),) = leaver.results()
     (tmp_path / "gone").touch()
 
@@ -64,7 +64,7 @@ def test_a_time_limit_after_a_validation_leaves_the_run(engine: str, group: Star
 @pytest.mark.parametrize("engine", ENGINES)
 def test_early_stopping_ends_the_run(engine: str, group: StartGroup) -> None:
     address = free_address()
-    sites = [group(0, _site, number, address, ENGINES[engine], [3.0, 2.0, 2.5, 2.5]) for number in range(2)]
+    sites = [group(0, _site, number, address, ENGINES[engine], [3.0, 2.0, 2.5, 2.5, 2.5]) for number in range(2)]
     (first,), (second,) = (each.results() for each in sites)
 
     assert first[0]

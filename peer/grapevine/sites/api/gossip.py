@@ -295,7 +295,7 @@ class Gossip:
         """End the run for all sites when this loop ends, for instance at a target accuracy. All ranks must call this.
 
         `is_over` is then True, and `steps` ends. Without this call, a `break` ends the run only if it is early stopping: it follows a
-        `mean` whose loss in `log_metrics` has not improved for more validations than any site has tolerated so far.
+        `mean` whose loss in `log_metrics` has not improved for at least three validations, and for more than any site has tolerated so far.
         """
         self._position.ends_run = True
 

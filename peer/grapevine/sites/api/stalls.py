@@ -3,12 +3,18 @@
 A *stall* is a series of validations of the mean without a new best loss, or without a new best accuracy if no loss is logged. Early
 stopping ends a loop at the first stall that exceeds its patience. So that stall is longer than each one after which a site has trained on.
 This module compares it with the site's own ones, and gossip/ending.py with those of the others.
+
+In doubt, the loop only leaves the run. That costs time at most, because sites with the same early stopping then end by themselves.
 """
 
 import math
 from collections.abc import Mapping
+from typing import Final
 
 from grapevine.members.validation import metric_name
+
+#: A shorter stall can be noise in a loss that is still falling, so a time limit often meets one.
+MIN_STALL: Final = 3
 
 
 class Stalls:
@@ -35,7 +41,8 @@ class Stalls:
 
     def at_end(self, step: int) -> int:
         """Return the length of the stall that may have ended the loop at this step, or 0."""
-        return self._current if step == self._step and self._current > self._survived else 0
+        is_new_record = self._current > self._survived and self._current >= MIN_STALL
+        return self._current if step == self._step and is_new_record else 0
 
 
 def _score(values: Mapping[str, float]) -> float:
