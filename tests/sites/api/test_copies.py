@@ -43,10 +43,9 @@ class ExponentialMovingAverage:
         self.shadows = state["shadows"]
 
 
-def _averages(model: nn.Module) -> WeightAverages:
-    return WeightAverages(
-        Replica(model, [torch.optim.SGD([p for p in model.parameters() if p.requires_grad])]), Ranks()
-    )
+def _averages(model: nn.Module, *, has_own_data: bool = False) -> WeightAverages:
+    optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad])
+    return WeightAverages(Replica(model, [optimizer]), Ranks(), has_own_data=has_own_data)
 
 
 def _agree(averages: WeightAverages) -> list[int | None]:
@@ -78,6 +77,24 @@ def test_only_moving_averages_leave_the_site() -> None:
     for each in (*unregistered.parameters(), *model["net_ema"].parameters(), *shadow.shadows, *by_name.values()):
         assert each.eq(7).all()
     assert not any(flat(each).eq(7).any() for each in (older, best, swapped, model["net"]))
+
+
+def test_a_private_site_sends_averages_of_its_weights_but_not_of_its_gradients() -> None:
+    model = network()
+    lagging, from_zero, of_gradients = (ExponentialMovingAverage(model) for _ in range(3))
+    for each in (*from_zero.shadows, *of_gradients.shadows):
+        each.zero_()
+    for name, holder in {"lagging": lagging, "from zero": from_zero, "gradients": of_gradients}.items():
+        register_state(name, holder)
+    averages = _averages(model, has_own_data=True)
+    model.load_state_dict(network(seed=1).state_dict())
+    torch.autograd.backward(loss_of(model, torch.arange(16)))
+    from_zero.shadows = [0.9 * each.detach() for each in model.parameters()]
+    of_gradients.shadows = [each.grad for each in model.parameters() if each.grad is not None]
+
+    assert len(_agree(averages)) == 2
+    assert all(each.eq(7).all() for each in (*lagging.shadows, *from_zero.shadows))
+    assert not any(each.eq(7).any() for each in of_gradients.shadows)
 
 
 def test_averages_that_can_not_be_paired_need_names(capfd: pytest.CaptureFixture[str]) -> None:

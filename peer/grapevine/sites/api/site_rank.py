@@ -84,7 +84,7 @@ class SiteRank:
         cleanup.callback(replica.copies.release)
         states = self.states = SiteState(replica, ranks)
         cleanup.callback(states.close)
-        self.averages = WeightAverages(replica, ranks)
+        self.averages = WeightAverages(replica, ranks, has_own_data=request.has_own_data)
         self.losses, self.first_batches = Losses(ranks, request.local_steps + MAX_LOSSES), FirstBatches(model)
         cleanup.callback(self.first_batches.close)
         self._num_copies = ranks.size // data_rank(model, ranks)[1]  # tensor-parallel ranks have the same batch

@@ -2,6 +2,7 @@
 
 A site's average has followed its own weights, which are biased towards its data. Other copies of the model, such as the best one or a
 personal one, stay at the site. So an object counts only if it is an `AveragedModel` that the loop has updated, or if its name says so.
+With private data, a name is not enough: an average of gradients has the same shapes, and reveals samples.
 """
 
 import re
@@ -24,7 +25,7 @@ from grapevine.sites.api.shards import is_sharded, local_of
 from grapevine.sites.core.agreement import AVERAGES, stage_of
 from grapevine.system.own_process import print_warning
 from grapevine.system.torch_internals import tree_leaves
-from grapevine.training.step.copy_search import Copy, in_order
+from grapevine.training.step.copy_search import Copy, in_order, likeness
 
 #: Matches a word in the name of a registered object, of a submodule, or of their class.
 NAME: Final = re.compile(
@@ -47,11 +48,13 @@ class _Average(NamedTuple):
 class WeightAverages:
     """All ranks create this object before they join, and call its methods."""
 
-    def __init__(self, replica: Replica, ranks: Ranks) -> None:
-        self._replica, self._ranks = replica, ranks
+    def __init__(self, replica: Replica, ranks: Ranks, *, has_own_data: bool = False) -> None:
+        self._replica, self._ranks, self._has_own_data = replica, ranks, has_own_data
         self._counts = WeakKeyDictionary({each: _count(each) for each in instances_of(AveragedModel)})
         # An average that was copied from the initial model would keep a part of it for long.
-        self._new = [each.copies for each in self._named().values() if _are_equal(each.copies)]
+        named = self._named()
+        self._new = [each.copies for each in named.values() if _are_equal(each.copies)]
+        self._began_as_weights = {name for name, each in named.items() if _is_like_weights(each)}
         self._new_sums = [*map(_sums, self._new)]
 
     def follow_join(self) -> None:
@@ -65,6 +68,12 @@ class WeightAverages:
         """Load the means, after the final model. Rank 0 calls `average`, which is that of its `Leader`. Raises ClusterError."""
         averages = self._named()
         known = {_address(copy.tensor) for each in averages.values() for copy in each.copies}
+        if self._has_own_data and not self._ranks.rank:  # the other ranks follow the names of this one
+            averages = {
+                name: each
+                for name, each in averages.items()
+                if name in self._began_as_weights or _is_like_weights(each)
+            }
         models = instances_of(AveragedModel)
         updated = (self._average(each) for each in models if _count(each) != self._counts.get(each, 0))
         others = [each for each in updated if each.copies and _address(each.copies[0].tensor) not in known]
@@ -163,6 +172,11 @@ def _address(tensor: Tensor) -> int:
 def _are_equal(copies: Sequence[Copy]) -> bool:
     pairs = ((local_of(parameter), local_of(tensor)) for parameter, tensor in copies)
     return all(torch.equal(own, other.to(own)) for own, other in pairs)
+
+
+def _is_like_weights(average: _Average) -> bool:
+    plain = (Copy(local_of(parameter), local_of(tensor)) for parameter, tensor in average.copies)
+    return average.num_updates is not None or likeness(plain).is_copy(may_stray=False)
 
 
 def _sums(copies: Sequence[Copy]) -> list[float]:
