@@ -139,6 +139,22 @@ def test_a_scheduler_that_counts_epochs_follows_the_fastest_site(train: Any, mak
     _check_rates(slow, fast)
 
 
+@pytest.mark.parametrize("num_optimizers", [1, 2])
+@pytest.mark.parametrize("loop", [Site.steps, Site.without_steps])
+@pytest.mark.parametrize("interval", [1, EPOCH])
+def test_a_jump_before_the_first_record_moves_only_a_scheduler_that_counts_steps(
+    interval: int, loop: Any, num_optimizers: int
+) -> None:
+    site = Site(_halving, None, lambda _: 3, num_optimizers=num_optimizers)
+    for number, _ in enumerate(itertools.islice(loop(site), 4), 1):
+        for each in site.optimizers:
+            each.step()
+        if not number % interval:
+            site.schedulers[0].step()
+    assert site.rates == {step: 0.5 ** (step // interval) for step in site.rates}
+    assert max(site.rates) > 3
+
+
 def test_taking_back_one_scheduler_keeps_the_steps_of_another_one() -> None:
     fast = _in_epochs(Site(_warm_up_and_halving))
     _check_rates(_in_epochs(Site(_warm_up_and_halving, fast.records, lambda _: 4, first=5)), fast, lag=0)

@@ -141,6 +141,12 @@ class LoopSteps:
         position = self._position
         return None if position.is_in_iteration else all(self._own.ranks.all_gather(position.has_gone_on))
 
+    def _begins_step(self) -> bool:
+        """Return whether the next update belongs to another iteration than the last step."""
+        if len(self._own.replica.optimizers) == 1:
+            return True
+        return not self._num_steps if self._position.is_in_iteration else bool(self._has_gone_on())
+
     # the hooks
 
     def _before_update(self, optimizer: Optimizer, number: int) -> None:
@@ -152,6 +158,7 @@ class LoopSteps:
         if num_skipped := position.num_skipped:
             self._skip(num_skipped, is_in_step=True)
         position.schedule.settle(position.step)
+        position.schedule.check_guesses(self._begins_step)
         position.schedule.check(position.step - self.hooks.follows_clock(number))
         position.note_update()
         # The other sites compare the rates of all optimizers, also of those that this step leaves out.

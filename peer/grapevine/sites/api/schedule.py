@@ -67,9 +67,12 @@ class _Follower:
         self.called_at = self.missed_at = -math.inf  # in the site's own steps
         self.is_frequent = False  # whether its last two calls were at most one of these steps apart
 
+    def missing_calls(self, num_steps: int) -> int:
+        return num_steps - self.num_missed - (self.own - self.first)
+
     def classify(self, num_steps: int) -> None:
         """Compare the script's calls with the steps that it has made before the current one."""
-        if (missing := num_steps - self.num_missed - (self.own - self.first)) <= 0:
+        if (missing := self.missing_calls(num_steps)) <= 0:
             self.counts = self.counts or ("steps" if num_steps >= NUM_WATCHED else None)
         elif self.counts is None or (self.counts == "steps" and num_steps <= self.missed_at + NUM_WATCHED):
             self.counts = "other"
@@ -243,16 +246,26 @@ class Schedule:
         for each in self._followers:
             each.classify(self._num_steps)
         self._num_steps += 1
-        self._undo_guesses(unknown)
+        self._undo_guesses([each for each in unknown if each.counts == "other"])
 
     def _accept(self, each: _Follower, step: int) -> None:
         """Count the calls of a step that ends late. `settle` judges those of the other schedulers."""
         if each.counts in (None, "steps"):
             each.position = self._target(each, step)
 
-    def _undo_guesses(self, unknown: Sequence[_Follower]) -> None:
-        """Return a scheduler to its own position if it has followed the steps, although it does not count them."""
-        if wrong := [each for each in unknown if each.counts == "other" and each.position > each.own]:
+    def check_guesses(self, has_gone_on: Callable[[], bool]) -> None:
+        """Before an update, undo the jumps of a new scheduler that the script has not called in its last iteration.
+
+        Args:
+            has_gone_on: Returns whether that iteration is over. All ranks call it, or none.
+        """
+        guessed = [each for each in self._followers if each.counts is None and each.position > each.own]
+        if (uncalled := [each for each in guessed if each.missing_calls(self._num_steps) > 0]) and has_gone_on():
+            self._undo_guesses(uncalled)
+
+    def _undo_guesses(self, followers: Sequence[_Follower]) -> None:
+        """Return these schedulers to their own positions if they have followed the steps, although they do not count them."""
+        if wrong := [each for each in followers if each.position > each.own]:
             targets = {each: each.own if each in wrong else position_of(each.scheduler) for each in self._followers}
             self._move(targets, self._first)
 
