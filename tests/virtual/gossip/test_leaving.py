@@ -4,11 +4,13 @@ from typing import Any
 
 import pytest
 
+from grapevine.sites.channel.messages import LeftCluster
 from tests.virtual.gossip.cluster import Fault, Plan, simulate
 from tests.virtual.gossip.oracles import CLOCK, PROBLEM, TALLY, clock_after, common_model, same_weights
 
 pytestmark = pytest.mark.slow
 
+LEFT = LeftCluster(others_train_on=True)
 ENGINES = {
     "graph": {"algorithm": "dpsgd"},
     "barrier": {"algorithm": "dpsgd", "closing": "barrier"},
@@ -34,9 +36,7 @@ def test_a_shorter_loop_leaves_a_long_run(options: dict[str, Any], peers: int, l
     result = simulate(_plan(options, leaver, 4, peers=peers, steps=24, slowness=dict.fromkeys(range(peers), 16.0)))
     left = result.finished.pop(leaver)
     assert not any(each.error or each.reply.averaged.num_lost for each in (left, *result.finished.values()))
-    assert [each.left and each.left.difference for each in (left, *result.finished.values())] == ["left"] + [""] * (
-        peers - 1
-    )
+    assert [each.left for each in (left, *result.finished.values())] == [LEFT] + [LeftCluster()] * (peers - 1)
     assert all(max(each.samples) == 23 for each in result.finished.values())
     final = same_weights(result.finished.values())
     assert 0 < left.weights[CLOCK] < final[CLOCK]
@@ -48,7 +48,7 @@ def test_a_straggler_with_a_longer_loop_skips_only_the_steps_of_the_shorter_one(
     result = simulate(_plan(ENGINES[engine], 0, 20, peers=2, steps=30, slowness={1: 5.0}))
     fast, slow = result.finished[0], result.finished[1]
     assert fast.error == slow.error == ""
-    assert [each.left and each.left.difference for each in (fast, slow)] == ["left", ""]
+    assert [fast.left, slow.left] == [LEFT, LeftCluster()]
     assert {*range(21, 30)} <= slow.samples.keys()
     assert 19 not in slow.samples
     assert slow.weights[CLOCK] - fast.weights[CLOCK] > 0.6 * (clock_after(30) - clock_after(21))
@@ -61,6 +61,6 @@ def test_a_restarted_script_does_not_return_to_the_mean_of_one_that_has_left(eng
     result = simulate(Plan(PROBLEM, options, faults, steps=20, slowness=dict.fromkeys(range(3), 32.0)))
     left = result.finished.pop(2).left
     assert left is not None
-    assert left.difference == "left"
+    assert left == LEFT
     assert not any(each.reply.has_drifted for each in result.scripts)
     assert common_model(result, range(2))[CLOCK] > 0.7 * clock_after(20)

@@ -107,13 +107,16 @@ class LeftCluster(NamedTuple):
     """The reply to `Finish`: the loop may exit.
 
     Attributes:
-        difference: With gossip, why the final models differ, or "". "left" means that others train on, and "missed" that they
-            have agreed on further weights without this site.
+        difference: With gossip, why the final models differ, or "".
         goes_on: With gossip, whether the daemon waits for the `PhaseModel` of the next training phase.
+        others_train_on: With gossip, whether this loop has ended before the run.
+        has_missed_agreement: With gossip, whether the other sites have agreed on further weights without this one.
     """
 
     difference: str = ""
     goes_on: bool = False
+    others_train_on: bool = False
+    has_missed_agreement: bool = False
 
 
 class DaemonFailed(NamedTuple):

@@ -39,9 +39,9 @@ def leave(daemon: DaemonConnection, ended: LoopEnded, save: Callable[[], object]
     """
     daemon.send(ended)
     left = daemon.finish(save)
-    if left.difference == "missed":
+    if left.has_missed_agreement:
         raise ClusterError(MISSED, ExitCode.LOST)
-    if left.difference == "left":
+    if left.others_train_on:
         return left, LEFT
     return left, left.difference and DIFFERENT + DIFFERENCES[left.difference]
 

@@ -180,7 +180,7 @@ class GossipPeer(ScriptPeer, Peer):
     @property
     def has_finished_run(self) -> bool:
         """Whether the script has ended normally, and the run with it. A site that has only left can return."""
-        return self.is_complete and self.left.difference != "left" and not self._leaves_alone
+        return self.is_complete and not (self.left.others_train_on or self._leaves_alone)
 
     @property
     def _leaves_alone(self) -> bool:
@@ -349,8 +349,10 @@ class GossipPeer(ScriptPeer, Peer):
                 await self.snapshots.between_rounds(is_last=True)
             await link.end.wait_until_needless()
             has_longer = link.end.averaged.has_longer
-            has_missed = not has_longer and self._agreements.has_missed()
-            self.left = LeftCluster("missed") if has_missed else await self.phase_end.finish(has_longer=has_longer)
+            if not has_longer and self._agreements.has_missed():
+                self.left = LeftCluster(has_missed_agreement=True)
+            else:
+                self.left = await self.phase_end.finish(has_longer=has_longer)
             await self._checkpoints.finish()  # after its reply, `grapevine.join` gives the daemon only seconds
         self.is_complete = not self._is_stopped()
         if not self.left.goes_on:  # otherwise the session replies, when this peer sends no more messages

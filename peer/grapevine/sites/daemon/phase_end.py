@@ -46,7 +46,7 @@ class PhaseEnd:
         while True:
             others = [*filter(counts, other_loops(control).values())]
             if not ended.goes_on and (has_longer or any(trains_on(each, own) for each in others)):
-                return LeftCluster("left")
+                return LeftCluster(others_train_on=True)
             if now() >= until or all(each.has_finished for each in others):
                 break
             await asyncio.sleep(CHECK_SECONDS)
