@@ -35,6 +35,10 @@ KEPT: Final = 3
 SUFFIX: Final = ".safetensors"
 
 
+class OtherLayout(ConfigError):
+    """A checkpoint has other tensors than the model."""
+
+
 class CheckpointFile(NamedTuple):
     """A checkpoint from which a peer can continue.
 
@@ -136,7 +140,7 @@ def _files_in(folder: Path) -> Sequence[Path]:
 def _matching(path: Path, facts: Snapshot, fingerprint: str) -> CheckpointFile:
     if facts.fingerprint != fingerprint:
         options = ", ".join(f"{name}={text}" for name, text in facts.settings.get("task options", {}).items())
-        raise ConfigError(
+        raise OtherLayout(
             f"--resume: {path} has a different model, of task {facts.settings.get('task')}{options and f' with {options}'}; "
             "choose another folder, or start a new run with --run NAME"
         )

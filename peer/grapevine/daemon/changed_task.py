@@ -1,16 +1,12 @@
 """Refuses to resume a task whose code, data, frozen weights or options differ from those of its checkpoint."""
 
 from pathlib import Path
-from typing import Final
 
 from grapevine.assembly.parts import plug_in_options
 from grapevine.checkpoints.snapshot import BadSnapshot, read_facts
 from grapevine.options.config import Config
-from grapevine.options.problem import Problem, difference
+from grapevine.options.problem import PROBLEM, Problem, difference
 from grapevine.system.exit_codes import ConfigError
-
-#: The key of a checkpoint's problem in its settings. Sketches that are computed in another way need another key.
-PROBLEM: Final = "problem 1"
 
 
 def check_unchanged(config: Config, peer: int, problem: Problem, checkpoint: Path, *, by_folder: bool) -> None:

@@ -34,7 +34,7 @@ from grapevine.members.records import MAX_CHECKPOINTS, UNREADABLE, Checkpoint, M
 from grapevine.members.run_id import OTHER_RUN
 from grapevine.options.config import Config
 from grapevine.options.scripts import has_open_size
-from grapevine.system.exit_codes import ExitCode, Fatal, SlotTaken
+from grapevine.system.exit_codes import ExitCode, Fatal, OtherModel, SlotTaken
 from grapevine.system.logs import event
 from grapevine.transport.client import PeerUnreachable
 
@@ -333,7 +333,8 @@ class Joining:
         if reasons and len(reasons) == len(wanted):
             has_moved_on = self.rules.searches and reasons[0].field == "run"  # the search then begins again
             code = ExitCode.ABSENT if has_moved_on else ExitCode.REFUSED
-            raise Fatal(code, f"peer {self._peer}: {reasons[0].message}")
+            kind = OtherModel if reasons[0].field == "fingerprint" else Fatal
+            raise kind(code, f"peer {self._peer}: {reasons[0].message}")
 
     async def keep_introducing(self) -> None:
         """Regularly send the record of this peer to peers without a link to it, because they may not have its address. Never returns.

@@ -28,7 +28,6 @@ from torch import Tensor
 from grapevine.assembly.parts import has_replicas, has_sites, plug_in_options
 from grapevine.checkpoints.compact_moments import compact, expand
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot, SnapshotReader
-from grapevine.daemon.changed_task import PROBLEM
 from grapevine.daemon.checkpointing import Checkpointing
 from grapevine.daemon.control_links import ControlLinks
 from grapevine.daemon.copying import copying_from
@@ -41,6 +40,7 @@ from grapevine.gossip.core.algorithm import is_finite
 from grapevine.members.digest import MAX_COUNT
 from grapevine.members.records import State
 from grapevine.options.config import Config
+from grapevine.options.problem import PROBLEM
 from grapevine.options.task_names import is_same_task
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.logs import event

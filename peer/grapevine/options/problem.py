@@ -79,6 +79,8 @@ class Problem(NamedTuple):
 
 #: The fields of `Problem` that hold sketches.
 SKETCHES: Final = Problem._fields[1:]
+#: The key of a checkpoint's problem in its settings. Sketches that are computed in another way need another key.
+PROBLEM: Final = "problem 1"
 
 
 class Difference(NamedTuple):

@@ -42,6 +42,10 @@ class Fatal(Exception):
         return Fatal, (self.code, self.message)
 
 
+class OtherModel(Fatal):
+    """The run or its checkpoint has other tensors than this peer."""
+
+
 class SlotTaken(Fatal):
     """Another running process already has this peer's id."""
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from grapevine.checkpoints.snapshot import BadSnapshot, Snapshot
-from grapevine.daemon.changed_task import PROBLEM
 from grapevine.daemon.snapshots import Snapshots, count_nan, fits
 from grapevine.monitoring.report.divergence import Lowest
+from grapevine.options.problem import PROBLEM
 from grapevine.options.task_names import is_same_task
 from grapevine.system.exit_codes import ExitCode, Fatal
 from grapevine.system.stopping import detached

@@ -1,6 +1,7 @@
 """Schedulers that count epochs, optimizers that take turns, and unfrozen backbones, with real daemons."""
 
 import time
+from functools import partial
 from typing import Any, Final
 
 import pytest
@@ -8,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, lr_scheduler
 
-from grapevine import ClusterError, Gossip
+from grapevine import ClusterError, Gossip, register_state
 from grapevine.launch.addresses import free_address
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.unfreezing import UnfrozenGradients
@@ -146,6 +147,73 @@ def _restarted(address: str) -> list[float]:
 @pytest.mark.nightly
 def test_an_unfrozen_backbone_resumes_with_its_state(group: StartGroup) -> None:
     assert group(0, _restarted, free_address()).results() == [[8, 8, 12, 12]]
+
+
+def _unfrozen_unseen(
+    address: str, layout: str, options: dict[str, Any], is_named: bool, shift: float = 0.0
+) -> str | tuple[int, Tensor, list[float]]:
+    """Unfreeze a backbone in step 4, unseen by the search. Return the error, or the first step, the weights and their updates."""
+    backbone, _, head = (inner := network()).children()
+    backbone.requires_grad_(False).get_parameter("weight").add_(shift)
+    model = wrapped(inner, layout)
+    optimizer = Adam(head.parameters(), 0.01)
+    register_state("counts", {})  # the exchange then follows `zero_grad`
+    calls = [backbone.requires_grad_, partial(optimizer.add_param_group, {"params": backbone.parameters()})]
+    if "algorithm" in options:
+        calls.pop()()
+    options = TWO | options | {"checkpoint": "saved", "unfreezes": backbone if is_named else None}
+    try:
+        with Gossip(model, optimizer, address, **options) as gossip:
+            first = gossip.step
+            for step in gossip.steps(10):
+                while step >= 4 and calls:
+                    calls.pop()()
+                torch.autograd.backward(loss_of(model, torch.arange(8) + 8 * step + 100 * gossip.site))
+                optimizer.step()
+                optimizer.zero_grad()
+    except ClusterError as error:
+        return str(error)
+    return first, flat(model), [float(optimizer.state[each]["step"]) for each in model.parameters()]
+
+
+@pytest.mark.parametrize(
+    ("ranks", "layout", "options"),
+    [
+        (0, "plain", {}),
+        pytest.param(2, "fsdp", {}, marks=pytest.mark.nightly),
+        pytest.param(2, "ddp", RING, marks=pytest.mark.nightly),
+    ],
+    ids=["plain", "fsdp", "ring"],
+)
+def test_a_run_that_stops_for_unnamed_weights_continues_with_them(
+    ranks: int, layout: str, options: dict[str, Any], group: StartGroup
+) -> None:
+    start = partial(group, ranks, _unfrozen_unseen, free_address(), layout, options | {"min_peers": 1})
+    assert all("now trains 0.weight" in each for each in start(False).results())
+    if ranks:  # this start has moved the checkpoints, but writes none
+        assert "other values in the frozen weight Sequential.0.weight" in start(True, 1.0).results()[0]
+    first, weights, updates = start(True).results()[0]
+
+    backbone = next((alone := network()).children())
+    optimizer = Adam(alone.parameters(), 0.01)
+    for step in range(10):
+        backbone.requires_grad_(step > 4)  # the stop discards its first update
+        train_on(alone, optimizer, torch.arange(8) + 8 * step)
+    assert (first, updates) == (5, [5, 5, 10, 10])
+    torch.testing.assert_close(weights, flat(alone))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    "options", [{}, RING, {"partition": "own"}, {"algorithm": "ring-all-reduce", "partition": "own"}], ids=str
+)
+def test_two_sites_continue_after_the_stop_for_unnamed_weights(options: dict[str, Any], group: StartGroup) -> None:
+    start = partial(group, 0, _unfrozen_unseen, free_address(), "plain", options | {"closing": "barrier"})
+    assert all("now trains 0.weight" in site.results()[0] for site in [start(False), start(False)])
+    (first, weights, _), (_, others, _) = (site.results()[0] for site in [start(True), start(True)])
+    assert first == 5
+    assert torch.equal(weights, others)
+    assert not torch.allclose(weights[:16], flat(network())[:16], atol=1e-3)
 
 
 def _refusal(address: str) -> str:

@@ -13,6 +13,7 @@ from typing import Final
 import torch
 
 from grapevine.assembly.parts import BAD_INPUT
+from grapevine.checkpoints.checkpoints import OtherLayout
 from grapevine.daemon.base_peer import BasePeer, BoundPorts
 from grapevine.daemon.peer import Peer
 from grapevine.launch.addresses import page_listen
@@ -23,7 +24,7 @@ from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
 from grapevine.security.secret import store_read_token
 from grapevine.system.address import Address, host_of
-from grapevine.system.exit_codes import CheckpointsInUse, ConfigError, ExitCode, Fatal
+from grapevine.system.exit_codes import CheckpointsInUse, ConfigError, ExitCode, Fatal, OtherModel
 from grapevine.system.logs import configure_logs
 from grapevine.system.output import FileInUse
 from grapevine.transport.grpc import GrpcTransport
@@ -100,6 +101,8 @@ async def open_peer[P: Peer](
             prepare(local_peer)
         except FileInUse as error:
             raise CheckpointsInUse(ExitCode.CONFIG, str(error)) from None
+        except OtherLayout as error:
+            raise OtherModel(ExitCode.CONFIG, str(error)) from None
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
         local_peer.allow_for_loading(loaded_in + time.monotonic() - began)

@@ -8,7 +8,7 @@ ranks then get its result, and decide only by that, or by values from all ranks.
     a step       loop_steps.py, from the hooks in step_hooks.py. position.py, cadence.py and intervals.py follow the step of the run,
                  and so do schedule.py and schedulers.py, with instances.py.
                  observations.py and eager_hooks.py record batches and losses
-    unfreezing   unfreezing.py and unfreezing_code.py
+    unfreezing   unfreezing.py and unfreezing_code.py. narrow_checkpoint.py continues a run that has stopped for it
     chunks       chunks.py and chunk_gradients.py. protocol/chunk_pace.py decides how many run
     the ring     ring.py, ring_leader.py, ring_ranks.py and loss_scales.py
     data         site_data.py, batches.py, shares.py and loaders.py

@@ -64,7 +64,8 @@ class Gossip:
         unfreezes: The frozen modules or parameters that the loop trains later, by `requires_grad_(True)` or `add_param_group`. They are
             mixed from the start, so each site may unfreeze them at another step. Other frozen weights are not sent. By default, these
             are all frozen weights if the code of the block has such a call, except in a model with LoRA or other adapters. With
-            private data, the default has only those that are in an optimizer.
+            private data, the default has only those that are in an optimizer. A loop that trains others leaves the run, and raises
+            ClusterError. If you then name them here, the run continues from its `checkpoint`.
         batch_size: The number of samples in one step of this site, over all its ranks. Sites count in proportion to it. By default, it is
             measured in the first steps, from the first dimension of the model's input.
         weight: A factor for this site's updates, which replaces the one from the batch sizes and speeds.
@@ -166,8 +167,8 @@ class Gossip:
         position.schedule.complete(self._optimizers)
         try:
             joined, reply, step = own.join(position.step)
-        except daemon_connection.ClusterError as error:
-            if not (foreseen and "different model" in str(error)):
+        except daemon_connection.ModelRefused:
+            if not foreseen:
                 raise
             if not own.ranks.rank:
                 print_notice(OTHER_LAYOUT)
@@ -418,7 +419,7 @@ class Gossip:
                 self._state = "closed"
 
     def _leave(self, sign: int) -> None:
-        """Leave the run after a signal, with a checkpoint. `close` then delivers the signal."""
+        """Leave the run with a checkpoint. `close` then delivers the signal, unless that is 0."""
         self._own.signals.begin_leaving(sign)
         try:
             self._end_training(Reason.ALONE)

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import cache, partial, wraps
+from pathlib import Path
 from typing import Any, Concatenate, Final, NamedTuple, NoReturn
 
 from torch.optim import LBFGS, Optimizer
@@ -17,6 +18,7 @@ from grapevine.options.request import ClusterRequest
 from grapevine.sites.api.chunks import StepWork
 from grapevine.sites.api.identity import describe, frozen_sketches
 from grapevine.sites.api.mean_pace import MeanPace
+from grapevine.sites.api.narrow_checkpoint import NarrowCheckpoint
 from grapevine.sites.api.observations import Losses
 from grapevine.sites.api.optimizer_states import OptimizerStates
 from grapevine.sites.api.replica import Replica, refusal
@@ -139,8 +141,13 @@ class Leader:
         make_vector = partial(replica.make_vector, self._transfers, has_own_data=request.has_own_data)
         with shared_model(make_vector, request, replica.optimizers, self._opaque()) as shared:
             self._model, self._gradients = shared.model, shared.gradients
+            if self._problem is None and request.checkpoint is not None:  # only at the first attempt
+                step = NarrowCheckpoint(request, replica, self._model, self._states).resume(
+                    Path(request.checkpoint), step
+                )
             self._site = make_site(self._daemon, request, self._times, shared, self)
             message = self._frozen.describe(self._for_one_rank(shared.message), self._untrained())
+            self._states.frozen_checksums = self._frozen.checksums
             self._problem = self._problem or self._describe(message, step)
             self._daemon.send(message._replace(site=self.facts, steps=step, problem=self._problem))
             joined = self._daemon.join()
@@ -234,7 +241,7 @@ class Leader:
         """Count a step, and exchange the model if that is due. `total` is the length of the loop."""
         self.steps, site, is_first = steps, self._site, not self._times.pace.num_steps
         self._num_own, self._last_own = self._num_own + 1, steps
-        self._replica.check_trained(self._model)
+        self._replica.check_shapes(self._model)
         site.has_update = not self.skips
         self._scales.add_step(site.reply, self._work.share if self._request.weights_samples else 1.0)
         samples = self._work.share * (self.facts.batch_size or self.facts.ranks)

@@ -22,7 +22,7 @@ from grapevine.sites.api.ring_ranks import fused_scale
 from grapevine.sites.api.site_data import SiteData
 from grapevine.sites.api.site_rank import SiteRank
 from grapevine.sites.api.step_hooks import StepHooks
-from grapevine.sites.api.unfreezing import UnfrozenGradients
+from grapevine.sites.api.unfreezing import NOT_MIXED, UnfrozenGradients
 from grapevine.sites.channel.gossip import MixedModel
 from grapevine.sites.core.optimizers import parameters_of
 from grapevine.sites.core.site import common_rate
@@ -39,7 +39,7 @@ class LoopSteps:
 
     Args:
         require_training: Raises ClusterError if the named call is not allowed now.
-        leave: Leaves the run after a signal, and delivers that.
+        leave: Leaves the run with a checkpoint, and then delivers a signal, unless that is 0.
     """
 
     shows_step = True
@@ -58,6 +58,7 @@ class LoopSteps:
         self._settings, self._num_resets = StepSettings(), position.reply.num_resets
         self._is_iterating = self._is_exchange_due = False
         self._num_steps = 0  # in this iteration
+        self._unmixed = ""  # a trained parameter that the model vector lacks. Only that of rank 0 counts
         self._cadence, self._unchecked = Cadence(len(own.replica.optimizers)), {*range(len(own.replica.optimizers))}
         own.states.read_scheduled = position.schedule.positions
         self.chunks = Chunks(model, own.ranks, lambda: 0.0 if own.daemon is None else own.daemon.waited, own.ring)
@@ -166,6 +167,7 @@ class LoopSteps:
             own.leader.before_step(optimizers[each], each)
         own.states.complete(optimizer)
         self._unfrozen.before_update(parameters_of(optimizer))
+        self._unmixed = self._unmixed or own.replica.unmixed(optimizer)  # the exchange can come after `zero_grad`
         if own.ring is None:
             self._before_own_update(optimizer, number)
         else:
@@ -227,7 +229,7 @@ class LoopSteps:
         """Report the last step, and follow the run. `may_wait` of rank 0 postpones that until `catch_up`."""
         own, position = self._own, self._position
         is_late, self._is_exchange_due = self._is_exchange_due, False
-        reply = own.ranks.lead(lambda: None if may_wait else self._report_step())
+        reply, unmixed = own.ranks.lead(lambda: (None if may_wait else self._report_step(), self._unmixed))
         if reply is None:
             self._is_exchange_due = True
             return
@@ -247,8 +249,10 @@ class LoopSteps:
         if is_news and position.step < position.total - is_late and not own.ranks.rank:
             who = "the operator has" if reply.must_end else "the other sites have"
             print_notice(f"{who} ended the run, so the steps after step {position.step} do not count")
-        if reply.signal:
+        if reply.signal or unmixed:
             self._leave(reply.signal)
+        if unmixed:
+            raise refusal(NOT_MIXED.format(unmixed))
 
     def _report_step(self) -> MixedModel:
         own, position = self._own, self._position

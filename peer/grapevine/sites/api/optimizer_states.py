@@ -32,6 +32,8 @@ from grapevine.training.step.copy_search import Copy
 COUNTERS: Final = ("step", "mu_product", "eta", "mu")
 #: The key of the copies of the weights that optimizers keep outside their `state`, by role. Most states lack it.
 COPIES: Final = "copies"
+#: The key of `FrozenWeights.checksums`, for narrow_checkpoint.py. A state without frozen weights lacks it.
+FROZEN_CHECKSUMS: Final = "frozen checksums"
 
 
 class _Shaped(NamedTuple):
@@ -47,6 +49,7 @@ class OptimizerStates:
         self._parameters, self._optimizers = replica.parameters, replica.optimizers
         self._ranks, self._transfers, self._copies = ranks, transfers, replica.copies
         self._unowned: dict[Tensor, ParameterState] = {}  # of the parameters that no optimizer has yet
+        self.frozen_checksums: dict[str, int] = {}
         self._classes = [type(each).__name__ for each in replica.optimizers]
         ranks.serve(self._allocate_states, self._set_aside)
 
@@ -77,7 +80,8 @@ class OptimizerStates:
         copies = {
             role: [self._saved(tensor, parameter, writer) for parameter, tensor in each] for role, each in outside
         }
-        return {**found, COPIES: copies} if copies else found
+        optional = {COPIES: copies, FROZEN_CHECKSUMS: self.frozen_checksums}
+        return found | {key: each for key, each in optional.items() if each}
 
     def _outside_states(self) -> dict[str, list[Copy]]:
         return {role: each for role, each in self._copies.by_role().items() if not role.startswith("state.")}

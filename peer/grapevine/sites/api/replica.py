@@ -80,10 +80,13 @@ class Replica:
         parameters: Those in the model vector. They have the order of the model, because sites may group them differently.
         copies: The other copies of these. If the optimizers train float32 copies of the model, those are the `parameters`.
         frozen: The `parameters` that are frozen at the start.
+        has_only_named: Whether `unfreezes` has parameters, and no further ones are `foreseen`.
         further: Other tensors that the ranks are about to transfer.
     """
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer], unfreezes: object = ()) -> None:
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], unfreezes: object = (), foreseen: Sequence[Tensor] = ()
+    ) -> None:
         refuse_known_classes(*model.modules())
         reshard(model)
         self.model, self.optimizers = unwrapped(model), optimizers
@@ -94,7 +97,8 @@ class Replica:
         self.further: dict[Hashable, Tensor] = {}
         self._buffers = [each for module in self.model.modules() for each in saved_buffers(module)]
         mixed = {id(each) for optimizer in optimizers for each in mixed_parameters(optimizer)}
-        later = {id(self._stand_ins.get(id(each), each)) for each in parameters_in(unfreezes)}
+        later = {id(self._stand_ins.get(id(each), each)) for each in parameters_in([unfreezes, foreseen])}
+        self.has_only_named = bool(later) and not foreseen
         if not later <= {*map(id, self._named.values())}:
             raise refusal("unfreezes must be modules or parameters of the model, after fully_shard")
         mixed |= {id(each) for each in self._named.values() if id(each) in later and each.is_floating_point()}
@@ -102,6 +106,7 @@ class Replica:
             each for each in self.model.parameters() if id(each) in mixed and not each.requires_grad
         ]
         self.parameters: list[Tensor] = [each for each in self._named.values() if id(each) in mixed]
+        self._mixed = mixed
         if len(self.parameters) < len(mixed):
             raise refusal(
                 "the optimizer has parameters that the model lacks; create it after fully_shard, and put all trained "
@@ -231,12 +236,15 @@ class Replica:
         is_zero = bool(gradients) and not any(each.is_sparse or local_of(each).any() for each in gradients)
         return all(ranks.all_gather(is_zero)) if any(map(is_sharded, gradients)) else is_zero
 
-    def check_trained(self, vector: ModelVector) -> None:
-        """Raise ClusterError if the script trains something outside the vector."""
-        if not (vector.fits and all(map(vector.has, self.optimizers))):
+    def unmixed(self, optimizer: Optimizer) -> str:
+        """Return the name of a parameter outside the model vector that this optimizer is about to update, or ""."""
+        outside = (each for each in parameters_of(optimizer) if id(each) not in self._mixed)
+        if (found := next((each for each in outside if each.grad is not None and each.requires_grad), None)) is None:
+            return ""
+        return next((name for name, each in self._named.items() if each is found), "a parameter outside the model")
+
+    def check_shapes(self, vector: ModelVector) -> None:
+        if not vector.fits:
             raise refusal(
-                "the script now trains other parameters than at its start; name their modules in the argument `unfreezes` "
-                "of grapevine.Gossip or of the callback, at all sites"
-                if vector.fits
-                else "the shapes of the model have changed; begin another `with` block or training for the new model"
+                "the shapes of the model have changed; begin another `with` block or training for the new model"
             )

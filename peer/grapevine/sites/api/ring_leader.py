@@ -235,7 +235,7 @@ class RingLeader(Leader):
             self._take_part(self._applied[0])
         self._end_step()
         self.steps = self._last_own = steps if self.skips else self._run_step
-        self._replica.check_trained(self._model)
+        self._replica.check_shapes(self._model)
         share, self._share = self._share, 0.0
         if share:
             self._num_own += 1

@@ -71,12 +71,12 @@ class SiteRank:
         cleanup.callback(self.signals.close)  # the last one to run, because it may end the process
         ranks = self.ranks = Ranks()
         cleanup.callback(ranks.close)
-        replica = Replica(model, optimizers, [unfreezes, foreseen])
+        replica = Replica(model, optimizers, unfreezes, foreseen)
         replica.check_layout(ranks)
         request = self.request = ranks.lead(partial(self._start_daemon, arguments, cleanup))
         if request.has_own_data and foreseen:  # the others may be personal layers
             owned, widest = {id(p) for each in optimizers for p in parameters_of(each)}, len(replica.parameters)
-            replica = Replica(model, optimizers, [unfreezes, [each for each in foreseen if id(each) in owned]])
+            replica = Replica(model, optimizers, unfreezes, [each for each in foreseen if id(each) in owned])
             if len(replica.parameters) < widest and not ranks.rank:
                 print_warning(NOT_NAMED)
         self.replica = replica

@@ -22,6 +22,10 @@ NOT_IN_RING: Final = (
 OTHER_LAYOUT: Final = (
     "the run has another model; trying again without the frozen weights, which this loop seemed to unfreeze"
 )
+NOT_MIXED: Final = (
+    "the loop now trains {}, which was frozen, and which the sites do not mix. Start all sites again with `unfreezes` in "
+    "grapevine.Gossip or the callback, and name all modules that they unfreeze. The run continues from its `checkpoint`, if it has one"
+)
 NOT_NAMED: Final = (
     "this loop may give its optimizer further parameters, but a private site sends only those that you name. Pass them as "
     "`unfreezes` at all sites, or the loop stops when it trains them. If it never does, pass unfreezes=[]"

@@ -126,11 +126,13 @@ class DaemonFailed(NamedTuple):
         message: The error message.
         code: The exit code.
         is_refusal: Whether the loop must exit too. Otherwise it may continue alone.
+        has_other_model: Whether the run or its checkpoint has other tensors than the loop.
     """
 
     message: str
     code: int
     is_refusal: bool = False
+    has_other_model: bool = False
 
 
 CommonMessage = (

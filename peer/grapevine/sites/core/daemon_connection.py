@@ -59,6 +59,10 @@ class ClusterError(Exception):
         self.code = code
 
 
+class ModelRefused(ClusterError):
+    """The run or its checkpoint has other tensors than the model vector of this loop."""
+
+
 class Outdated(ClusterError):
     """The daemon has left its run for the newer state of another site. The loop must send its model, and join again."""
 
@@ -162,9 +166,9 @@ class DaemonConnection:
                 self.lose("the Grapevine daemon of this loop exited")
                 return None
             match message:
-                case DaemonFailed(text, code, is_refusal):
+                case DaemonFailed(text, code, is_refusal, has_other_model):
                     if is_refusal or not self.can_go_on:
-                        raise ClusterError(text, code)
+                        raise (ModelRefused if has_other_model else ClusterError)(text, code)
                     self.lose(text)
                 case StartAgain(reason):
                     self._joined = None

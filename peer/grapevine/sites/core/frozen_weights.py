@@ -71,9 +71,14 @@ def untrained_in(
 
 
 class FrozenWeights:
-    """Compares and synchronizes the weights outside the model vector."""
+    """Compares and synchronizes the weights outside the model vector.
+
+    Attributes:
+        checksums: Those of the common weights by name, as they were described or copied.
+    """
 
     def __init__(self, daemon: DaemonConnection, transfers: Transfers) -> None:
+        self.checksums: dict[str, int] = {}
         self._daemon, self._transfers = daemon, transfers
         self._described: list[tuple[str, weakref.ref[Tensor]]] = []
         self._personal: dict[int, int] = {}  # the first checksum of each weight that a private site may train by itself
@@ -87,6 +92,7 @@ class FrozenWeights:
             FrozenWeight(f"{name} {[*each.shape]} {each.dtype}", self._of([each]), each.numel() * each.itemsize)
             for name, each in untrained.common
         ]
+        self.checksums = {name: each.checksum for (name, _), each in zip(untrained.common, weights, strict=True)}
         trainable = (number for number, (_, each) in enumerate(untrained.common) if each.requires_grad)
         self._personal = {number: weights[number].checksum for number in trainable if untrained.has_own_data}
         return message._replace(frozen=tuple(weights), private=self._of(untrained.private) & SHORT)
@@ -119,8 +125,9 @@ class FrozenWeights:
                 problem = f"the frozen weight {name} differs from that on peer {message.peer}, and can't be copied"
                 raise ClusterError(f"{problem}; {FIX}", ExitCode.REFUSED)
             self._transfers.load(tensor, value)
+            self.checksums[name] = checksum_of([value])
             if number in self._personal:
-                self._personal[number] = checksum_of([value])
+                self._personal[number] = self.checksums[name]
         if not self._has_warned:
             self._has_warned = True
             print_warning(COPIED.format(names[0], message.peer))

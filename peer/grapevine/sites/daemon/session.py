@@ -28,7 +28,7 @@ from grapevine.sites.channel.messages import (
 )
 from grapevine.sites.daemon.listener import ScriptListener
 from grapevine.sites.daemon.stop_requests import StopRequests
-from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal
+from grapevine.system.exit_codes import ConfigError, ExitCode, Fatal, OtherModel
 from grapevine.system.own_process import print_notice
 
 log = logging.getLogger("grapevine.peer")
@@ -104,9 +104,8 @@ class Session(ABC):
         if not isinstance(error, Fatal | ConfigError):
             log.error("a training loop lost the connection to its cluster", exc_info=error)
         code = error.code if isinstance(error, Fatal) else ExitCode.CONFIG
-        return DaemonFailed(
-            str(error), int(code), is_refusal=isinstance(error, PlugInFailed) or code is ExitCode.EVICTED
-        )
+        is_refusal = isinstance(error, PlugInFailed) or code is ExitCode.EVICTED
+        return DaemonFailed(str(error), int(code), is_refusal, has_other_model=isinstance(error, OtherModel))
 
     async def _run(self, number: int, slot: Slot, peer: BasePeer) -> None:
         """Run the peer of a loop until it stops. Raises Fatal, also if it has stopped before `_join`."""
