@@ -165,10 +165,12 @@ def test_a_scheduler_that_the_script_has_left_out_follows_too() -> None:
     _check_rates(_in_epochs(Site(_halving, fast.records, lambda _: 3, is_passed=False)), fast)
 
 
-def test_a_slow_site_continues_the_schedule_of_a_lost_one() -> None:
-    records = {step: each for step, each in _in_epochs(Site(_halving)).records.items() if step <= 50}
-    slow = _in_epochs(Site(_halving, records, lambda step: 10 if step < 50 else 1))
-    assert slow.rates[TOTAL - 1] == 0.5**4  # it has lost less than an epoch
+@pytest.mark.parametrize("pace", [5, 10])
+@pytest.mark.parametrize("lost_at", [50, 70, 90])
+def test_a_slow_site_continues_the_schedule_of_a_lost_one(lost_at: int, pace: int) -> None:
+    fast = _in_epochs(Site(_halving))
+    records = {step: each for step, each in fast.records.items() if step <= lost_at}
+    _check_rates(_in_epochs(Site(_halving, records, lambda step: pace if step < lost_at else 1)), fast, lag=EPOCH - 1)
 
 
 def test_without_a_total_a_slow_site_stays_inside_its_schedule() -> None:

@@ -55,6 +55,8 @@ class _Follower:
         own: The one that the script's calls alone would give.
         lead: If it counts steps: its position minus the step.
         is_early: Whether the site has advanced it since the script's last call.
+        next_at: The step at which the run would pass that position, at its mean pace so far.
+        is_led: Whether a site that is ahead publishes its position.
     """
 
     def __init__(self, scheduler: Any, *, is_passed: bool) -> None:
@@ -65,7 +67,12 @@ class _Follower:
         self.position = self.own = self.first = position_of(self.scheduler)
         self.lead = self.num_missed = 0
         self.called_at = self.missed_at = -math.inf  # in the site's own steps
+        self.next_at, self.is_led = math.inf, False
         self.is_frequent = False  # whether its last two calls were at most one of these steps apart
+
+    def is_overdue(self, step: int) -> bool:
+        """Return whether the site that has supplied the position is gone, and would have supplied the next one by now."""
+        return not self.is_led and self.position > self.own and step >= self.next_at
 
     def missing_calls(self, num_steps: int) -> int:
         return num_steps - self.num_missed - (self.own - self.first)
@@ -118,7 +125,7 @@ class Schedule:
         self.total: float | None = None
         self._followers, self._plateaus = list[_Follower](), list[_Plateau]()
         self._num_steps = 0  # those that this site has made or skipped
-        self._has_jumped = False
+        self._has_jumped, self._seen_step = False, math.inf
         self._saved: dict[_Follower, SavedScheduler] = {}
         self._first: dict[_Follower, SavedScheduler] = {}
         for each in schedulers:
@@ -215,7 +222,7 @@ class Schedule:
             # Without steps ahead, only the script's own count is sure to stay inside the schedule.
             if each.counts == "other" and (self.total is None or step > self.total):
                 target = max(each.position, each.own)
-            elif each.counts == "other" and is_early and not each.is_frequent:
+            elif each.counts == "other" and is_early and not (each.is_frequent or each.is_overdue(step)):
                 target = each.position
         return each.plan(step) if each.plan is not None and self._has_jumped else target
 
@@ -294,13 +301,19 @@ class Schedule:
 
     def _adopt(self, step: int, shared: Sequence[int], *, is_jump: bool) -> None:
         known = positions_in(shared)
+        unseen, self._seen_step = (
+            min(self._seen_step + 1, step + 1),
+            step,
+        )  # the first step that the last jump may have hidden
         if any(known.get(each.key, 0) > each.position for each in self._followers):
             self.settle(step)
         for each in self._followers:
+            each.is_led = each.key in known
             # Without a jump, a site that is only one step ahead has made a call that this script is about to make.
             if each.counts == "other" and (is_jump or not each.is_frequent) and known.get(each.key, 0) > each.position:
                 self._try_to_advance(each, min(known[each.key], each.first + step + 1))
                 each.is_early = each.is_used = True
+                each.next_at = unseen + unseen / max(each.position - each.first, 1)
                 self._save()
         for plateau in self._plateaus:
             plateau.follow(known.get(plateau.key, 0))
