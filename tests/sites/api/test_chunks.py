@@ -97,6 +97,21 @@ def test_only_chunks_with_a_backward_pass_count(leaves: str, is_after_backward: 
     chunks.require_ended("a step")
 
 
+@pytest.mark.parametrize(("is_applied", "share"), [(False, 1.0), (True, (1 + 1 / N) / 2)])
+def test_chunks_that_the_script_discards_after_an_exception_do_not_count(is_applied: bool, share: float) -> None:
+    chunks = _chunks(model := network(), N)
+    with suppress(MemoryError):
+        for chunk in chunks.run(sizes_of(N)):
+            _backward(model, chunk)
+            raise MemoryError
+    if is_applied:
+        chunks.before_update()
+    model.zero_grad()
+    for chunk in chunks.run(sizes_of(N)):
+        _backward(model, chunk)
+    assert chunks.end_step().share == share
+
+
 def test_a_loop_without_backward_passes_runs_all_chunks() -> None:
     chunks = _chunks(network(), 1)
     assert [*chunks.run(sizes_of(N))] == [*range(N)]

@@ -100,6 +100,7 @@ class Chunks:
         self._is_open = self._is_closed = False
         self._error: Exception | None = None
         self._loops: list[tuple[int, StepWork]] = []  # those of this step, with their lengths
+        self._num_applied = 0  # how many of them precede the last update
         self._stepped_at = self._clock()
 
     def _clock(self) -> float:
@@ -112,6 +113,11 @@ class Chunks:
         error, self._error = self._error, None
         if error is not None:
             raise ClusterError(f"gossip.chunks() could not complete the gradients: {error}") from error
+
+    def before_update(self) -> None:
+        """Note that an optimizer applies the gradients. Raises ClusterError."""
+        self.require_ended("optimizer.step()")
+        self._num_applied = len(self._loops)
 
     def run(self, sizes: Sequence[float]) -> Iterator[int]:
         self.require_ended("another loop of chunks")
@@ -172,6 +178,8 @@ class Chunks:
         share = site.finished / site.whole if site.finished else 1.0
         self._gradients.finish(1 / share, may_differ=bool(site.is_local or (site.has_earlier and share != 1)))
         self.pace.add_loop(self._clock() - began, num_started / total)
+        if not site.has_earlier:  # the script has discarded their gradients, for instance after an exception
+            del self._loops[self._num_applied :]
         self._loops.append((total, StepWork(share, num_started / total, round(site.num_finished / self._ranks.size))))
         if self._ring is not None:
             self._ring.after_chunks(share * bool(site.finished), num_started / total)
@@ -189,7 +197,7 @@ class Chunks:
         work, now = self.work, self._clock()
         if work.started:
             self.pace.end_step(now - self._stepped_at, work.share)
-        self._loops, self._stepped_at = [], now
+        self._loops, self._num_applied, self._stepped_at = [], 0, now
         return work
 
     def begin_step(self, step: int, pacemaker: Pacemaker | None) -> None:

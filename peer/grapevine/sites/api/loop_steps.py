@@ -153,7 +153,7 @@ class LoopSteps:
     def _before_update(self, optimizer: Optimizer, number: int) -> None:
         own, position, optimizers = self._own, self._position, self._own.replica.optimizers
         self._require_training("optimizer.step()")
-        self.chunks.require_ended("optimizer.step()")
+        self.chunks.before_update()
         self._exchange_if_due()
         self._settings.restore()  # a closure can run several times
         if num_skipped := position.num_skipped:
