@@ -1,6 +1,7 @@
 """Schedulers that count epochs, optimizers that take turns, and unfrozen backbones, with real daemons."""
 
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -158,7 +159,8 @@ def _unfrozen_unseen(
     model = wrapped(inner, layout)
     optimizer = Adam(head.parameters(), 0.01)
     register_state("counts", {})  # the exchange then follows `zero_grad`
-    calls = [backbone.requires_grad_, partial(optimizer.add_param_group, {"params": backbone.parameters()})]
+    add_group = partial(optimizer.add_param_group, {"params": backbone.parameters()})
+    calls: list[Callable[[], object]] = [backbone.requires_grad_, add_group]
     if "algorithm" in options:
         calls.pop()()
     options = TWO | options | {"checkpoint": "saved", "unfreezes": backbone if is_named else None}
