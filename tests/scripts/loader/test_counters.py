@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy
+import pytest
 import torch
+from torch.utils.data import DataLoader, Dataset
 
 from grapevine.scripts.runtime.recovery.counters import Counters, SavedCounters
 
@@ -61,7 +63,9 @@ def test_strings_and_records_are_restored_but_samples_and_own_paths_are_not(tmp_
         (tmp_path / host).mkdir()
         counters, verdict, best, best_path, names = Counters(), "", (0.0, -1), None, [""]
         log = scratch = None
+        batch = torch.zeros(1)
         counters.observe()
+        batch = batch + 1
         verdict, best, best_path, names = f"{epoch}/9", (epoch / 10, epoch), f"{tmp_path}/{epoch}.pt", [host]
         log, scratch = f"{tmp_path}/{host}/{epoch}.txt", f"{tempfile.gettempdir()}/{host}"
         transfer(counters)
@@ -70,6 +74,76 @@ def test_strings_and_records_are_restored_but_samples_and_own_paths_are_not(tmp_
     first, late = (run(*values) for values in (("a", 7), ("b", 0)))
     assert late[:3] == first[:3] == ("7/9", (0.7, 7), f"{tmp_path}/7.pt")
     assert late[3] == ("b", ["b"], f"{tmp_path}/b/0.txt", f"{tempfile.gettempdir()}/b")
+
+
+def test_sets_and_nested_containers_are_restored_but_the_options_beside_them_are_not() -> None:
+    transfer = Transfer()
+
+    def run(scores: list[float], epochs: int) -> tuple[Any, ...]:
+        counters, seen, history, ranked = Counters(), set[Any](), list[dict[str, Any]](), list[tuple[float, str]]()
+        options: dict[str, Any] = {"epochs": epochs}
+        data, losses, alias = torch.zeros(100), [0] * 100, seen
+        counters.observe()
+        for epoch, score in enumerate(scores * 50):
+            history.append(row := {"epoch": epoch, "score": numpy.float32(score), "note": f"{score}"})
+            ranked = sorted([*ranked, (score, f"{epoch}.pt")])[:3]
+            seen.add((score, "seen"))
+            options[f"after {score}"], losses[epoch] = epoch, round(10 * score)
+        transfer(counters)
+        row["end"] = len(data)
+        return history, ranked, alias, losses, options
+
+    first, late = (run(*values) for values in (([0.5, 0.1], 5), ([0.7, 0.9], 7)))
+    assert late == (*first[:-1], first[-1] | {"epochs": 7})
+
+
+@pytest.mark.parametrize("has_diverged", [False, True])
+def test_a_script_that_took_another_branch_gets_the_checkpoints_of_the_run(has_diverged: bool, tmp_path: Path) -> None:
+    transfer = Transfer()
+
+    def run(*improved: int) -> tuple[Any, ...]:
+        counters, best_path, paths, best = Counters(), "", list[str](), None
+        counters.observe()
+        counters.has_diverged = has_diverged
+        for epoch in improved:
+            (folder := tmp_path / f"epoch-{epoch}").mkdir()
+            paths.append(best_path := f"{folder}/model.pt")
+            best = epoch, "best"
+        transfer(counters)
+        return best, best_path, paths
+
+    first, late = (run(*epochs) for epochs in ((1, 4), (0,)))
+    own = f"{tmp_path}/epoch-0/model.pt"
+    assert late == (first if has_diverged else (first[0], own, [own]))
+
+
+class Curriculum(Dataset[float]):
+    def __init__(self) -> None:
+        self.level, self.weights, self.by_class = 0, [1.0] * 100, {"cat": 1.0}
+        self.chunk, self.cache = -1, dict[int, int]()
+
+    def __getitem__(self, index: int) -> float:
+        self._open(index)
+        return self.level * self.weights[index] * self.by_class.get("cat", 0)
+
+    def _open(self, index: int) -> None:
+        self.chunk = self.cache[index] = index
+
+
+def test_a_dataset_gets_what_the_loop_has_set_but_keeps_its_cache() -> None:
+    transfer = Transfer()
+
+    def run(number: int) -> dict[str, Any]:
+        loader: Any = DataLoader(Curriculum())
+        counters = Counters()
+        counters.observe()
+        loader.dataset.level, loader.dataset.weights[number], loader.dataset.by_class["cat"] = number, 0.5, 1 / number
+        loader.dataset[number]
+        transfer(counters)
+        return dict(vars(loader.dataset))
+
+    first, late = (run(number) for number in (7, 2))
+    assert late == first | {"chunk": 2, "cache": {2: 2}}
 
 
 def test_nothing_is_restored_in_another_statement() -> None:

@@ -47,7 +47,14 @@ def _only_the_script(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def execute(
-    setup: str, update: str, result: str, saved: bytes = b"", *, shard: int = 0, accepts_changes: bool = False
+    setup: str,
+    update: str,
+    result: str,
+    saved: bytes = b"",
+    *,
+    shard: int = 0,
+    accepts_changes: bool = False,
+    has_diverged: bool = False,
 ) -> Any:
     """Return the result of a run and its state, or the result of a replay that ends with the state `saved`.
 
@@ -55,7 +62,7 @@ def execute(
         shard: The number of samples with loader sharding. A replay has placeholders of one sample before its last step.
     """
     inventory, states = Inventory(), []
-    inventory.accepts_changes = accepts_changes
+    inventory.accepts_changes, inventory.has_diverged = accepts_changes, has_diverged
 
     def forward(step: int) -> torch.Tensor:
         is_skipped = bool(shard and saved) and step < STEPS
@@ -82,7 +89,20 @@ def execute(
     return found if saved else (found, states[0])
 
 
+class Relabelled(torch.utils.data.Dataset[torch.Tensor]):
+    def __init__(self) -> None:
+        self.labels = [torch.zeros(3) for _ in range(9)]
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        return self.labels[index]
+
+
 KEPT = {
+    "list in a dataset": (
+        f"from {__name__} import Relabelled\ndata = Relabelled()",
+        "data.labels[step] = out[0]",
+        "data.labels",
+    ),
     "beside a lazy import": ("lazy import not_installed\npool: Unknown = []", "pool.append(out)", "pool"),
     "pool": ("pool = []", "pool = [*pool[-4:], out.repeat(1, 20_000)]", "pool"),
     "data attribute": ("ema = torch.zeros(5 << 20)", "ema.data.add_(out.mean())", "ema[::999]"),
@@ -247,6 +267,22 @@ def test_what_is_neither_restored_nor_verified_is_named(
     assert f"can't restore `{name}" in str(error.value)
     execute(setup, update, "0", saved, accepts_changes=True)
     assert f"can't restore `{name}" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        ("model.bias.requires_grad = False", "`requires_grad` in optimizer 0"),
+        ("dropout.p = 0.1", "`dropout`"),
+        ("criterion = torch.nn.L1Loss()", "`criterion`"),
+    ],
+)
+def test_a_setup_from_another_branch_is_refused(change: str, name: str) -> None:
+    script = "dropout, criterion = torch.nn.Dropout(), torch.nn.MSELoss()", f"if step == 3 and out.any(): {change}", "0"
+    with pytest.raises(ClusterError, match=f"can't restore {name} .* another branch"):
+        execute(*script, execute(*script, shard=4)[1], shard=4, has_diverged=True)
+    same = script[0], f"if step == 3: {change}", "0"
+    assert execute(*same, execute(*same, shard=4)[1], shard=4, has_diverged=True) == 0
 
 
 def test_a_sparse_tensor_that_the_replay_reproduces_is_accepted() -> None:

@@ -70,7 +70,7 @@ class Participant(ABC):
         self.model, self.moments, self.count = shared.model, shared.moments, StepCount()
         self.slots = None if shared.gradients is None else GradientSlots(self.model, shared.gradients)
         self.site = Site(daemon, request, times, shared, self)
-        self.skipped = SkippedState(inventory, gradients, self.count, request)
+        self.skipped = SkippedState(inventory, gradients, self.count, request, reads)
         self.provenance = Provenance(self.model.parameters)
         self.first, self.samples = (0, 0), 0.0
         self._scales, self._normalizes = RateScales(), shared.message.normalizes_steps

@@ -22,7 +22,7 @@ class SkippedReads:
     def __init__(self, batches: Batches) -> None:
         self._batches, self._counters = batches, Counters()
         self._trainer: tuple[int, int] | None = None  # the process and the thread
-        self._has_warned = False
+        self.first_epoch: int | None = None  # its number of batches, or 0 if that is unknown
         self.begin_phase()
 
     @contextmanager
@@ -36,6 +36,11 @@ class SkippedReads:
     def is_replaying(self) -> bool:
         return self._position < self._target
 
+    @property
+    def has_diverged(self) -> bool:
+        """Whether a skipped evaluation had other results than in the run."""
+        return self._counters.has_diverged
+
     def begin_phase(self) -> None:
         self._reads = StepReads(lambda: self._batches.phase, self._on_mismatch, self._counters)
         self._position = self._target = 0
@@ -46,6 +51,8 @@ class SkippedReads:
         if not self._position:
             self._trainer = os.getpid(), threading.get_ident()
             self._counters.observe()
+        if self.first_epoch is None:
+            self.first_epoch = self._batches.epoch
         self._reads.move_to(self._position + 1)
         if self._position == self._target:
             self._reads.end_replay()
@@ -72,6 +79,6 @@ class SkippedReads:
             self._reads.replay(state["logs"])
 
     def _on_mismatch(self, reason: str) -> None:
-        if self.is_replaying and not self._has_warned:
-            self._has_warned = True
+        if self.is_replaying and not self.has_diverged:
+            self._counters.has_diverged = True
             print_warning(OTHER_RESULTS.format(reason))

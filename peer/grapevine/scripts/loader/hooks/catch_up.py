@@ -62,7 +62,6 @@ class CatchUp:
         self.metrics = StepReads(lambda: batches.phase, self._on_mismatch)
         self.num_uncounted = self._num_sums = 0
         self._no_skip_notice = ""  # set if the loop must not skip steps
-        self._has_other_metrics = False
         self._counters: SavedCounters | None = None  # of a loaded state, until the script reaches their statement
         self._variables: dict[str, Any] | None = None  # of a loaded state, until the optimizers have stepped
         self._gradients, self._batches = gradients, batches
@@ -116,8 +115,8 @@ class CatchUp:
     def _on_mismatch(self, reason: str) -> None:
         """Warn once that skipped evaluations differ from the run's. Restoring the counters later corrects best scores and patience."""
         has_right_weights = self._num_sums >= self._target
-        if not (has_right_weights or self._has_other_metrics):
-            self._has_other_metrics = True
+        if not (has_right_weights or self.inventory.has_diverged):
+            self.inventory.has_diverged = self.metrics.counters.has_diverged = True
             print_warning(OTHER_RESULTS.format(reason))
 
     @one_scan()
@@ -154,7 +153,7 @@ class CatchUp:
     def failure(self, num_sums: int) -> ClusterError | None:
         """Return the error for a script that ends now, if it has not reached the step of its state."""
         if self.is_skipping and num_sums < self._target:
-            fix = STOPPED_EARLY if self._has_other_metrics else CHECK_EPOCHS
+            fix = STOPPED_EARLY if self.inventory.has_diverged else CHECK_EPOCHS
             return ClusterError(ENDED_EARLY.format(num_sums, self._target, fix), ExitCode.CONFIG)
         return None
 

@@ -20,7 +20,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Dataset
 
 from grapevine.checkpoints.encoding import TensorTable, decode, encode, stored
 from grapevine.checkpoints.registered import REGISTERED
@@ -29,6 +29,7 @@ from grapevine.scripts.runtime.loader.position import ShardPosition
 from grapevine.scripts.runtime.recovery.arrays import ArrayBaseline, array_entry, arrays_in, load_arrays, size_of
 from grapevine.scripts.runtime.recovery.changes import Baseline, memory_of, signature_of
 from grapevine.scripts.runtime.recovery.models import Model, find_models, paired, read_models, restore_model
+from grapevine.scripts.runtime.recovery.number_roles import is_set_by_loop
 from grapevine.scripts.runtime.recovery.references import (
     CONTAINERS,
     Reference,
@@ -66,6 +67,14 @@ MAX_NAMED: Final = 4
 REPLAYED_BYTES: Final = 64 << 20
 NOT_RESTORED: Final = "can't restore {} after the replay of earlier steps, so the values may be wrong"
 FIX: Final = "save such state with grapevine.register_state"
+OTHER_BRANCH: Final = (
+    "an evaluation that can't be replayed has led the script into another branch. Compute its score with "
+)
+"torch, and read it with item()"
+APPLIED_TWICE: Final = (
+    "the earlier run left its loop inside a function, so the updates after its last optimizer.step() "
+)
+"may be applied twice"
 ONLY_FINAL: Final = (
     "this peer has only the run's final modules and registered objects. Other variables that depend on the weights{} may be "
     "out of date; take them from a peer that ran all steps"
@@ -112,19 +121,23 @@ class Inventory:
 
     Attributes:
         accepts_changes: Whether what can't be restored only causes a warning (`--resume-changed`).
+        has_diverged: Whether a skipped evaluation had other results than in the run. The script's setup is then verified.
         on_buffer: Called with each result of `torch.save` in memory that has been restored.
         on_read: Called whenever the state is read.
         shard: Returns the position of the script's current shard. None if the script gets whole batches, as with the default engine.
     """
 
     def __init__(self) -> None:
-        self.accepts_changes = False
+        self.accepts_changes = self.has_diverged = False
         self.on_buffer: Callable[[bytes], object] = lambda data: None
         self.on_read: Callable[[], object] = lambda: None
         self.shard: Callable[[], ShardPosition] | None = None
         self._start, self._has_begun, self._copies_frozen = Baseline(), False, False
         self._data: dict[int, int] = {}  # the signatures of the long containers at the start, by their ids
         self._datasets: tuple[type, ...] = ()  # their classes need not inherit from `Dataset`
+        self._dataset_state: set[int] = (
+            set()
+        )  # the ids of their attributes that the loop may update, such as pseudo-labels
         self._lengths: dict[int, int] = {}  # of the lists at the start
         self._replay: Baseline | None = None
         self._start_arrays = self._replay_arrays = ArrayBaseline()
@@ -156,8 +169,11 @@ class Inventory:
         registered, data = {*map(id, REGISTERED.values())}, []
 
         def enters(reference: Reference) -> bool:
-            # The lists and dicts of a dataset hold its samples or its cache.
-            if id(reference.value) in registered or (reference.is_in_dataset and reference.is_a(list, dict)):
+            if is_start and _is_dataset_state(reference, self._datasets):
+                self._dataset_state.add(id(reference.value))
+            # The other lists and dicts of a dataset hold its cache, or samples that it has loaded since the start.
+            is_data = reference.is_in_dataset and reference.is_a(list, dict)
+            if id(reference.value) in registered or (is_data and id(reference.value) not in self._dataset_state):
                 return False
             signature = signature_of(reference) if is_start or id(reference.value) in self._data else None
             if signature is not None and self._data.setdefault(id(reference.value), signature) == signature:
@@ -230,6 +246,7 @@ class Inventory:
             "arrays": json.dumps({} if is_final else self._read_arrays(references, trained, unchanged, table)),
             "containers": describe_containers(containers, variables, unchanged, table),
             "data": data,
+            "setup": json.dumps(_setup(references, trained) if self.shard and not is_final else {}),
             "registered": {name: self._read_registered(name, table) for name in [*REGISTERED]},
             "tensors": table.tensors,
             "shard": self.shard and [*self.shard()],
@@ -312,6 +329,22 @@ class Inventory:
         if is_due and self._replay is not None and self.shard is not None and not self._watched.has_seen(self.shard()):
             self._watched.see(self.shard(), self._walk()[0], is_near=num_left <= WATCHED_STEPS)
 
+    def guard_updates(self, trained: Trained) -> Callable[[], None]:
+        """Return a function that raises ClusterError if the script has since updated a tensor or array from before the training."""
+        own = [each for each in self._walk()[0] if each.is_users and not each.is_in_dataset]
+        tensors = [each for each in own if each.is_a(Tensor) and self._start.has(each.value)]
+        arrays = [each for each in arrays_in(own) if self._start_arrays.has(each.value)]
+        with outside_transforms():
+            before, arrays_before = Baseline(_tensors(tensors)), ArrayBaseline(arrays)
+
+        def check() -> None:
+            same = before.unchanged() | _held(trained)
+            changed = [each for each in tensors if memory_of(each.value) not in same]
+            if changed := changed + arrays_before.changed(arrays, same):
+                self._report(_listed(changed), APPLIED_TWICE)
+
+        return check
+
     def end_replay(self) -> None:
         self._replay, self._watched = None, ShardVariables()
 
@@ -356,6 +389,10 @@ class Inventory:
         if position and other:
             is_exact &= position.num_received == other.num_received
         references, _ = self._walk({*state["data"]})
+        if self.has_diverged and self.is_replaying and is_exact:
+            setup, of_run = _setup(references, trained), json.loads(state.get("setup", "{}"))
+            if other_settings := [name for name, value in setup.items() if of_run.get(name, value) != value]:
+                self._report(", ".join(other_settings[:MAX_NAMED]), OTHER_BRANCH)
         kept = self._replay.unchanged() if self._replay else set()
         written = [each for each in references if not (each.is_a(Tensor) and memory_of(each.value) in kept)]
         lasting = set() if position is None else self._watched.lasting(position, written)
@@ -515,6 +552,26 @@ def restore_gradients(tensors: Mapping[str, Tensor], saved: Mapping[str, Tensor]
     for name, tensor in tensors.items():
         if tensor.requires_grad and tensor.is_leaf:
             tensor.grad = torch.empty_like(tensor).copy_(saved[name]) if name in saved else None
+
+
+def _is_dataset_state(reference: Reference, datasets: tuple[type, ...]) -> bool:
+    if (owner := reference.parent) is None or not owner.is_a(Dataset, *datasets):
+        return False
+    return is_set_by_loop(type(owner.value), reference.path.rpartition("/")[2], may_be_passed=False)
+
+
+def _setup(references: Iterable[Reference], trained: Trained) -> dict[str, Any]:
+    """Return, by their names, the settings of the training that no state restores: frozen weights, layers, losses and loaders."""
+    setup: dict[str, Any] = {
+        f"`requires_grad` in optimizer {number}": "".join(str(int(each.requires_grad)) for each in group)
+        for number, group in enumerate(trained.groups())
+    }
+    for each in references:
+        if each.is_a(nn.Module, DataLoader) and each.parent is not None:
+            attributes = vars(each.value).items() if type(each.value).__module__.startswith("torch.") else ()
+            options = [value for name, value in attributes if type(value) is float or name == "batch_size"]
+            setup.setdefault(f"`{each.name}`", repr((type(each.value).__name__, options)))
+    return setup
 
 
 def _tensors(references: Iterable[Reference]) -> list[Tensor]:

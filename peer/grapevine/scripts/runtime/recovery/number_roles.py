@@ -1,14 +1,17 @@
-"""Finds out from the assignments in source files which variables are running sums, and which come from a clock."""
+"""Finds out from the assignments in source files which variables are running sums, come from a clock, or change while a dataset loads."""
 
 import ast
+import sys
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 from grapevine.scripts.runtime.recovery.syntax import assignments, name_of, nodes_of
+from grapevine.system.user_code import is_user_file
 
 _CLOCKS: Final = frozenset(
     ("time", "monotonic", "perf_counter", "process_time", "thread_time", "default_timer", "clock", "timestamp")
 )
+_LOADING: Final = frozenset(("__getitem__", "__getitems__", "__iter__", "__next__"))
 _CONVERSIONS: Final = frozenset(("int", "float", "round", "min", "max"))
 
 
@@ -24,6 +27,11 @@ class NumberRoles(NamedTuple):
     counts: set[str]
     sums: set[str]
     times: set[str]
+
+
+class _Uses(NamedTuple):
+    changed: set[str]
+    passed: set[str]
 
 
 @lru_cache(maxsize=64)
@@ -57,6 +65,48 @@ def number_roles(paths: frozenset[str]) -> NumberRoles:
         while new := {name for name, value in values if is_time(value, operators)} - excluded - roles.times:
             roles.times.update(new)
     return roles
+
+
+def is_set_by_loop(dataset: type, name: str, *, may_be_passed: bool = True) -> bool:
+    """Return whether only the training loop changes this attribute of one of the user's datasets, as in a curriculum.
+
+    Args:
+        may_be_passed: Whether loading a sample may assign it to a variable or pass it to a function, which might change it.
+    """
+    uses = _uses_in_loading(dataset)
+    return uses is not None and name not in uses.changed and (may_be_passed or name not in uses.passed)
+
+
+def file_of(kind: type) -> str:
+    return getattr(sys.modules.get(kind.__module__), "__file__", None) or "<>"
+
+
+@lru_cache(maxsize=64)
+def _uses_in_loading(dataset: type) -> _Uses | None:
+    """Return what loading a sample does with the attributes. Return None unless the user's source has the dataset."""
+    source = nodes_of(path) if is_user_file(path := file_of(dataset)) else ()
+    if not any(isinstance(node, ast.ClassDef) and node.name == dataset.__name__ for node in source):
+        return None
+    paths = set(map(file_of, dataset.__mro__))
+    functions = [node for path in paths for node in nodes_of(path) if isinstance(node, ast.FunctionDef)]
+    used, nodes = set[str](), list[ast.AST]()
+    new = set(_LOADING)
+    while new:
+        used |= new
+        nodes += [node for each in functions if each.name in new for node in ast.walk(each)]
+        new = set(map(name_of, nodes)) - used
+    targets = [node for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del)]
+    targets += [node.func for node in nodes if isinstance(node, ast.Call) and name_of(node.func) != "get"]
+    names = set[str]()
+    for target in targets:
+        while isinstance(target, ast.Attribute | ast.Subscript):
+            names.add(name_of(target))
+            target = target.value
+    passed: list[ast.AST] = [node.value for node in nodes if isinstance(node, ast.Assign | ast.keyword)]
+    passed += [
+        each for node in nodes if isinstance(node, ast.Call) and name_of(node.func) != "len" for each in node.args
+    ]
+    return _Uses(names, set(map(name_of, passed)))
 
 
 def _added_to(name: str, value: ast.AST) -> ast.AST | None:

@@ -30,8 +30,8 @@ OTHER_BYTES: Final = 8 << 20
 MAX_EXPORTED: Final = 1024
 OTHER_RESULTS: Final = (
     "evaluations in the skipped steps print and log different results than in the run, because {}. The learning rate and the "
-    "numbers and strings of your own code are restored from the run; a framework's variables are restored only if their names "
-    "contain best, patience, bad or wait"
+    "variables of your own code are restored from the run; a framework's variables are restored only if their names contain "
+    "best, patience, bad or wait"
 )
 TOO_MUCH: Final = (
     "{} has read more values from tensors than Grapevine keeps, so a resumed run or a late peer gets different ones there; "
@@ -39,8 +39,6 @@ TOO_MUCH: Final = (
 )
 #: The key of the script's counters in a log.
 COUNTERS: Final = "counters"
-#: The log has the counters of each epoch, so it leaves out lists with more floats than this.
-MAX_LOGGED_FLOATS: Final = 64
 #: After this many all-reduces, the first iteration of an epoch is over, also in a GAN. Its meters then exist.
 FIRST_SUMS: Final = 3
 
@@ -111,7 +109,7 @@ class StepReads(ReadRecorder):
         for text in self._counter_log.saved.get(COUNTERS, ()):
             self.counters.restore(json.loads(text))
         if not self._counter_log.dropped:
-            self._counter_log.add(COUNTERS, self.counters.save(MAX_LOGGED_FLOATS))
+            self._counter_log.add(COUNTERS, self.counters.save(is_brief=True))
 
     def _select(self, name: str, value: Any, caller: FrameType) -> str | None:
         phase = self._phase()

@@ -1,4 +1,4 @@
-"""Finds the Python numbers and strings in the user's running functions, their modules and their objects, and overwrites them.
+"""Finds the Python numbers, strings and containers in the user's running functions, their modules and their objects, and overwrites them.
 
 The search looks at arbitrary objects, which other threads may change meanwhile. So it skips whatever raises an exception."""
 
@@ -16,10 +16,11 @@ from typing import Any, Final, NamedTuple
 
 import numpy
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, Subset
 
 from grapevine.scripts.runtime.recovery.framework_scores import framework_frames, framework_scores
-from grapevine.scripts.runtime.recovery.number_roles import number_roles
+from grapevine.scripts.runtime.recovery.number_roles import file_of, is_set_by_loop, number_roles
+from grapevine.scripts.runtime.recovery.plain_containers import CONTAINERS
 from grapevine.scripts.runtime.recovery.references import variables_of
 from grapevine.scripts.runtime.state.read_keys import callers
 from grapevine.system.user_code import is_user_file
@@ -27,7 +28,7 @@ from grapevine.system.user_code import is_user_file
 #: The search does not enter a container of other objects that is longer than this, and visits at most MAX_OBJECTS objects.
 MAX_ITEMS: Final = 64
 MAX_OBJECTS: Final = 2000
-#: A longer string counts as data, and so does one in a list.
+#: A longer string counts as data. One in a list is restored with that list.
 MAX_CHARACTERS: Final = 1000
 _NUMBERS: Final = (int, float, numpy.integer, numpy.floating, numpy.bool_)
 _FIELDS: Final = (*_NUMBERS, str, list, deque, type(None))
@@ -63,15 +64,30 @@ class Variable(NamedTuple):
                 own.extend(new)
 
 
+class _LoopAttributes(dict[str, Any]):
+    """The attributes of a dataset that only the loop changes, such as a curriculum's level. The others belong to this process."""
+
+    def __init__(self, dataset: type, attributes: dict[str, Any]) -> None:
+        super().__init__({name: each for name, each in attributes.items() if is_set_by_loop(dataset, name)})
+        self._attributes = attributes
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self._attributes[name] = value
+
+
 class UserNumbers:
     """The variables with numbers and strings that are reachable from the given stack frames.
 
     Attributes:
         variables: All variables that the search has found, by their paths.
+        containers: Those with a list, tuple, deque, set or dict, whatever it holds.
+        tensors: The tensors and arrays outside of models, by their lengths and their paths.
     """
 
     def __init__(self, frames: dict[FrameType, dict[str, Any]]) -> None:
         self.variables: dict[str, Variable] = {}
+        self.containers: dict[str, Variable] = {}
+        self.tensors: dict[int, dict[str, Any]] = {}
         # the paths of the first dimension of all tensors and arrays, and of all dimensions of those in a model, by their sizes
         self._sizes = defaultdict[int, list[str]](list)
         trainers = [names.get("self") for frame, names in frames.items() if not is_user_file(frame.f_code.co_filename)]
@@ -88,9 +104,10 @@ class UserNumbers:
             if (value := owner.get(name)) is None or _is_number(type(value)):
                 self.variables[path] = Variable(owner, name, value)
 
-    def is_time(self, path: str) -> bool:
-        """Return whether the script computes a variable from its clock."""
-        return self.variables[path].name in number_roles(frozenset(self._files)).times
+    @property
+    def times(self) -> set[str]:
+        """The names of the variables that the script computes from its clock."""
+        return number_roles(frozenset(self._files)).times
 
     def equal_sizes(self, path: str) -> list[str]:
         """Return the paths of the tensor dimensions and list lengths that a variable equals, and that it may describe.
@@ -126,17 +143,24 @@ class UserNumbers:
             path, owner, is_in_model = queue.popleft()
             for name, value in _items(owner):
                 with suppress(Exception):
-                    kind = type(value)
+                    if (kind := type(value)) in CONTAINERS and not (
+                        isinstance(owner, tuple) or id(value) in self._roots
+                    ):
+                        self.containers[f"{path}/{name}"] = Variable(owner, name, value)
                     if issubclass(kind, Tensor | numpy.ndarray):
                         for dim, size in enumerate(value.shape if is_in_model else value.shape[:1]):
                             self._sizes[size].append(f"{path}/{name}/{dim}")
+                            if not is_in_model:
+                                self.tensors.setdefault(size, {})[f"{path}/{name}"] = value
                     elif _is_restorable(value, owner):
                         if not isinstance(owner, tuple):
                             self.variables[f"{path}/{name}"] = Variable(owner, name, value)
+                    elif isinstance(owner, _LoopAttributes) and not (issubclass(kind, Dataset) or kind is dict):
+                        continue  # its samples would exhaust the search
                     elif id(value) not in seen and (content := _content(value)) is not None:
                         seen.add(id(value))
                         if kind.__module__.partition(".")[0] not in sys.stdlib_module_names:
-                            self._files.add(_file_of(kind))
+                            self._files.add(file_of(kind))
                         queue.append((f"{path}/{name}", content, is_in_model or issubclass(kind, nn.Module)))
 
 
@@ -185,10 +209,6 @@ def _is_restorable(value: Any, owner: Any) -> bool:
     return value is None or _is_number(kind) or any(issubclass(type(each), float | numpy.floating) for each in probes)
 
 
-def _file_of(kind: type) -> str:
-    return getattr(sys.modules.get(kind.__module__), "__file__", None) or "<>"
-
-
 def _content(value: Any) -> Any:
     """Return the list, tuple or dict with the variables inside an object, or None if the search must not enter it.
 
@@ -196,10 +216,14 @@ def _content(value: Any) -> Any:
     kind = type(value)
     if issubclass(kind, dict | list | tuple):
         return value if len(value) <= MAX_ITEMS else None
-    if issubclass(kind, type | Tensor | Dataset | DataLoader | Thread) or not kind.__dictoffset__:
+    if issubclass(kind, type | Tensor | Thread) or not kind.__dictoffset__:
         return None
     attributes = object.__getattribute__(value, "__dict__")
-    if is_user_file(_file_of(kind)):
+    if issubclass(kind, DataLoader | Subset):
+        return {"dataset": attributes["dataset"]}
+    if issubclass(kind, Dataset):
+        return _LoopAttributes(kind, attributes)
+    if is_user_file(file_of(kind)):
         return attributes
     is_record = attributes and all(issubclass(type(each), _FIELDS) for each in attributes.values())
     return attributes if is_record and not kind.__module__.startswith("grapevine.") else None
