@@ -279,7 +279,7 @@ def test_what_is_neither_restored_nor_verified_is_named(
 )
 def test_a_setup_from_another_branch_is_refused(change: str, name: str) -> None:
     script = "dropout, criterion = torch.nn.Dropout(), torch.nn.MSELoss()", f"if step == 3 and out.any(): {change}", "0"
-    with pytest.raises(ClusterError, match=f"can't restore {name} .* another branch"):
+    with pytest.raises(ClusterError, match=f"can't restore {name} .* another branch.* with item"):
         execute(*script, execute(*script, shard=4)[1], shard=4, has_diverged=True)
     same = script[0], f"if step == 3: {change}", "0"
     assert execute(*same, execute(*same, shard=4)[1], shard=4, has_diverged=True) == 0

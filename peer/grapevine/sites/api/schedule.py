@@ -301,10 +301,8 @@ class Schedule:
 
     def _adopt(self, step: int, shared: Sequence[int], *, is_jump: bool) -> None:
         known = positions_in(shared)
-        unseen, self._seen_step = (
-            min(self._seen_step + 1, step + 1),
-            step,
-        )  # the first step that the last jump may have hidden
+        unseen = min(self._seen_step, step) + 1  # the first step that the last jump may have hidden
+        self._seen_step = step
         if any(known.get(each.key, 0) > each.position for each in self._followers):
             self.settle(step)
         for each in self._followers:

@@ -74,7 +74,7 @@ class FrozenWeights:
     """Compares and synchronizes the weights outside the model vector.
 
     Attributes:
-        checksums: Those of the common weights by name, as they were described or copied.
+        checksums: The checksum of each common weight by its name, from the start or from its copy from another site.
     """
 
     def __init__(self, daemon: DaemonConnection, transfers: Transfers) -> None:

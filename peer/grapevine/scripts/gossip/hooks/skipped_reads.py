@@ -22,7 +22,7 @@ class SkippedReads:
     def __init__(self, batches: Batches) -> None:
         self._batches, self._counters = batches, Counters()
         self._trainer: tuple[int, int] | None = None  # the process and the thread
-        self.first_epoch: int | None = None  # its number of batches, or 0 if that is unknown
+        self.first_epoch: int | None = None  # the number of batches in the first epoch, or 0 if it is unknown
         self.begin_phase()
 
     @contextmanager

@@ -108,10 +108,8 @@ class SkippedState:
         elif inventory.is_replaying and saved is not None and saved["point"][:2] == (count.steps, math.inf):
             # The run's loop ended after this step, but this one may have more epochs.
             inventory.restore_variables(saved, self._gradients.trained, is_exact=False)
-            self._exit_lines, self._check_repeats = (
-                saved.get("lines", []),
-                inventory.guard_updates(self._gradients.trained),
-            )
+            self._exit_lines = saved.get("lines", [])
+            self._check_repeats = inventory.guard_updates(self._gradients.trained)
         if moment is Moment.AFTER_LOOP and self._request.checkpoint is not None:
             # The last checkpoint is written after the script has ended, when its variables are gone.
             self._at_loop_end = pack_tree(self.state(has_left_loop=False))

@@ -21,7 +21,7 @@ from grapevine.scripts.runtime.state.scope import join_scope
 
 #: Lists of floats up to this length are saved.
 MAX_FLOATS: Final = 100_000
-#: The limit for the counters that a log has of each epoch.
+#: The log has the counters of each epoch, so it leaves out lists with more floats than this.
 MAX_BRIEF_FLOATS: Final = 64
 
 

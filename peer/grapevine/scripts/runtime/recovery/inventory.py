@@ -68,13 +68,13 @@ REPLAYED_BYTES: Final = 64 << 20
 NOT_RESTORED: Final = "can't restore {} after the replay of earlier steps, so the values may be wrong"
 FIX: Final = "save such state with grapevine.register_state"
 OTHER_BRANCH: Final = (
-    "an evaluation that can't be replayed has led the script into another branch. Compute its score with "
+    "an evaluation that can't be replayed has led the script into another branch. Compute its score with torch, "
+    "and read it with item()"
 )
-"torch, and read it with item()"
 APPLIED_TWICE: Final = (
-    "the earlier run left its loop inside a function, so the updates after its last optimizer.step() "
+    "the earlier run left its loop inside a function, so the updates after its last optimizer.step() may be "
+    "applied twice"
 )
-"may be applied twice"
 ONLY_FINAL: Final = (
     "this peer has only the run's final modules and registered objects. Other variables that depend on the weights{} may be "
     "out of date; take them from a peer that ran all steps"
@@ -135,9 +135,7 @@ class Inventory:
         self._start, self._has_begun, self._copies_frozen = Baseline(), False, False
         self._data: dict[int, int] = {}  # the signatures of the long containers at the start, by their ids
         self._datasets: tuple[type, ...] = ()  # their classes need not inherit from `Dataset`
-        self._dataset_state: set[int] = (
-            set()
-        )  # the ids of their attributes that the loop may update, such as pseudo-labels
+        self._dataset_state = set[int]()  # the ids of their attributes that the loop may update, such as labels
         self._lengths: dict[int, int] = {}  # of the lists at the start
         self._replay: Baseline | None = None
         self._start_arrays = self._replay_arrays = ArrayBaseline()

@@ -143,9 +143,8 @@ class UserNumbers:
             path, owner, is_in_model = queue.popleft()
             for name, value in _items(owner):
                 with suppress(Exception):
-                    if (kind := type(value)) in CONTAINERS and not (
-                        isinstance(owner, tuple) or id(value) in self._roots
-                    ):
+                    kind = type(value)
+                    if kind in CONTAINERS and not (isinstance(owner, tuple) or id(value) in self._roots):
                         self.containers[f"{path}/{name}"] = Variable(owner, name, value)
                     if issubclass(kind, Tensor | numpy.ndarray):
                         for dim, size in enumerate(value.shape if is_in_model else value.shape[:1]):
