@@ -36,7 +36,7 @@ from grapevine.sites.core.transfers import Transfers
 from grapevine.sites.daemon.frozen_copy import differing
 from grapevine.sites.daemon.site_daemon import request_of_join
 from grapevine.sites.protocol.site_standing import batch_weight, has_same_batches, highest_step
-from tests.sites.api.groups import X, network, train_on
+from tests.sites.api.groups import X, loss_of, network, train_on
 
 
 def sgd() -> torch.optim.SGD:
@@ -309,3 +309,16 @@ def test_the_ring_refuses_a_scaler_that_the_optimizer_does_not_use(fused: bool) 
     scaler.update()
     with pytest.raises(ClusterError, match="scaler of an earlier training"):
         optimizer.step()
+
+
+@pytest.mark.parametrize("options", [{}, {"foreach": True}, {"fused": True}], ids=str)
+def test_a_backbone_that_another_optimizer_trains_is_noticed(options: dict[str, Any]) -> None:
+    backbone, _, head = (model := network()).children()
+    backbone.requires_grad_(False)
+    replica = Replica(model, [torch.optim.SGD(head.parameters())])
+    backbone.requires_grad_(True)
+    for _ in range(2):  # gradients alone, as for a saliency map, change nothing
+        torch.autograd.backward(loss_of(model, torch.arange(8)))
+        assert not replica.left_frozen.changed()
+    torch.optim.Adam(backbone.parameters(), **options).step()
+    assert replica.left_frozen.changed() == "0.weight"

@@ -168,6 +168,8 @@ class LoopSteps:
         own.states.complete(optimizer)
         self._unfrozen.before_update(parameters_of(optimizer))
         self._unmixed = self._unmixed or own.replica.unmixed(optimizer)  # the exchange can come after `zero_grad`
+        if not own.request.has_own_data:  # a private site may train personal layers with an optimizer of its own
+            self._unmixed = self._unmixed or own.replica.left_frozen.changed()
         if own.ring is None:
             self._before_own_update(optimizer, number)
         else:

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from grapevine.sites.api.ranks import Ranks
 from grapevine.sites.api.shards import boxes_of, copies_among, is_on_submesh, is_sharded, local_of, reshard, shape_of
-from grapevine.sites.api.unfreezing import parameters_in
+from grapevine.sites.api.unfreezing import LeftFrozen, parameters_in
 from grapevine.sites.core.buffer import saved_buffers
 from grapevine.sites.core.checksums import has_checksum
 from grapevine.sites.core.daemon_connection import ClusterError
@@ -80,6 +80,7 @@ class Replica:
         parameters: Those in the model vector. They have the order of the model, because sites may group them differently.
         copies: The other copies of these. If the optimizers train float32 copies of the model, those are the `parameters`.
         frozen: The `parameters` that are frozen at the start.
+        left_frozen: The other frozen parameters.
         has_only_named: Whether `unfreezes` has parameters, and no further ones are `foreseen`.
         further: Other tensors that the ranks are about to transfer.
     """
@@ -107,6 +108,7 @@ class Replica:
         ]
         self.parameters: list[Tensor] = [each for each in self._named.values() if id(each) in mixed]
         self._mixed = mixed
+        self.left_frozen = LeftFrozen({name: each for name, each in self._named.items() if id(each) not in mixed})
         if len(self.parameters) < len(mixed):
             raise refusal(
                 "the optimizer has parameters that the model lacks; create it after fully_shard, and put all trained "

@@ -1,6 +1,6 @@
 """Parameters that a script trains only later. The model vector has them from the start, so each site may unfreeze them at any step."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -11,8 +11,10 @@ from torch.utils.hooks import RemovableHandle
 
 from grapevine.sites.api.instances import instances_of
 from grapevine.sites.api.ranks import Ranks
-from grapevine.sites.api.shards import is_sharded
+from grapevine.sites.api.shards import is_sharded, local_of
+from grapevine.sites.core.checksums import has_checksum
 from grapevine.sites.torch_internals import after_backward
+from grapevine.training.step.copy_search import sample
 
 NOT_IN_RING: Final = (
     "unfreezes: with ring-all-reduce, all sites apply each gradient, so the optimizer needs {} from the start. Give it all "
@@ -41,6 +43,32 @@ def parameters_in(parts: Any) -> Iterator[object]:
             yield from parameters_in(each)
     else:
         yield parts
+
+
+class LeftFrozen:
+    """Notices if an optimizer that `Gossip` does not know trains a frozen parameter outside the model vector."""
+
+    def __init__(self, unmixed: Mapping[str, Tensor]) -> None:
+        self._frozen = {
+            name: each for name, each in unmixed.items() if not each.requires_grad and has_checksum(local_of(each))
+        }
+        self._unfrozen: dict[str, tuple[Tensor, Tensor]] = {}  # each with a sample of its values at that time
+        self._num_calls = 0  # since the last one was unfrozen
+
+    def changed(self) -> str:
+        """Return the name of a parameter that has changed since it was unfrozen, or "". Call this in each step.
+
+        A comparison waits for the device, so their intervals double. Fused optimizers do not increase a tensor's version.
+        """
+        self._num_calls += 1
+        for name in [name for name, each in self._frozen.items() if each.requires_grad]:
+            parameter = self._frozen.pop(name)
+            self._unfrozen[name], self._num_calls = (parameter, sample(local_of(parameter)).clone()), 0
+        if self._num_calls.bit_count() == 1:
+            for name, (parameter, values) in self._unfrozen.items():
+                if not torch.equal(sample(local_of(parameter)).to(values), values):
+                    return name
+        return ""
 
 
 class UnfrozenGradients:
