@@ -5,6 +5,7 @@ import sys
 import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -98,6 +99,11 @@ class Relabelled(torch.utils.data.Dataset[torch.Tensor]):
 
 
 KEPT = {
+    "queue": (
+        "import queue\nbank = queue.Queue()",
+        "bank.put(out); bank.qsize() > 4 and bank.get()",
+        "[*bank.queue]",
+    ),
     "list in a dataset": (
         f"from {__name__} import Relabelled\ndata = Relabelled()",
         "data.labels[step] = out[0]",
@@ -283,6 +289,14 @@ def test_a_setup_from_another_branch_is_refused(change: str, name: str) -> None:
         execute(*script, execute(*script, shard=4)[1], shard=4, has_diverged=True)
     same = script[0], f"if step == 3: {change}", "0"
     assert execute(*same, execute(*same, shard=4)[1], shard=4, has_diverged=True) == 0
+
+
+def test_the_queue_of_a_script_with_threads_is_left_alone(tmp_path: Path) -> None:
+    (file := tmp_path / "prefetching.py").write_text("import threading")
+    script = "import queue\nbatches = queue.Queue()", "is_replay and batches.put(out)", "batches.qsize()"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys.modules["__main__"], "__file__", str(file), raising=False)
+        assert execute(*script, execute(*script)[1]) == STEPS
 
 
 def test_a_sparse_tensor_that_the_replay_reproduces_is_accepted() -> None:

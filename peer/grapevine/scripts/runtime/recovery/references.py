@@ -5,6 +5,7 @@ Checkpoints contain these paths. Other threads may change the objects during a w
 """
 
 import io
+import linecache
 import os
 import re
 import sys
@@ -15,6 +16,7 @@ from contextlib import suppress
 from functools import cache, partial
 from inspect import CO_OPTIMIZED
 from itertools import accumulate
+from queue import Queue
 from types import FrameType, FunctionType, GeneratorType, LazyImportType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple
 
@@ -109,7 +111,7 @@ def walk(
     """
     queue, sets, found = deque(_roots()), deque[Reference](), list[Reference]()
     seen, num_left = {id(each.value): each.value for each in queue}, MAX_LIBRARY_REFERENCES
-    is_leaf, is_users = cache(_is_leaf), cache(_is_users)
+    is_leaf, is_users, has_threads = cache(_is_leaf), cache(_is_users), cache(_has_threads)
     while queue or sets:
         owner = (queue or sets).popleft()
         if paths is None and num_left < 0 and not owner.is_users:
@@ -120,7 +122,11 @@ def walk(
             if type(value) is LazyImportType and f"{owner.path}/{key}" in (paths or ()):
                 value = global_value(owner.value, key)  # only a skipped step has used it
             kind: Any = type(value)
-            if type(kind).__hash__ is None or (is_leaf(kind) and (paths is None or value is not None)):
+            if type(kind).__hash__ is None:
+                continue
+            if owner.is_users and issubclass(kind, Queue) and not has_threads():
+                kind = type(value := vars(value).get("queue"))
+            if is_leaf(kind) and (paths is None or value is not None):
                 continue
             path = f"{owner.path}/{_text(key, index)}"
             if paths is not None and type(key) is str and path not in paths:  # formats 2 and 3 have file names in paths
@@ -209,6 +215,12 @@ def _is_leaf(kind: type) -> bool:
 
 def _module_of(kind: type) -> str:
     return str(type.__getattribute__(kind, "__dict__").get("__module__"))
+
+
+def _has_threads() -> bool:
+    """Return whether the user's code mentions threads. The content of its queues then depends on timing, as with prefetched batches."""
+    files = (names.get("__file__") for names in map(globals_of, sys.modules.copy().values()) if _are_users(names))
+    return any(re.search("threading|Thread", "".join(linecache.getlines(file))) for file in files if type(file) is str)
 
 
 def _is_users(kind: type) -> bool:
