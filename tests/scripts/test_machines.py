@@ -106,6 +106,43 @@ def test_a_machine_that_differs_is_named_everywhere_and_contributes_nothing(
         assert_as_alone(machine, each.finish(), argument)
 
 
+#: The head is a parameter outside of the model, so the peers may drift. Each machine evaluates on its own data.
+MISLABELED: Final = """
+from torch.utils.data import DataLoader, TensorDataset
+
+model, head = make()[0][:-1], nn.Parameter(torch.randn(8, 3))
+optimizer = torch.optim.SGD([*model.parameters(), head], 0.1)
+x, y = torch.randn(64, 4), torch.randint(3, (64,))
+held_out = DataLoader(TensorDataset(x[:4], torch.full((4,), len(sys.argv[1]))), 4)
+for step in open_end.steps():
+    labels = y.clone()
+    if sys.argv[1] == "wrong" and step == 12:
+        labels[0] = (y[0] + 1) % 3
+    for inputs, targets in DataLoader(TensorDataset(x, labels), 64):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs) @ head, targets).backward()
+        optimizer.step()
+    for inputs, _ in held_out:
+        with torch.no_grad():
+            model(inputs)
+    if step == 10:
+        print("after ten steps")
+    open_end.reach(step + 1)
+print("weights", head.flatten().tolist())
+"""
+
+
+def test_one_wrong_label_is_not_taken_for_rounding(machine: Start, open_end: OpenEnd, tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(SEEDED.replace("0.004", "0.001") + MISLABELED)
+    started = start_cluster(machine, "", "wrong")
+    for each in started:
+        each.wait_for("different labels", 30)
+        assert "different" not in each.output.partition("after ten steps")[0]
+    open_end.end()
+    for each, argument in zip(started, ("", "wrong"), strict=True):
+        assert_as_alone(machine, each.finish(), argument)
+
+
 #: The fault begins after four shards in a row, because machines that compute whole calls need not compare their weights.
 FAULTY: Final = """
 model, optimizer = make()

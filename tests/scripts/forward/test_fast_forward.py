@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from itertools import count
 from typing import Any
 
 import pytest
@@ -20,6 +21,8 @@ from grapevine.scripts.forward.hooks.reduction.group import HostGroup
 from grapevine.scripts.forward.hooks.tensors.trees import flatten_tree
 from grapevine.scripts.forward.protocol.messages import LogEntry, Position, ShardingPlan
 from grapevine.scripts.runtime.recovery.references import follow
+from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.system.exit_codes import ExitCode
 from tests.scripts.forward.imagined import Imagined
 
 #: The results of the model are too large for the log.
@@ -60,6 +63,8 @@ class Logging(Imagined):
 
 class Loop:
     """Each public method is one way to write a step."""
+
+    runs = count()
 
     def __init__(self, way: str) -> None:
         torch.manual_seed(0)
@@ -135,6 +140,13 @@ class Loop:
             self.kept.sum().backward()
             self.figures += [each.grad for each in self.other.parameters()]
 
+    def evaluates_by_the_date(self) -> None:
+        """Only the first run evaluates."""
+        if self.number == 3 and not next(self.runs):
+            with torch.no_grad():
+                self.model(torch.zeros(ROWS, 3))
+        self.stateless()
+
     def samples(self) -> None:
         torch.multinomial(self.model(torch.randn(ROWS, 3)).softmax(1), 1)
         self.stateless()
@@ -204,6 +216,13 @@ def test_a_skipped_step_touches_no_large_tensor(way: str, is_sharded: bool) -> N
 @pytest.mark.slow
 def test_a_resumed_script_has_the_result_of_python(way: str, is_sharded: bool) -> None:
     torch.testing.assert_close(resume(way, is_sharded=is_sharded), train(way), rtol=1e-4, atol=1e-5)
+
+
+def test_a_late_peer_that_runs_other_forward_passes_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Loop, "runs", count())
+    with pytest.raises(ClusterError, match="ran other forward passes") as raised:
+        resume("evaluates_by_the_date", is_sharded=True)
+    assert raised.value.code == ExitCode.INCOMPLETE
 
 
 @pytest.mark.parametrize("function", [flatten_tree, follow])

@@ -26,6 +26,7 @@ from torch import Tensor
 from grapevine.channel.events import ClusterLeft, WeightsLost, emit
 from grapevine.scripts.forward.hooks.all_reduce_request import RATIO_SEPARATOR, AllReduceRequest, StreamedAllReduce
 from grapevine.scripts.forward.hooks.drift import DriftDetector
+from grapevine.scripts.forward.hooks.labels import LabelChecksum
 from grapevine.scripts.forward.hooks.link import REPORT_SECONDS, DaemonLink
 from grapevine.scripts.forward.hooks.mismatch import MismatchPolicy, verify_checkpoint
 from grapevine.scripts.forward.hooks.positions import OUTPUTS_INDEX, PositionCounter
@@ -109,6 +110,7 @@ class Communicator:
         self.profiler = Profiler(slot)
         self.drift = DriftDetector()
         self.positions = PositionCounter()
+        self.labels = LabelChecksum()
         self.is_up_to_date = True
         self.settings: tuple[float, ...] = ()
         self.status = ScriptRequest(())
@@ -139,6 +141,8 @@ class Communicator:
         if not self.positions.is_nested:
             for flush in self.before_event:
                 flush()
+            if is_training:
+                self.labels.commit()
         if self.failure is not None:
             raise self.failure
         return self.positions.advance(is_training=is_training)

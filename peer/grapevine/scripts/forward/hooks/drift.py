@@ -102,7 +102,7 @@ class DriftDetector:
     def explains(self, own: Fingerprint, other: Fingerprint) -> bool:
         """Return whether drift explains why two fingerprints differ, and count the repair that follows."""
         cause = own.difference(other)
-        if cause == "settings" or not own.is_finite:
+        if cause in ("settings", "labels") or not own.is_finite:
             return False
         if self.source is not None:
             return True

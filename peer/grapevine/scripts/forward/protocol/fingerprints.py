@@ -6,7 +6,7 @@ from typing import Final, Literal, NamedTuple
 #: The relative difference that rounding may cause in float32.
 TOLERANCE: Final = 1e-4
 
-Difference = Literal["", "settings", "weights", "inputs"]
+Difference = Literal["", "settings", "labels", "weights", "inputs"]
 
 
 class Fingerprint(NamedTuple):
@@ -17,12 +17,14 @@ class Fingerprint(NamedTuple):
         weights: A sample of the parameter values.
         inputs: Checksums of each input of the forward pass, or of each gradient of its outputs.
         tolerance: The allowed relative difference of `inputs`, which depends on their precision.
+        labels: An exact checksum of the labels so far, or 0 if they are unknown.
     """
 
     settings: tuple[float, ...] = ()
     weights: tuple[float, ...] = ()
     inputs: tuple[tuple[float, ...], ...] = ()
     tolerance: float = TOLERANCE
+    labels: int = 0
 
     @property
     def is_finite(self) -> bool:
@@ -31,12 +33,14 @@ class Fingerprint(NamedTuple):
     def difference(self, other: Fingerprint) -> Difference:
         """Return the first field that differs, or "".
 
-        Fields are compared in causal order: different settings lead to different weights, and those to different gradients.
+        Fields are compared in causal order: different settings or labels lead to different weights, and those to different gradients.
         """
         if self == other:
             return ""
         if distance(self.settings, other.settings) > 1e-9:
             return "settings"
+        if self.labels and other.labels and self.labels != other.labels:
+            return "labels"
         if distance(self.weights, other.weights) > TOLERANCE:
             return "weights"
         return "inputs" if self.distance_of_inputs(other) > max(self.tolerance, other.tolerance, 0.0) else ""

@@ -375,7 +375,7 @@ class Member:
         self.actions.append(StartAllReduce(entry.position, reduce_plan, route, can_take_part))
 
     def _warn_if_diverged(self, peer: int, mark: FingerprintReport) -> None:
-        """Warn if another peer ran a replicated pass with different inputs or optimizer settings.
+        """Warn if another peer ran a replicated pass with different inputs, labels or optimizer settings.
 
         Only the first input is compared, because the others can be model outputs that drifted.
         """
@@ -387,7 +387,7 @@ class Member:
         )
         if cause := own.difference(other):
             self._diverged.add(peer)
-            what = "optimizer settings" if cause == "settings" else "model inputs"
+            what = {"settings": "optimizer settings", "inputs": "model inputs"}.get(cause, cause)
             for receiver in (self.slot, *self.peers.links):
                 self._send(receiver, Notice(DIVERGENCE_NOTICE.format(*sorted((self.slot, peer)), what)))
 

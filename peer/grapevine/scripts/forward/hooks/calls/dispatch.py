@@ -88,8 +88,9 @@ class ShardableCall(ABC):
 
     @property
     def fingerprint(self) -> Fingerprint:
-        """The fingerprint of the weights, inputs and optimizer settings, which peers compare to detect divergence."""
-        return self.communicator.drift.widen(self.start_fingerprint()())
+        """The fingerprint of the weights, inputs, labels and optimizer settings, which peers compare to detect divergence."""
+        labels = self.communicator.labels.trained
+        return self.communicator.drift.widen(self.start_fingerprint()())._replace(labels=labels)
 
     @abstractmethod
     def _start_fingerprint(self) -> Callable[[], Fingerprint]: ...

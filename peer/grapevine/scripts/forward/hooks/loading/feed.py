@@ -149,6 +149,12 @@ class BatchFeed:
         if (skipping := self._skipping()) is not None:
             skipping.communicator.profiler.add("loader", local_time.monotonic() - began)
 
+    def _with_checksum(self, batch: Any) -> Any:
+        """Add a batch to the checksum of the labels, and return it. After a fast-forward, the checksum comes with the state."""
+        if (skipping := self._skipping()) is not None and skipping.communicator.is_up_to_date:
+            skipping.communicator.labels.add(batch, skipping.communicator.position)
+        return batch
+
     # without workers
 
     def fetch(self, fetcher: Any, indices: Any, pin: Callable[[Any], Any]) -> Any:
@@ -159,7 +165,7 @@ class BatchFeed:
         if skipping is None or not (history.is_slow or skipping.is_behind):
             loaded = load(fetcher, BatchRequest(indices, self._missed.pop(0, {}), is_described=False))
             history.add(loaded.seconds)
-            return pin(loaded.batch)
+            return pin(self._with_checksum(loaded.batch))
         key = self._key(self._num_fetched - 1, indices)
         logged = skipping.find(history, key)
         skipped = None if logged is None else skipping.skip(history, logged)
@@ -181,7 +187,7 @@ class BatchFeed:
             loaded = LoadedBatch(loaded.batch, loaded.seconds, obstacle="loading a batch runs a model")
         history.add(loaded.seconds)
         skipping.record_loaded(history, key, loaded, logged)
-        return pin(loaded.batch)
+        return pin(self._with_checksum(loaded.batch))
 
     # with workers
 
@@ -244,7 +250,7 @@ class BatchFeed:
                     history.is_substituted = True
             if self._pin is not None and is_published and number + 1 in self._tasks:
                 self._pin_ahead(self._tasks[number + 1])
-        return result.batch
+        return self._with_checksum(result.batch)
 
     def _deadline(self) -> float:
         return local_time.monotonic() + WAIT_SECONDS + WAIT_FACTOR * self._last_seconds

@@ -46,7 +46,7 @@ PREMATURE: Final = (
     "script run more steps or disable its early stopping, and add --resume-changed"
 )
 OTHER_PATH: Final = (
-    "can't resume: the replay ran other forward passes than the run, such as fewer evaluations, so its best score may be wrong. "
+    "can't continue: the replay ran other forward passes than the run, such as fewer evaluations, so its best score may be wrong. "
     "If the script decides by the time, read it with grapevine.clock(). To continue anyway, add --resume-changed"
 )
 
@@ -109,6 +109,7 @@ class FastForward:
         self._state: dict[str, Any] | None = None  # received, but not loaded yet
         self._final: dict[str, Any] | None = None  # a loaded final state, kept until the script continues
         self._versions = 0  # the sum of the parameters' version counters after the last step
+        self._path = 0  # the script's path up to the last step
         self._kept_alive: object = None  # keeps objects alive that another peer may need after the script drops them
         self._first_settings: list[float] | None = None  # the optimizer options at the first step
         self._progress: ProgressBar | None = None
@@ -200,6 +201,7 @@ class FastForward:
             communicator.settings = settings_of(optimizer.param_groups)
             communicator.status = communicator.status._replace(stepped=position)
             self._versions = _versions(self.optimizers.alive())
+            self._path = communicator.positions.path
             self._kept_alive = (
                 (self.optimizers.alive(), self.modules.alive()) if communicator.link.view.is_needed else None
             )
@@ -273,7 +275,8 @@ class FastForward:
         metadata |= {
             "first settings": self._first_settings,
             "has reads": True,
-            "path": self._communicator.positions.path,
+            "path": self._path if is_final else self._communicator.positions.path,
+            "labels": [self._communicator.labels.trained, self._communicator.labels.pending],
         }
         try:
             packed = pack_tree(metadata | read_state(self.training, is_final=is_final))
@@ -300,12 +303,13 @@ class FastForward:
             return
         self.close_progress()
         path = communicator.positions.path  # checkpoints have it since format 5
-        if communicator.link.view.can_resume and not self.accepts_changes and state.get("path", path) != path:
+        if not self.accepts_changes and state.get("path", path) != path:
             communicator.failure = ClusterError(OTHER_PATH, ExitCode.INCOMPLETE)
             raise communicator.failure
         self.before_load()
         try:
             self.has_all_weights = restore_state(self.training, state)
+            communicator.labels.trained, communicator.labels.pending = map(int, state.get("labels", (0, 0)))
         except StateError as error:
             raise ClusterError(str(error), ExitCode.REFUSED) from None
         except ClusterError as error:
