@@ -57,6 +57,12 @@ def test_it_finds_how_each_result_is_joined() -> None:
         (lambda _, z, y: z, ""),
         (lambda _, z, y: z + 0.01 * z.mean(0), MIXES_SAMPLES),
         (lambda _, z, y: z @ z.T, MIXES_SAMPLES),
+        (lambda _, z, y: z / z.abs().max().clamp(min=100), MIXES_SAMPLES),  # only in a batch with an outlier
+        (lambda _, z, y: torch.where((z > 100).any(), z / 2, z), MIXES_SAMPLES),
+        (lambda _, z, y: z - (z.mean(0) - 100).relu(), MIXES_SAMPLES),
+        (lambda _, z, y: z / z.abs().amax(1, keepdim=True).clamp(min=100), ""),
+        (lambda _, z, y: torch.stack([row - row[: 1 + label].max() for row, label in zip(z, y, strict=True)]), ""),
+        (lambda _, z, y: z if z.isfinite().all() else None, ""),
         (lambda _, z, y: z + z[torch.randperm(len(z))], MIXES_SAMPLES),
         (lambda _, z, y: z + (z.mean(0) - z.mean(0).detach()), MIXES_SAMPLES),  # only its gradients mix
         (lambda _, z, y: F.cross_entropy(z, y, torch.tensor([1.0, 2.0, 3.0])), MIXES_SAMPLES),

@@ -250,6 +250,11 @@ class ShardComparison:
         self._spec = sharding_spec._replace(
             merge_rules=merge_rules, counts=sharding_spec.counts if rules is None else rules
         )
+        # A reduction that no shard has runs over the batch. A clamp or a mask can hide its effect in all but rare batches.
+        for number, merge_rule in enumerate(merge_rules):
+            over_batch = whole.reductions[number].difference(*(run.reductions[number] for run in runs))
+            if over_batch and isinstance(merge_rule, int):
+                raise NotShardable(MIXES_SAMPLES)
         errors = [
             shard_split.error(merge_rule, *column) for merge_rule, column in zip(merge_rules, columns, strict=True)
         ]

@@ -55,6 +55,7 @@ class _OperatorInfo(NamedTuple):
         sums: Whether its summation order, and thus its rounding, can depend on the shape.
         is_view: Whether it only returns a view.
         is_usual: Whether it needs no special handling.
+        reduces: Whether it reduces its first argument, as `max` and `sum` do.
     """
 
     name: str
@@ -66,6 +67,7 @@ class _OperatorInfo(NamedTuple):
     sums: bool = True
     is_view: bool = False
     is_usual: bool = True
+    reduces: bool = False
 
 
 @cache
@@ -83,9 +85,8 @@ def _operator_info(operator: Any) -> _OperatorInfo:
     is_named = name in (*COMPARING, "div", "reciprocal", "mean", "sort", "embedding", ITEM_OPERATOR)
     is_usual = not (written or uses_rng or dropout or defaults or is_named or "running_mean" in arguments)
     is_view = operator.is_view and name.partition("_")[0] not in ("lift", "to", "reshape", "contiguous", "flatten")
-    return _OperatorInfo(
-        name, arguments, defaults, written, uses_rng, dropout, bool(SUMMING.search(name)), is_view, is_usual
-    )
+    sums, reduces = bool(SUMMING.search(name)), torch.Tag.reduction in operator.tags or "median" in name
+    return _OperatorInfo(name, arguments, defaults, written, uses_rng, dropout, sums, is_view, is_usual, reduces)
 
 
 class OperatorTrace:
@@ -136,7 +137,12 @@ class OperatorTracer(TorchDispatchMode):
         self._random_value = random_value
         self._jitters = jitters
         self._created = set(map(_memory, statistics))
-        self._sample_dependent = set(map(_memory, inputs))  # the tensors that depend on the inputs
+        # The tensors that depend on the inputs, each with the lengths of the reductions on the way.
+        self._sample_dependent = dict.fromkeys(map(_memory, inputs), frozenset[int]())
+
+    def reductions_of(self, tensor: Tensor) -> frozenset[int]:
+        """Return how many elements each reduction between the samples and this tensor has combined into one."""
+        return self._sample_dependent.get(_memory(tensor), frozenset())
 
     def owns_memory(self, tensor: Tensor) -> bool:
         """Return whether a tensor's memory belongs to this run, so that the run may modify it."""
@@ -177,22 +183,26 @@ class OperatorTracer(TorchDispatchMode):
         if info.is_view and type(args[0]) in (Tensor, torch.nn.Parameter):
             return operator(*args, **options)
         given = set(map(_memory, tensors_in((args, options))))
-        depends_on_samples = not self._sample_dependent.isdisjoint(given)
+        sources = [self._sample_dependent[each] for each in given if each in self._sample_dependent]
         result = (
             operator(*args, **options) if info.is_usual else self._run_special(operator, info, [*args], {**options})
         )
         results = tensors_in(result)
         is_forward = backward_pass_id() < 0
+        takes_only_shape = info.name.endswith("_like") or info.name.startswith("new_")
+        reductions = frozenset[int]().union(*(() if takes_only_shape else sources))
+        if info.reduces and results and results[0].numel():
+            reductions |= {args[0].numel() // results[0].numel()}
         for each in results:
             memory = _memory(each)
-            if depends_on_samples:
-                self._sample_dependent.add(memory)
+            if sources:
+                self._sample_dependent[memory] = reductions
             else:
-                self._sample_dependent.discard(memory)
+                self._sample_dependent.pop(memory, None)
             # Storage that can't be resized comes from a numpy array, which may belong to the script.
             if memory not in given or (info.name == "lift_fresh" and each.untyped_storage().resizable()):
                 self._created.add(memory)
-        if not (depends_on_samples and results):
+        if not (sources and results):
             return result
         first = results[0]
         if first.is_floating_point() and not first.is_nested:

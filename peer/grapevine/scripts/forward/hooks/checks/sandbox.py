@@ -71,6 +71,7 @@ class RunResult(NamedTuple):
         fills_input_dict: Whether the module writes its outputs into the dict that is its first argument, and returns that dict.
         output_dependencies: The outputs from which each output was computed, by index.
         output_aliases: Maps each output that repeats an earlier one to the index of that one.
+        reductions: For each output, the lengths of the reductions between the samples and it.
     """
 
     results: list[Tensor]
@@ -80,6 +81,7 @@ class RunResult(NamedTuple):
     fills_input_dict: bool
     output_dependencies: Mapping[int, frozenset[int]]
     output_aliases: Mapping[int, int]
+    reductions: Sequence[frozenset[int]]
 
 
 def _needs_graph(_: object) -> NoReturn:
@@ -228,8 +230,9 @@ class Sandbox:
         owners = () if options.grad_outputs_fn is None else (*self._trained, *inputs)
         sums = fetch([folded(gradients[each]) if each in gradients else zeros for each in map(id, owners)])
         values = [each.detach().as_subclass(Tensor) for each in results]
+        aliases, reductions = duplicate_outputs(results), [*map(tracer.reductions_of, results)]
         return RunResult(
-            values, structure, tracer.trace, sums, fills_input_dict, output_dependencies, duplicate_outputs(results)
+            values, structure, tracer.trace, sums, fills_input_dict, output_dependencies, aliases, reductions
         )
 
 
