@@ -9,12 +9,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
 from grapevine.balancing.shards import WHOLE, ShardRange
 from grapevine.scripts.runtime.loader.batches import Batches
+from grapevine.scripts.runtime.loader.random_order import is_shuffled
 from grapevine.training.data import own_order
-from tests.scripts.loader.loops import SAMPLERS, SAMPLES, Loaders, Stream, numbers
+from tests.scripts.loader.loops import SAMPLERS, SAMPLES, Loaders, Shuffled, Stream, numbers, use_random_numbers
 
 
 class Repeatable(IterableDataset[int]):
@@ -35,8 +36,8 @@ LOADERS: dict[str, Loaders] = SAMPLERS | {
 
 
 @contextmanager
-def peer(number: int) -> Iterator[Batches]:
-    batches: Batches = Batches(7, lambda: batches.use_part(WHOLE, 0, number), are_whole=True)
+def peer(number: int, *, keeps_order: bool = False) -> Iterator[Batches]:
+    batches: Batches = Batches(7, lambda: batches.use_part(WHOLE, 0, number), are_whole=True, keeps_order=keeps_order)
     with batches.active():
         yield batches
 
@@ -58,6 +59,106 @@ def test_each_epoch_has_all_batches_in_the_order_of_its_peer(name: str) -> None:
         assert [*map(len, epochs[0])] == [*map(len, epochs[1])] or "workers" in name
         assert epochs[0] != epochs[1]
     assert len({repr(each[1]) for each in runs}) == 3
+
+
+class InOrder(RandomSampler):
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(50))
+
+
+def epochs_of(number: int, make: Loaders) -> tuple[list[int], ...]:
+    with peer(number, keeps_order=True) as batches:
+        loader = make()
+        return tuple([*chain(*train(batches, loader))] for _ in range(2))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: DataLoader(SAMPLES, 8),
+        lambda: DataLoader(SAMPLES, 8, sampler=InOrder(SAMPLES)),
+        lambda: DataLoader(SAMPLES, 8, sampler=DistributedSampler(SAMPLES, 1, 0, shuffle=False)),
+        lambda: DataLoader(SAMPLES, batch_sampler=[[*range(start, start + 5)] for start in range(0, 50, 5)]),
+        lambda: DataLoader(Repeatable(lambda: (each + int(random.random()) for each in range(50))), 8),
+    ],
+    ids=["unshuffled", "subclass", "distributed", "list", "stream with noise"],
+)
+def test_a_script_can_take_labels_by_position_unless_it_has_asked_for_a_random_order(make: Loaders) -> None:
+    assert epochs_of(1, make) == epochs_of(2, make) == ([*range(50)], [*range(50)])
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: DataLoader(SAMPLES, 8, shuffle=True),
+        lambda: DataLoader(SAMPLES, 8, shuffle=True, generator=torch.Generator().manual_seed(0)),
+        lambda: DataLoader(SAMPLES, 8, sampler=DistributedSampler(SAMPLES, 1, 0)),
+        lambda: DataLoader(SAMPLES, 8, sampler=Shuffled(random.shuffle)),
+        lambda: DataLoader(Repeatable(lambda: torch.randperm(50).tolist()), 8),
+    ],
+    ids=["shuffled", "generator", "distributed", "own sampler", "stream"],
+)
+def test_a_random_order_differs_between_the_peers(make: Loaders) -> None:
+    runs = [epochs_of(number, make) for number in range(3)]
+    assert all(sorted(epoch) == [*range(50)] for run in runs for epoch in run)
+    assert len({repr(run[1]) for run in runs}) == 3
+
+
+def test_a_script_can_read_the_order_of_its_own_sampler() -> None:
+    with peer(1, keeps_order=True) as batches:
+        loader = DataLoader(SAMPLES, 8, sampler=(sampler := Shuffled(random.shuffle)))
+        for _ in range(2):
+            assert [*chain(*train(batches, loader))] == sampler.indices
+
+
+@pytest.mark.scripts
+def test_the_orders_that_hugging_face_shuffles_are_known() -> None:
+    accelerate, datasets = pytest.importorskip("accelerate.data_loader"), pytest.importorskip("datasets")
+    stream = datasets.Dataset.from_dict({"x": [1, 2]}).to_iterable_dataset()
+    assert not is_shuffled(DataLoader(stream.map(dict)))
+    assert is_shuffled(DataLoader(stream.shuffle(seed=0).map(dict).with_format("torch")))
+    shuffled = DataLoader(SAMPLES, 8, shuffle=True)
+    assert is_shuffled(accelerate.prepare_data_loader(shuffled, use_seedable_sampler=True).base_dataloader)
+
+
+@pytest.mark.parametrize(
+    "draw",
+    [
+        lambda: torch.randperm(99).tolist(),
+        lambda: np.random.permutation(99).tolist(),
+        lambda: random.sample(range(99), 9),
+    ],
+    ids=["torch", "numpy", "random"],
+)
+def test_a_loop_without_a_loader_gets_own_batches_and_common_splits(draw: Callable[[], list[int]]) -> None:
+    drawn, splits = set(), set()
+    for number in range(3):
+        with peer(number, keeps_order=True) as batches:
+            for step in range(20):
+                if step % 10 == 0:
+                    split = draw()
+                batch = draw()
+                use_random_numbers(batch[0])
+                batches.samples_of_step()
+                if batches.picks_own_batches:
+                    batches.use_part(WHOLE, 0, number)
+            assert not batches.may_repeat
+            drawn.add(repr(batch))
+            splits.add(repr((split, draw())))
+    assert (len(drawn), len(splits)) == (3, 1)
+
+
+def test_a_seed_still_repeats_the_draws_of_a_step() -> None:
+    with peer(1, keeps_order=True) as batches:
+        for step in range(9):
+            torch.manual_seed(step)
+            for_image = torch.rand(3)
+            torch.manual_seed(step)
+            assert torch.rand(3).equal(for_image)
+            torch.manual_seed(0)
+            assert torch.rand(3).equal(torch.rand(3, generator=torch.Generator().manual_seed(0)))
+            batches.samples_of_step()
+            batches.use_part(WHOLE, 0, 1)
 
 
 def test_evaluations_keep_their_order_also_on_the_training_data() -> None:

@@ -224,6 +224,13 @@ GROUPS: Final = (
         Targets(BatchNorm, "__init__"),
         Targets(Optimizer, "__init__"),
     ),
+    Group(
+        GOSSIP,
+        "[other batches on each peer](../scripts/gossip.md#the-order-of-the-data) in a loop without a `DataLoader`",
+        Targets("torch", "randint randperm multinomial rand randn"),
+        Targets("numpy.random", "randint choice permutation random rand randn uniform normal"),
+        Targets("random", "randint randrange choice choices sample"),
+    ),
     Group(GOSSIP, "to notice weights that the script loads", Targets("torch.nn:Module", "load_state_dict")),
     Group(
         GOSSIP,

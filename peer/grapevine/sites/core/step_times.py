@@ -19,8 +19,9 @@ GAIN_SECONDS: Final = 1.0
 FIX_WITH_SLICES: Final = "larger batches or gradient accumulation"
 FIX_OF_SITES: Final = "gradient accumulation or a faster link"
 SAME_BATCHES: Final = (
-    "the loop picks its batches without a DataLoader, so each peer has other global random numbers. If the batches do not depend "
-    "on those, all peers compute the same ones, and gain nothing; then shard them with grapevine.part(batch)"
+    "the loop picks its batches without a DataLoader, so the peers differ only in the global random numbers that it draws in each "
+    "step, as with torch.randint. Without those, all compute the same batches, and gain nothing; then shard them with "
+    "grapevine.part(batch)"
 )
 
 

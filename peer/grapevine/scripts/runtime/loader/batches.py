@@ -5,6 +5,7 @@ as a single machine would. A loader is sharded only after an optimizer has stepp
 reads full batches, which is always correct. Batches that another thread reads are never sharded.
 
 With whole batches, each peer reads all batches of that order instead, from a start of its own (training/data/own_order.py).
+Under gossip, that needs a shuffled loader. Any other one only gets the peer's own random numbers, because the script may rely on its order.
 
 A peer that is behind gets placeholders (placeholders.py) until its loaders reach the position of the others (position.py).
 """
@@ -13,7 +14,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final, cast
 
@@ -41,6 +42,7 @@ from grapevine.scripts.runtime.loader.passes import (
 from grapevine.scripts.runtime.loader.placeholders import is_cycled, placeholder_batches, request_placeholder
 from grapevine.scripts.runtime.loader.position import DataPosition, PassPosition, Phase, ShardPosition, has_used
 from grapevine.scripts.runtime.loader.random_order import OrderState, StepRandom, has_drawn
+from grapevine.scripts.runtime.loader.step_draws import StepDraws
 from grapevine.scripts.runtime.loader.step_samples import StepSamples
 from grapevine.scripts.runtime.loader.streams import StreamRequest, divided_streams, filled, prepared_workers
 from grapevine.scripts.runtime.patching import Method, patched
@@ -93,6 +95,7 @@ class Batches:
         seed: The seed that all peers share. None for a site with its own data, whose random state is left unchanged.
         begin: Called once, before the first batch is sharded. The script has run at least two steps by then.
         are_whole: Whether this peer computes full batches. It then reads an epoch's batches in a different order than the other peers.
+        keeps_order: Whether that holds only where the script has asked for random batches.
 
     Attributes:
         num_empty_passes: The number of epochs that had no data because training is complete.
@@ -101,9 +104,13 @@ class Batches:
         random: Manages the random state during steps.
     """
 
-    def __init__(self, seed: int | None, begin: Callable[[], None], *, are_whole: bool = False) -> None:
+    def __init__(
+        self, seed: int | None, begin: Callable[[], None], *, are_whole: bool = False, keeps_order: bool = False
+    ) -> None:
         self._seed, self._begin = seed, begin
-        self.are_whole = are_whole
+        self.are_whole, self._keeps_order = are_whole, keeps_order and seed is not None
+        self._draws, self._patches = StepDraws(), ExitStack()
+        self._replaces_draws = False
         self._place = 0  # the id that selects its order of full batches
         self._own_from = 0  # the batch with which that order begins
         self._real_part: ShardRange | None = None  # the shard that `skip` has replaced
@@ -216,6 +223,15 @@ class Batches:
         return self._steps.num_repeated >= NUM_STEPS_WITHOUT_BATCH
 
     @property
+    def may_repeat(self) -> bool:
+        """Whether the other peers may compute the same whole batches as the last step."""
+        if not (self.are_whole and self._keeps_order):
+            return False
+        if self.picks_own_batches:
+            return not self._draws.is_used
+        return self.has_loader and not any(isinstance(each, Pass) and each.is_shuffled for each in self._steps.latest)
+
+    @property
     def _longest(self) -> int | None:
         return self._own.source.longest or self._sources.longest
 
@@ -234,8 +250,10 @@ class Batches:
             part = ShardRange(start_of(self._place), 1.0)
         if part.start > 0 and not self.own_seed and self._seed is not None:
             self.own_seed = round(part.start * 2**32) - peer
-            if not self._own.num_requested:  # otherwise the loop draws the common order of its batches itself
-                self.random.diverge(self.own_seed, makes_own_batches=self.picks_own_batches or not self.has_loader)
+            self._draws.peer, is_without_loader = self._place, self.picks_own_batches or not self.has_loader
+            # Otherwise the loop needs common numbers for the order of its batches, or for a split of its data.
+            if not (self._own.num_requested or (is_without_loader and self.are_whole and self._keeps_order)):
+                self.random.diverge(self.own_seed, makes_own_batches=is_without_loader)
         self._schedule.add(WHOLE if self.are_whole else part, self._steps.next_number + delay)
 
     def skip(self) -> None:
@@ -307,10 +325,21 @@ class Batches:
         self.random.leave_batch()
         if all(p.is_over or p.num_received == p.length for p in self._steps.latest):
             self.random.leave_pass(self._num_passes)
+        if self.are_whole and self._keeps_order and self.picks_own_batches:
+            if not self._replaces_draws:
+                self._replaces_draws = True
+                self._patches.enter_context(self._draws.active())
+            self._draws.next_step(self.random.accelerators())
         if self._schedule.num_late and not self._steps.latest:  # a script without a DataLoader
             self._schedule.num_late -= 1
             return 0.0
         return weight
+
+    def end_loop(self) -> None:
+        """Return to the random numbers that all peers share, also in the middle of a pass."""
+        self._draws.forget()
+        if self.random.is_own:
+            self.random.leave_pass(self._num_passes)
 
     def end(self) -> None:
         """End all loops over training data now, as if there were no more data."""
@@ -363,6 +392,7 @@ class Batches:
             self._restore_order()
         current = Pass(loader, source, self._num_passes, self._steps.next_number, self._seed, self._order)
         current.place = place
+        self._place_in(current)
         self._steps.begin_pass(current)
         self._num_passes += 1
         return current
@@ -431,9 +461,18 @@ class Batches:
         return part
 
     def _place_in(self, current: Pass) -> int:
-        """Return the id that selects the order of the remaining batches of a pass. 0 keeps that of the script."""
+        """Return the id that selects the order of the remaining batches of a pass. 0 keeps that of the script.
+
+        A pass that must keep its order gets this peer's random numbers instead.
+        """
         is_due = self.are_whole and current.first + current.num_requested >= self._own_from
-        return self._place if is_due and self._trains_with(current) else 0
+        if not (is_due and self._place and self._trains_with(current)):
+            return 0
+        if current.is_shuffled or not self._keeps_order:
+            return self._place
+        if not current.is_own:
+            current.use_own_random(self._place)
+        return 0
 
     def _divide(self, current: Pass, indices: Any, is_batch: bool, dataset: Any) -> Any:
         """Return the indices of this peer's shard of a batch. If it is empty, a sample takes its place."""
@@ -484,6 +523,7 @@ class Batches:
             patched(LoaderIterator, "__next__", self._next),
             patched(nn.Module, "train", self._change_mode),
             self.norm_layers.active(),
+            self._patches,
             divided_streams(),
             placeholder_batches(),
             nullcontext() if self._seed is None else seeded_numpy(),
@@ -564,8 +604,8 @@ class Batches:
             current = pass_of(iterator) if self._is_other_loop() else self._starting or pass_of(iterator)
             if current is None:
                 return next_index(iterator)
-            if not (current.is_rotated or current.is_stream) and (place := self._place_in(current)):
-                current.is_rotated = True
+            if not (current.is_own or current.is_stream) and (place := self._place_in(current)):
+                current.is_own = True
                 setattr(iterator, SAMPLER_ITERATOR, rotated(getattr(iterator, SAMPLER_ITERATOR), place))
             draw = partial(next_index, iterator)
             if current.is_stream:

@@ -15,7 +15,7 @@ from zlib import crc32
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, Subset
 
-from grapevine.scripts.runtime.loader.random_order import CommonRandom, OrderState, draws_at_start
+from grapevine.scripts.runtime.loader.random_order import CommonRandom, OrderState, draws_at_start, is_shuffled
 from grapevine.scripts.runtime.loader.streams import StreamBatch
 from grapevine.system.user_code import OWN_FOLDER, is_user_code
 
@@ -162,11 +162,12 @@ class Pass(Progress):
     """One iteration over the data of a loader, usually an epoch.
 
     Attributes:
-        is_rotated: Whether the batch order differs from that on the other peers.
+        is_own: Whether it has got this peer's order, or its random numbers.
+        is_shuffled: Whether the script has asked for a random order.
         order_at_start: The samplers' RNG state before the pass.
     """
 
-    is_rotated = False
+    is_own = False
 
     def __init__(
         self, loader: DataLoader[Any], source: Source, number: int, first: int, seed: int | None, order: OrderState
@@ -179,7 +180,8 @@ class Pass(Progress):
         self.expected_size = _expected_size(loader, self.length)
         if (poisson := _poisson_sampler(loader)) is not None:
             self.num_poisson_batches = len(poisson)
-        self.order = (seed, number)
+        self.order: tuple[int | None, ...] = (seed, number)
+        self.is_shuffled = is_shuffled(loader)
         self.order_at_start = order.state
         self.draws_at_start = draws_at_start(loader)
         only_torch = self.draws_at_start and not self.is_stream
@@ -192,6 +194,11 @@ class Pass(Progress):
     def is_over(self) -> bool:
         """Whether the loop receives no more batches from this pass."""
         return self.has_ended or self.iterator() is None
+
+    def use_own_random(self, peer: int) -> None:
+        """Let the sampler or the stream draw other random numbers than on the other peers. A fixed order stays as it is."""
+        self.is_own, self.order = True, (*self.order, peer)
+        self.random = CommonRandom(*self.order)
 
     def draw(self, draw: Callable[[], Any]) -> Any:
         """Return the next indices of the sampler. All peers get the same ones."""

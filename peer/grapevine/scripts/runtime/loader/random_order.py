@@ -15,7 +15,7 @@ import numpy
 import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from grapevine.scripts.system.torch_internals import index_sampler
 from grapevine.system.generators import states_outside_torch
@@ -23,6 +23,14 @@ from grapevine.training.devices import generator_state, restore_generator, seed_
 
 #: The samplers of these packages use only the random numbers of torch, and draw all of them before their first batch.
 KNOWN_PACKAGES = {"torch", "accelerate", "transformers"}
+#: The samplers with which a script asks for a random order. A subclass can have any order.
+SHUFFLERS = {
+    "RandomSampler",
+    "SubsetRandomSampler",
+    "WeightedRandomSampler",
+    "SeedableRandomSampler",
+    "LengthGroupedSampler",
+}
 #: The iterators over a list, a tuple and a range.
 FINISHED = {type(iter([])), type(iter(())), type(iter(range(0)))}
 
@@ -195,6 +203,21 @@ def samplers(loader: DataLoader[Any]) -> Iterator[Any]:
 def draws_at_start(loader: DataLoader[Any]) -> bool:
     """Return whether the samplers draw all random numbers before the first batch, and only from torch."""
     return all(type(sampler).__module__.partition(".")[0] in KNOWN_PACKAGES for sampler in samplers(loader))
+
+
+def is_shuffled(loader: DataLoader[Any]) -> bool:
+    """Return whether the script is known to have asked for a random order, so that it can't rely on the position of a batch."""
+    if isinstance(loader.dataset, IterableDataset):
+        return _shuffles(getattr(loader.dataset, "_ex_iterable", None))
+    innermost = [*samplers(loader)][-1]
+    is_distributed = type(innermost) is DistributedSampler and innermost.shuffle
+    return draws_at_start(loader) and (is_distributed or type(innermost).__name__ in SHUFFLERS)
+
+
+def _shuffles(stage: object) -> bool:
+    """Return whether a stream of the package `datasets` has had a call of `shuffle`."""
+    inner = getattr(stage, "ex_iterable", None)
+    return type(stage).__name__ == "BufferShuffledExamplesIterable" or (inner is not None and _shuffles(inner))
 
 
 def has_drawn(indices: Iterator[Any]) -> bool:

@@ -87,7 +87,7 @@ def _start(make: Method) -> Method:
     def new(fetcher: Any, dataset: Any, *args: Any) -> None:
         make(fetcher, _Later(dataset), *args)
         fetcher.dataset = dataset
-        fetcher.random, fetcher.turns, fetcher.num_read = None, None, 0
+        fetcher.order, fetcher.turns, fetcher.num_read = None, None, 0
 
     return new
 
@@ -107,8 +107,8 @@ def _fetch(read: Method) -> Method:
 
 def _samples(read: Method, fetcher: Any, request: StreamRequest) -> Any:
     """Return the samples of the next batch. Each new fetcher gives the stream the same random numbers."""
-    if fetcher.random is None:
-        worker = get_worker_info()
+    if fetcher.order != request.order:
+        worker, fetcher.order = get_worker_info(), request.order
         fetcher.random = CommonRandom(*request.order, worker.id if worker else 0)
     collate, fetcher.collate_fn = fetcher.collate_fn, _return
     fetcher.num_read += 1
