@@ -139,7 +139,8 @@ for number in range(9):
             assert first.grad.equal(2 * expected)
     optimizer.step()
     ema.update_parameters(model)
-torch.save([model.state_dict(), ema.state_dict()], "ema.pt")
+    if number == 8:
+        torch.save([model.state_dict(), ema.state_dict()], "ema.pt")
 torch.save(clones, "clones.pt")
 torch.save(clones[:2], "encoder.pt")
 torch.save([model, best.half(), initial, teacher, optimizer.state_dict(), first.grad], "common.pt")

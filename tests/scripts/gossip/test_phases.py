@@ -208,12 +208,12 @@ for phase in range(5):
     assert 0 < printed("mapped-4", output) <= printed("mapped-0", output)
 
 
-#: The sites average different epochs, because two peers can have the same weights after the same step.
+#: No name says that this copy is an average, so each site keeps its own.
 AVERAGE = """
-optimizer, average = sgd(model), torch.optim.swa_utils.AveragedModel(model)
+optimizer, personal = sgd(model), copy.deepcopy(model)
 for epoch in range(2):
     if epoch == site:
-        average.update_parameters(model)
+        personal[0].weight.data.lerp_(model[0].weight.data + site, 0.1)
     train(optimizer)
 """
 BEST = """

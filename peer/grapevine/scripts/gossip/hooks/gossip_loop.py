@@ -18,6 +18,7 @@ from grapevine.scripts.gossip.hooks.first_statistics import FirstStatistics
 from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END, STOPPED_BY_SITE, WITH_MEAN, LifeCycle
 from grapevine.scripts.gossip.hooks.loop_end import LoopEnd
 from grapevine.scripts.gossip.hooks.model_vector import ScriptVector
+from grapevine.scripts.gossip.hooks.moving_averages import average_over_peers
 from grapevine.scripts.gossip.hooks.outcome import Outcome
 from grapevine.scripts.gossip.hooks.own_steps import OwnSteps
 from grapevine.scripts.gossip.hooks.participant import Participant, trained_ids
@@ -47,6 +48,10 @@ UNTRAINED: Final = (
     "this peer did not train, because its loop ended within the steps that the run had already completed; the script "
     "received the averaged model, but files saved inside the loop do not contain it"
 )
+SAME_ORDER: Final = (
+    "each peer keeps the order of this DataLoader, because the script may rely on it. Unless that order is random, all peers compute "
+    "the same batches, and gain nothing; then use shuffle=True, or add --whole-batches if the script takes nothing by position"
+)
 OTHER_MODEL: Final = (
     "gossip can't average new tensors that are not an nn.Parameter, or weights whose shapes change inside the loop"
 )
@@ -57,9 +62,10 @@ class GossipLoop(Engine):
 
     def __init__(self, context: ScriptContext) -> None:
         super().__init__(context)
-        daemon, request, seed = context.daemon, context.request, context.seed
+        daemon, request = context.daemon, context.request
         is_whole = request.has_whole_batches
-        self.batches = Batches(None if request.has_own_data else seed, self._divide, are_whole=is_whole)
+        seed = None if request.has_own_data else context.seed
+        self.batches = Batches(seed, self._divide, are_whole=is_whole, keeps_order=not request.whole_batches)
         make: Callable[..., Gradients] = Gradients
         if request.has_own_data:
             make = partial(SiteGradients, trusts_optimizer=request.trust_optimizer)
@@ -80,14 +86,14 @@ class GossipLoop(Engine):
         gradients.losses.num_batches = lambda: self.batches.num_in_step
         gradients.sums_buffers = False
         gradients.skips = lambda: self._script is not None and self._script.skips
-        gradients.rate_scale = lambda: 1.0 if self._script is None else self._script.reply.standing.rate_scale(1.0)
+        gradients.rate_scale = lambda: 1.0 if self._script is None else self._script.scaled.standing.rate_scale(1.0)
         daemon.on_lost = self._continue_alone
         self._pid, self._patches, self._end = os.getpid(), ExitStack(), LoopEnd(self.end_loop, self._see_line)
         self._times = StepTimes(request, self.batches)
         self._has_caught_up = False  # the steps that a straggler skips after that have a valid model
         self._sites: SiteRules | None = None
         if isinstance(gradients, SiteGradients):
-            self._sites = SiteRules(request, gradients, self.batches, self.end_loop)
+            self._sites = SiteRules(request, gradients, self.batches, self._take_mean)
         self._phases = Phases(daemon, request)
         self._outcome, self._pauses = Outcome(request), Pauses()
         self._first_statistics = FirstStatistics()
@@ -95,6 +101,7 @@ class GossipLoop(Engine):
         context.inventory.shard = self.batches.shard
         self._script: Participant | None = None
         self._earlier_steps, self._steps_alone, self._divides = 0, 0, False
+        self._num_in_loop = 0  # the steps that the script's moving averages have followed since the last agreement
 
     def activate(self) -> None:
         optimizers = self._context.optimizers
@@ -198,8 +205,21 @@ class GossipLoop(Engine):
         ]
 
     def end_loop(self) -> None:
-        """Wait until the other loops have ended too, and continue with the averaged model."""
+        """Wait until the other loops have ended too, and continue with the means of the model and of its moving averages."""
         if (script := self._script) is None or os.getpid() != self._pid:
+            return
+        num_steps, self._num_in_loop = 0 if self.position.is_replaying else self._num_in_loop, 0
+        self._take_mean()
+        self.batches.end_loop()
+        is_final = script.life_cycle is LifeCycle.AVERAGED and not script.reply.averaged.has_longer
+        if num_steps and is_final and script.model.fits and self._daemon.is_open and self._times.pace.num_peers > 1:
+            # With all-reduced gradients, no pause tells the copies of a best model from averages.
+            needs_name = self._request.has_own_data or isinstance(script, CommonSteps)
+            average_over_peers(script, num_steps, needs_name=needs_name)
+            self._phases.end_loop(script.model)
+
+    def _take_mean(self) -> None:
+        if (script := self._script) is None:
             return
         self._reads.end_loop()
         if not stop_signals.received:
@@ -326,7 +346,8 @@ class GossipLoop(Engine):
             self._daemon.finish(script.save)
             self._daemon.lose(ENDLESS)
         else:
-            self._outcome.has_replaced = False
+            self._outcome.has_replaced, script.may_repeat = False, self.batches.may_repeat
+            self._num_in_loop += not script.count.is_following
             script.after_step(optimizer)
             self._has_caught_up |= not self._is_behind()
             self._phases.after_step(script.count.steps, script.reply.frozen_at)
@@ -351,7 +372,7 @@ class GossipLoop(Engine):
             return False
         planned = self._sites.planned if self._sites and script.count.in_loop else 0
         if model.fits:
-            self.end_loop()
+            self._take_mean()
         if script.life_cycle not in WITH_MEAN:
             return False
         self._phases.end_phase(partial(script.save, ends_phase=True))
@@ -427,6 +448,8 @@ class GossipLoop(Engine):
             return
         part = WHOLE if self._request.has_own_data else script.reply.share.part
         self.batches.use_part(part, script.reply.share.delay, self._daemon.join().peer)
+        if self.batches.may_repeat and self.batches.has_loader and self._daemon.num_others:
+            script.site.say_once(SAME_ORDER)
         # Loaders prefetch, and the first batch after the skipped steps must contain its real samples.
         lead = (self.batches.num_ahead + 2) * script.count.plan.stride
         # No replay restores the sums of a straggler after the end of the run. So it computes them, with the final model.

@@ -25,7 +25,9 @@ ONE_SITE: Final = (
     f"{REPLACED}. These weights come from one site; keep the averaged model, or use ring-all-reduce without "
     "--local-steps"
 )
-EARLIER_MEAN: Final = "after its loop, the script loaded the averaged model of an earlier step"
+EARLIER_MEAN: Final = (
+    "after its loop, the script loaded the averaged model of an earlier step, or the mean of its moving averages"
+)
 ALONE: Final = (
     "this site ran its last steps without the cluster, so its model may have forgotten the data of the other sites"
 )

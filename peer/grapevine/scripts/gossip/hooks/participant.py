@@ -54,6 +54,7 @@ class Participant(ABC):
         first: The position to which the loop skips: a step count, and a number of optimizers within the last step.
         life_cycle: Where the script is relative to the end of its loop. life_cycle.py lists the transitions.
         samples: The number of samples in the current gradient, or 0 if it is skipped.
+        may_repeat: Whether the other peers may compute the same batches.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class Participant(ABC):
         self.site = Site(daemon, request, times, shared, self)
         self.skipped = SkippedState(inventory, gradients, self.count, request, reads)
         self.provenance = Provenance(self.model.parameters)
-        self.first, self.samples = (0, 0), 0.0
+        self.first, self.samples, self.may_repeat = (0, 0), 0.0, False
         self._scales, self._normalizes = RateScales(), shared.message.normalizes_steps
         self.life_cycle = LifeCycle.TRAINING
         self._daemon, self._request, self._gradients, self._times = daemon, request, gradients, times
@@ -82,6 +83,13 @@ class Participant(ABC):
     @property
     def reply(self) -> MixedModel:
         return self.site.reply
+
+    @property
+    def scaled(self) -> MixedModel:
+        """The reply that scales the learning rate. The same batch on several peers does not justify a higher rate."""
+        if not self.may_repeat or "scale_lr" in self._request.options:
+            return self.reply
+        return self.reply._replace(standing=self.reply.standing._replace(rate_factor=1.0))
 
     @property
     def steps(self) -> int:
@@ -170,7 +178,8 @@ class Participant(ABC):
         if self.count.add_step(trained_ids(optimizer)):
             self.site.add_step(0.0 if self.count.is_following else self.samples, counts=self.samples > 0)
             if self.samples > 0:
-                self._scales.add_step(self.reply, 1.0)
+                self._scales.add_step(self.scaled, 1.0)
+        self.provenance.see_step(self.count.steps)
         if self._gradients.is_between_steps:
             self.skipped.reach(Moment.AFTER_STEP)
             self._between_steps()

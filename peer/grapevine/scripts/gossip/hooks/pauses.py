@@ -91,7 +91,6 @@ class Pauses:
                 cached.clear()
         self._script, self._trainer = script, (os.getpid(), threading.get_ident())
         self._has_others |= script.has_others
-        script.provenance.see_step(script.count.steps)
 
     def suspend(self) -> None:
         """End the pause, and ignore all uses of the model until `watch`."""
@@ -118,8 +117,11 @@ class Pauses:
         evaluates = use in (Use.FORWARD, Use.EVALUATION)
         if self._refused_age is not None and not (evaluates and age > self._refused_age):
             return
-        if not self._show(script, site, may_ask=age != 0) and evaluates:
-            self._refused_age = age if self._lacks_time else 0
+        if not self._show(script, site, may_ask=age != 0):
+            if age and not script.has_other_weights:
+                script.provenance.add_replica()
+            if evaluates:
+                self._refused_age = age if self._lacks_time else 0
 
     def _show(self, script: OwnSteps, site: int, *, may_ask: bool) -> bool:
         seconds = may_ask * self._budget.allowance(site, began := time.monotonic())

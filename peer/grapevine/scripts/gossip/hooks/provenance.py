@@ -84,6 +84,7 @@ class Provenance:
         self._probes = [each for each in usable if counts[each.shape] <= most]
         self.means = deque[int](maxlen=KEPT * len(DTYPES) * len(self._probes))
         self._initial: set[int] = set()
+        self._replicas = deque[int](maxlen=self.means.maxlen)  # the checksums of those that the script may have copied
         self._history: dict[int, list[tuple[torch.Size, Tensor]]] = {}
 
     def add_initial(self) -> None:
@@ -91,9 +92,13 @@ class Provenance:
         self._initial.update(self._marks())
         self.see_step(0)
 
-    def add_mean(self) -> None:
-        """Record that the model holds a mean now."""
-        self.means.extend(self._marks())
+    def add_mean(self, copies: Sequence[Tensor] | None = None) -> None:
+        """Record that the model holds a mean now, or that these copies of its weights do."""
+        self.means.extend(self._marks(copies))
+
+    def add_replica(self) -> None:
+        """Record that the script evaluates or copies its local weights."""
+        self._replicas.extend(self._marks())
 
     def see_step(self, steps: int) -> None:
         """Record the probes whenever the number of steps has doubled."""
@@ -104,9 +109,13 @@ class Provenance:
     def is_mean(self) -> bool:
         return {*self.means}.issuperset(_mark(sample) for _, sample in self._samples())
 
-    def has_local(self, tensors: Iterable[Tensor]) -> bool:
-        """Return whether any of these tensors is a local version of a probe."""
-        values, common = defaultdict[torch.Size, list[Tensor]](list), self._initial.union(self.means)
+    def is_average(self, tensors: Iterable[Tensor]) -> bool:
+        """Return whether these tensors are a local version of the model, and no plain copy of it."""
+        return self.has_local(tensors, ignored=self._replicas)
+
+    def has_local(self, tensors: Iterable[Tensor], ignored: Iterable[int] = ()) -> bool:
+        """Return whether any of these tensors is a local version of a probe, except for those with the `ignored` checksums."""
+        values, common = defaultdict[torch.Size, list[Tensor]](list), self._initial.union(self.means, ignored)
         for shape, sample in chain(self._samples(), *self._history.values()):
             values[shape].append(sample)
         for each in tensors:
@@ -119,8 +128,10 @@ class Provenance:
     def _samples(self) -> list[tuple[torch.Size, Tensor]]:
         return [(each.shape, _sample(each)) for each in self._probes if has_checksum(each)]
 
-    def _marks(self) -> list[int]:
-        return [_mark(sample.to(dtype)) for _, sample in self._samples() for dtype in DTYPES]
+    def _marks(self, copies: Sequence[Tensor] | None = None) -> list[int]:
+        shapes = {each.shape for each in self._probes}
+        chosen = (each for each in copies or self._probes if has_checksum(each) and each.shape in shapes)
+        return [_mark(sample.to(dtype)) for sample in map(_sample, chosen) for dtype in DTYPES]
 
 
 class LocalFiles:
