@@ -17,14 +17,16 @@ RARE = pytest.mark.scripts
 SITE: Final = str(Path(__file__).parents[1] / "programs" / "site_script.py")
 
 
-def run(machine: Start, folder: Path, options: str, arguments: str, count: int = 2) -> list[str]:
+def run(machine: Start, folder: Path, options: str, arguments: str, count: int = 2, code: int = 0) -> list[str]:
     machine = partial(machine, LOGS=str(folder / "logs"))
-    outputs = run_local(machine, folder, count, f"--partition own {options}", f"sites={count} {arguments}", SITE)
+    outputs = run_local(machine, folder, count, f"--partition own {options}", f"sites={count} {arguments}", SITE, code)
     assert len({lines("final", each)[0] for each in outputs}) == 1, outputs
     return outputs
 
 
-def run_with_pause(machine: Start, folder: Path, options: str, arguments: str = "", step: int = 7) -> list[str]:
+def run_with_pause(
+    machine: Start, folder: Path, options: str, arguments: str = "", step: int = 7, code: int = 0
+) -> list[str]:
     """Site 1 pauses after this step, until the daemon of site 0 holds its script because of that."""
 
     def start(*words: str, **variables: str) -> Machine:
@@ -35,7 +37,7 @@ def run_with_pause(machine: Start, folder: Path, options: str, arguments: str = 
         return command
 
     closing = "" if "--algorithm" in options else "--closing first"
-    return run(start, folder, f"{options} {closing} --log-level debug", f"{arguments} pause={step} hold=1")
+    return run(start, folder, f"{options} {closing} --log-level debug", f"{arguments} pause={step} hold=1", code=code)
 
 
 def lines(name: str, output: str) -> list[str]:
@@ -83,10 +85,10 @@ def test_a_straggler_has_the_same_weights_after_each_step(machine: Start, tmp_pa
 def test_the_others_do_not_train_on_after_a_site_has_ended(
     options: str, arguments: str, machine: Start, tmp_path: Path
 ) -> None:
-    one, other = run_with_pause(machine, tmp_path, options, arguments, 9)
-    left_out = re.search(r"left out its last (\d+) steps", one)
-    assert left_out, one
-    assert 24 - 9 - 3 <= int(left_out[1]) <= 24 - 9
+    one, other = run_with_pause(machine, tmp_path, options, arguments, 9, ExitCode.INCOMPLETE)
+    made = re.search(r"includes only (\d+) of this site's 24 steps", one)
+    assert made, one
+    assert 9 <= int(made[1]) <= 9 + 3
     assert len({*lines("step", one)[12:24]}) == 1
     if not options:
         assert lines("step", one)[23] == lines("step", other)[8]
@@ -95,7 +97,7 @@ def test_the_others_do_not_train_on_after_a_site_has_ended(
 
 
 def test_a_round_of_local_steps_after_the_end_of_a_site_does_not_count(machine: Start, tmp_path: Path) -> None:
-    _, other = run(machine, tmp_path, "--local-steps 4", "stop=8 pause=8 lead=4")
+    _, other = run(machine, tmp_path, "--local-steps 4", "stop=8 pause=8 lead=4", code=ExitCode.INCOMPLETE)
     assert lines("final", other) == lines("step", other)[-1:]
 
 
@@ -135,9 +137,15 @@ def test_the_largest_site_updates_the_model_in_each_step(options: str, machine: 
 
 
 @pytest.mark.nightly
-def test_an_early_stop_after_as_many_steps_as_a_small_site_plans_is_no_error(machine: Start, tmp_path: Path) -> None:
-    small, _ = run(machine, tmp_path, "", "larger=2 stop=24")
+def test_early_stopping_ends_the_run_for_all_without_an_error(machine: Start, tmp_path: Path) -> None:
+    """The small site has made 8 of its 24 steps then, and its validation stalls too."""
+    small, _ = run(machine, tmp_path, "", "larger=2 stop=24 stalls=15")
     assert "left out its last" in small
+
+
+def test_a_site_that_ends_the_run_for_another_by_accident_is_an_error(machine: Start, tmp_path: Path) -> None:
+    one, _ = run(machine, tmp_path, "", "stop=16", code=ExitCode.INCOMPLETE)
+    assert "of this site's 24 steps, because another site finished first" in one
 
 
 @pytest.mark.nightly

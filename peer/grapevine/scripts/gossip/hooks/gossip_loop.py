@@ -225,6 +225,8 @@ class GossipLoop(Engine):
         if not stop_signals.received:
             self._pauses.suspend()
         if script.life_cycle in STOPPED_BY_SITE:
+            if self._sites:
+                self._sites.end_stopped_loop(script, has_run_out=self._end.has_run_out)
             script.end_stopped_loop()
             self._phases.end_loop(script.model)
             self._use_part()

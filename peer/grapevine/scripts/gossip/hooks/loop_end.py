@@ -65,10 +65,14 @@ class LoopEnd:
     Args:
         on_end: Called in the loop's thread when the loop ends. After an exception, it is called once a handler has dealt with it.
         on_line: Called before each line of the loop, with its distance from the line of the last step.
+
+    Attributes:
+        has_run_out: Whether the loop's last line was a `for` statement, so that no condition of the script has ended it.
     """
 
     def __init__(self, on_end: Callable[[], object], on_line: Callable[[int], object] = lambda _: None) -> None:
         self._on_end, self._on_line, self._step_line = on_end, on_line, 0
+        self.has_run_out = False
         self._frame: FrameType | None = None
         self._outside: FrameType | None = None
         self._inside: frozenset[int] = frozenset()
@@ -131,11 +135,12 @@ class LoopEnd:
     def _see(self, frame: FrameType, event: str, argument: object) -> Any:
         if frame is not self._frame:
             return None
+        operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if is_inside := event == "line" and frame.f_lasti in self._inside:
+            self.has_run_out = operation == "FOR_ITER"
             self._on_line(frame.f_lineno - self._step_line)
         if event == "exception" or is_inside:
             return self._see
-        operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if operation in ("PUSH_EXC_INFO", "YIELD_VALUE") or (event == "line" and sys.exception() is not self._handled):
             return self._see
         if event == "return" and operation not in _RETURNS:  # an exception propagates out of this frame

@@ -14,9 +14,11 @@ from grapevine.scripts.gossip.hooks.life_cycle import SKIPPING_TO_END
 from grapevine.scripts.gossip.hooks.participant import Participant, trained_ids
 from grapevine.scripts.gossip.hooks.training_length import planned_steps
 from grapevine.scripts.runtime.loader.batches import Batches
+from grapevine.scripts.runtime.loader.position import Phase
 from grapevine.scripts.runtime.step_gradients.site_hooks import SiteGradients
 from grapevine.sites.channel.gossip import OLD_RUN
 from grapevine.sites.core.daemon_connection import ClusterError
+from grapevine.sites.protocol.lockstep import LEAD
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
@@ -49,8 +51,8 @@ UNKNOWN: Final = (
     "the number of training steps is unknown; set --site-steps unless all sites run the same number of steps"
 )
 CUT_SHORT: Final = (
-    "the model includes only {0} of this site's {1} steps, because another site finished first and the number of training steps "
-    "was unknown; loop over a DataLoader, or give each site its own --site-steps ({1} here)"
+    "the model includes only {0} of this site's {1} steps, because another site finished first; give all sites the same epochs "
+    "and no time limit, or each its own --site-steps ({1} here). To train on without a finished site, add --keep-training"
 )
 JOINED_LATE: Final = (
     "this site joined after much smaller sites had set the number of updates, so they will finish before it is "
@@ -88,8 +90,7 @@ class SiteRules:
         self.first_inputs = FirstInputs()
         self.failure: ClusterError | None = None
         self._request, self._gradients, self._batches, self._end_loop = request, gradients, batches, end_loop
-        self._num_made = self._num_left_out = 0
-        self._knows_length = True
+        self._num_made = self._num_own = self._num_left_out = 0
         self._stepped = WeakKeyDictionary[Optimizer, None]()  # in the current step of the script, in order
         self._samples = 1.0
         self._warn_once = cache(print_warning)
@@ -114,7 +115,7 @@ class SiteRules:
         if count.num_changes > MAX_CHANGES and count.plan.max_stride > 1:
             raise ClusterError(INTERMITTENT, ExitCode.CONFIG)
         if last is not None and count.steps >= last and not (script.skips or self._request.keep_training):
-            self._num_made = round(count.in_loop * count.plan.stride)
+            self._num_made, self._num_own = round(count.in_loop * count.plan.stride), count.in_loop
             self._end_loop()
             script.stop()
             print_notice(STOPPED.format(last))
@@ -152,9 +153,17 @@ class SiteRules:
         num_skipped = script.count.in_loop
         if num_skipped > max(SPARE_FACTOR * (self._num_made + 1), 2 * self.planned):
             raise ClusterError(NEVER_ENDS, ExitCode.CONFIG)
-        if num_skipped > self._num_made and not self._knows_length:
-            message = CUT_SHORT.format(self._num_made, self._num_made + num_skipped)
-            self.failure = ClusterError(message, ExitCode.INCOMPLETE)
+
+    def end_stopped_loop(self, script: Participant, *, has_run_out: bool) -> None:
+        """Fail if another site has cut this loop short, unless the script would have stopped early anyway.
+
+        Skipped steps do not improve the model. So a script with early stopping leaves its loop after one of its next validations.
+        """
+        num_skipped, num_made = script.count.in_loop, self._num_own
+        is_early = not has_run_out and not 0 < self.planned <= num_made + num_skipped
+        has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= num_made
+        if num_skipped > (LEAD + 1) * self._request.local_steps and not has_stalled:
+            self.failure = ClusterError(CUT_SHORT.format(num_made, num_made + num_skipped), ExitCode.INCOMPLETE)
 
     def close(self) -> None:
         if self._num_left_out and self.failure is None:
@@ -168,13 +177,12 @@ class SiteRules:
             script.site.say_once(OLD_CHECKPOINT)
         elif isinstance(plan, SitePlan):
             script.count.plan = plan
-            self._knows_length = bool(plan.longest.steps)
             if given and not plan.longest.planned:
                 print_warning(IGNORED)
             if own.steps > 2 * plan.longest.steps > 0 and bool(own.planned) == bool(plan.longest.planned):
                 self.failure = None if self._request.keep_training else ClusterError(JOINED_LATE, ExitCode.INCOMPLETE)
                 print_warning(JOINED_LATE)
-            elif not self._knows_length:
+            elif not plan.longest.steps:
                 script.site.say_once(UNKNOWN)
             elif plan.stride > 1:
                 script.site.say_once(FOLLOWS.format(plan.stride))
