@@ -4,7 +4,6 @@ The global generators stay equal on all peers, so these agree on each split of t
 the last step has made too, from the same place. So a draw that goes unnoticed costs only speed.
 """
 
-import pickle
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -17,6 +16,7 @@ import torch
 
 from grapevine.scripts.runtime.loader.passes import place_in_script
 from grapevine.scripts.runtime.patching import Method, patched, unpatched
+from grapevine.scripts.runtime.randomness.global_generators import comparable
 from grapevine.training.devices import generator_state, seed_accelerator
 
 DRAWS: Final = {
@@ -99,4 +99,4 @@ def _state_of(module: Any, result: Any) -> int:
     if module is torch:
         state = torch.get_rng_state() if result.is_cpu else generator_state(result.device)
         return crc32(unpatched(torch.Tensor, "numpy")(state))  # a patched read would be recorded and replayed
-    return crc32(pickle.dumps(numpy.random.get_state(legacy=False)))
+    return crc32(repr(comparable(numpy.random.get_state(legacy=False))).encode())
