@@ -118,8 +118,7 @@ def train(stop: int) -> None:
             optimizers[0].param_groups[0]["lr"] = 1e-6
         if "change" in now:
             model[0].weight.data[70:] = 0
-        if step == given["stalls"] and site == 0:
-            model.eval()
+        if step == given["stalls"] and site == 0 and not model.eval().training:
             break
         if step in (given["limit"], stop * (site == 1)):
             break

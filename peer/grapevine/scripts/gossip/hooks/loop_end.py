@@ -54,6 +54,12 @@ def loop_around(code: CodeType, offset: int) -> frozenset[int]:
     return frozenset(found if start in found else ())
 
 
+@lru_cache(maxsize=256)
+def _for_statements(code: CodeType) -> frozenset[int]:
+    """Return the offsets at which a `for` statement takes its next element."""
+    return frozenset(each.start_offset for each in dis.Bytecode(code) if each.opname == "FOR_ITER")
+
+
 def _package(frame: FrameType) -> str:
     """Return the top-level package of a frame, or its folder if the module is not in a package."""
     return (frame.f_globals.get("__package__") or "").partition(".")[0] or os.path.dirname(frame.f_code.co_filename)
@@ -135,12 +141,12 @@ class LoopEnd:
     def _see(self, frame: FrameType, event: str, argument: object) -> Any:
         if frame is not self._frame:
             return None
-        operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if is_inside := event == "line" and frame.f_lasti in self._inside:
-            self.has_run_out = operation == "FOR_ITER"
+            self.has_run_out = frame.f_lasti in _for_statements(frame.f_code)
             self._on_line(frame.f_lineno - self._step_line)
         if event == "exception" or is_inside:
             return self._see
+        operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if operation in ("PUSH_EXC_INFO", "YIELD_VALUE") or (event == "line" and sys.exception() is not self._handled):
             return self._see
         if event == "return" and operation not in _RETURNS:  # an exception propagates out of this frame

@@ -162,7 +162,9 @@ class SiteRules:
         num_skipped, num_made = script.count.in_loop, self._num_own
         is_early = not has_run_out and not 0 < self.planned <= num_made + num_skipped
         has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= num_made
-        if num_skipped > (LEAD + 1) * self._request.local_steps and not has_stalled:
+        # A limit on the steps of a small site counts the steps of the run.
+        num_lacking = num_skipped if has_run_out else num_made + num_skipped - self._num_made
+        if num_lacking > (LEAD + 1) * self._request.local_steps and not has_stalled:
             self.failure = ClusterError(CUT_SHORT.format(num_made, num_made + num_skipped), ExitCode.INCOMPLETE)
 
     def close(self) -> None:
