@@ -164,7 +164,7 @@ class SiteRules:
         has_stalled = is_early and self._batches.phase is Phase.EVALUATION and num_skipped <= num_made
         # A limit on the steps of a small site counts the steps of the run.
         num_lacking = num_skipped if has_run_out else num_made + num_skipped - self._num_made
-        if num_lacking > (LEAD + 1) * self._request.local_steps and not has_stalled:
+        if num_lacking > LEAD and not has_stalled:
             self.failure = ClusterError(CUT_SHORT.format(num_made, num_made + num_skipped), ExitCode.INCOMPLETE)
 
     def close(self) -> None:
