@@ -16,6 +16,7 @@ def test_a_request_during_an_optimizer_step_gets_the_state_before_the_next_step(
     daemon, request, gradients, times, shared, reads, inventory = (MagicMock() for _ in range(7))
     optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
     inventory.is_replaying, inventory.read.return_value = False, {}
+    request.words = []
     inbox, points = [SaveState()], list[Any]()
     daemon.receive = lambda waits=True: inbox.pop() if inbox else MixedModel() if waits else None
     script: Any = CommonSteps(daemon, request, gradients, times, shared, reads, inventory)
