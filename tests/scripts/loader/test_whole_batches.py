@@ -127,8 +127,9 @@ def test_the_orders_that_hugging_face_shuffles_are_known() -> None:
         lambda: torch.randperm(99).tolist(),
         lambda: np.random.permutation(99).tolist(),
         lambda: random.sample(range(99), 9),
+        lambda: random.choices(range(99), map(float, range(99)), k=9),
     ],
-    ids=["torch", "numpy", "random"],
+    ids=["torch", "numpy", "random", "weights from an iterator"],
 )
 def test_a_loop_without_a_loader_gets_own_batches_and_common_splits(draw: Callable[[], list[int]]) -> None:
     drawn, splits = set(), set()

@@ -29,8 +29,7 @@ from grapevine.system.user_code import OWN_FOLDER
 
 #: Instructions that never fall through to the next one.
 _JUMPS: Final = ("JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT")
-_RETURNS: Final = ("RETURN_VALUE", "RETURN_CONST")
-_ENDS: Final = (*_JUMPS, *_RETURNS, "RAISE_VARARGS", "RERAISE")
+_ENDS: Final = (*_JUMPS, "RETURN_VALUE", "RAISE_VARARGS", "RERAISE")
 
 
 @lru_cache(maxsize=256)
@@ -81,7 +80,7 @@ class LoopEnd:
         self.has_run_out = False
         self._frame: FrameType | None = None
         self._outside: FrameType | None = None
-        self._inside: frozenset[int] = frozenset()
+        self._inside = self._for_offsets = frozenset[int]()
         self._first_calls: dict[CodeType, FrameType | None] = {}
         self._handled: BaseException | None = None
         self._ignore: Any = lambda frame, event, argument: None  # the trace function for all other frames
@@ -128,7 +127,7 @@ class LoopEnd:
                     is_script = frame.f_globals.get("__name__") == "__main__"
                     if not is_script and entry is not None and self._is_first_call(entry):
                         return
-                    self._frame, self._inside = frame, inside
+                    self._frame, self._inside, self._for_offsets = frame, inside, _for_statements(frame.f_code)
                 if self._frame is not None:
                     inner = frame
 
@@ -142,14 +141,14 @@ class LoopEnd:
         if frame is not self._frame:
             return None
         if is_inside := event == "line" and frame.f_lasti in self._inside:
-            self.has_run_out = frame.f_lasti in _for_statements(frame.f_code)
+            self.has_run_out = frame.f_lasti in self._for_offsets
             self._on_line(frame.f_lineno - self._step_line)
         if event == "exception" or is_inside:
             return self._see
         operation = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if operation in ("PUSH_EXC_INFO", "YIELD_VALUE") or (event == "line" and sys.exception() is not self._handled):
             return self._see
-        if event == "return" and operation not in _RETURNS:  # an exception propagates out of this frame
+        if event == "return" and operation != "RETURN_VALUE":  # an exception propagates out of this frame
             self._frame, self._inside = frame.f_back, frozenset()
             if self._frame is not None and not self._frame.f_code.co_filename.startswith(OWN_FOLDER):
                 self._frame.f_trace = self._see

@@ -1,7 +1,7 @@
 """Finds the moving averages in a script's variables, and replaces each by its mean over the peers after the final mean.
 
 A peer's average has followed its own replica. An average has the shapes of a trained module, and values near those that this module has
-had. A frozen copy or a best model is none, because it equals one of those values (provenance.py).
+had. A frozen copy or a best model is not an average, because it equals one of those values (provenance.py).
 """
 
 from collections import deque
@@ -31,8 +31,8 @@ def average_over_peers(script: Participant, num_steps: int, *, needs_name: bool)
     """Load the mean of each average, which has followed this many steps. Raises ClusterError.
 
     Args:
-        needs_name: Whether only an object counts whose name or class, or that of its owner, says that it is an average. With private
-            data, another one may be a personal model.
+        needs_name: Whether to take only objects whose name or class, or that of their owner, matches `NAME`. With private data, other
+            objects may be personal models.
     """
     found = {
         stage_of(AVERAGES, " ".join(path)): copies
@@ -47,10 +47,8 @@ def average_over_peers(script: Participant, num_steps: int, *, needs_name: bool)
 
 def _copies_of(trained: list[Tensor]) -> Iterator[tuple[list[str], list[Copy]]]:
     """Yield the objects with the shapes of a trained module. The path of each has the names and classes that lead to it on all peers."""
-    addresses, originals = (
-        {each.data_ptr() for each in trained},
-        dict[tuple[Any, ...], tuple[list[Tensor], list[Tensor]]](),
-    )
+    addresses = {each.data_ptr() for each in trained}
+    originals: dict[tuple[Any, ...], tuple[list[Tensor], list[Tensor]]] = {}  # the weights and buffers, by their shapes
     for module in (each for model in models_of(trained) for each in model.modules()):
         parameters, buffers = _floats(module.parameters()), _floats(module.buffers())
         state = _floats(
@@ -65,9 +63,8 @@ def _copies_of(trained: list[Tensor]) -> Iterator[tuple[list[str], list[Copy]]]:
     queue, seen = deque(([name], each) for scope in scopes for name, each in sorted(scope.items())), set[int]()
     while queue:
         path, holder = queue.popleft()
-        if id(holder) in seen or issubclass(
-            kind := type(holder), Tensor | Optimizer | type | ModuleType | FunctionType
-        ):
+        kind = type(holder)
+        if id(holder) in seen or issubclass(kind, Tensor | Optimizer | type | ModuleType | FunctionType):
             continue
         seen.add(id(holder))
         if kind in (dict, list, tuple) and len(holder) > most:

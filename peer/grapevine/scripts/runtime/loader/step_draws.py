@@ -72,16 +72,19 @@ class StepDraws:
     def _replacing(self, module: Any, name: str, draw: Method) -> Method:
         @wraps(draw)
         def new(*args: Any, **options: Any) -> Any:
+            if name == "choices":  # its weights may be an iterator, which both calls read
+                args, options = tuple(map(_reusable, args)), {key: _reusable(each) for key, each in options.items()}
             result = draw(*args, **options)
             if torch.compiler.is_compiling() or options.get("generator") is not None:
                 return result
             if module is torch and (type(result) is not torch.Tensor or result.is_meta):
                 return result
-            # The own numbers follow from the common ones, so a script that sets a seed twice gets the same ones twice.
-            place, state = place_in_script(), _state_of(module, result)
-            if self._current.setdefault(place, state) == self._last.get(place, self._current[place]) or not self.peer:
+            if (place := place_in_script()) not in self._current:
+                self._current[place] = _state_of(module, result)
+            if not self.peer or self._current[place] == self._last.get(place, self._current[place]):
                 return result
-            seed = crc32(f"{state} {self.peer}".encode())
+            # The own numbers follow from the common ones, so a script that sets a seed twice gets the same ones twice.
+            seed = crc32(f"{_state_of(module, result)} {self.peer}".encode())
             if module is torch:
                 return draw(*args, **options | {"generator": torch.Generator(result.device).manual_seed(seed)})
             if module is random:
@@ -90,6 +93,10 @@ class StepDraws:
             return getattr(self._numpy, name)(*args, **options)
 
         return new
+
+
+def _reusable(value: Any) -> Any:
+    return list(value) if isinstance(value, Iterator) else value
 
 
 def _state_of(module: Any, result: Any) -> int:
