@@ -127,7 +127,7 @@ def test_the_orders_that_hugging_face_shuffles_are_known() -> None:
         lambda: torch.randperm(99).tolist(),
         lambda: np.random.permutation(99).tolist(),
         lambda: random.sample(range(99), 9),
-        lambda: random.choices(range(99), map(float, range(99)), k=9),
+        lambda: random.choices(range(99), map(float, range(99)), k=9),  # type: ignore[arg-type]
     ],
     ids=["torch", "numpy", "random", "weights from an iterator"],
 )
