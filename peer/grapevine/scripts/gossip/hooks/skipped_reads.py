@@ -23,6 +23,7 @@ class SkippedReads:
         self._batches, self._counters = batches, Counters()
         self._trainer: tuple[int, int] | None = None  # the process and the thread
         self.first_epoch: int | None = None  # the number of batches in the first epoch, or 0 if it is unknown
+        self.first_batch_size = 0
         self.begin_phase()
 
     @contextmanager
@@ -52,7 +53,7 @@ class SkippedReads:
             self._trainer = os.getpid(), threading.get_ident()
             self._counters.observe()
         if self.first_epoch is None:
-            self.first_epoch = self._batches.epoch
+            self.first_epoch, self.first_batch_size = self._batches.epoch, self._batches.batch_size
         self._reads.move_to(self._position + 1)
         if self._position == self._target:
             self._reads.end_replay()

@@ -4,6 +4,7 @@ The daemon can request a state before an optimizer step, after it, or after the 
 
 import json
 import math
+import zlib
 from collections import Counter, deque
 from collections.abc import Callable
 from enum import IntEnum
@@ -67,7 +68,7 @@ class SkippedState:
             "point": [*map(float, self._point)],
             "lines": [*self._lines],
             "first_epoch": self._reads.first_epoch or 0,
-            "words": json.dumps(self._request.words),
+            "command": self._command(),
             "rates": json.dumps(self._rates),
         }
 
@@ -126,11 +127,15 @@ class SkippedState:
     def _groups(self) -> list[dict[str, Any]]:
         return [group for optimizer in self._gradients.optimizers for group in optimizer.param_groups]
 
+    def _command(self) -> int:
+        """Return a checksum of the arguments and the batch size. Other hosts get it, and the arguments may contain a token."""
+        return zlib.crc32(json.dumps([self._request.words, self._reads.first_batch_size]).encode())
+
     def _check_data(self, saved: dict[str, Any]) -> None:
         """Raise ClusterError if the steps of a checkpoint mean another position in these data. A site's own data may grow."""
         request, own, of_run = self._request, self._reads.first_epoch, saved.get("first_epoch")
         is_checked = request.checkpoint is not None and not (request.has_own_data or request.resume_changed)
-        if is_checked and own and of_run and own != of_run and saved["words"] == json.dumps(request.words):
+        if is_checked and own and of_run and own != of_run and saved.get("command") == self._command():
             reason, advice = (
                 f"has {own} batches per epoch instead of {of_run}",
                 "To continue with these data, add --resume-changed",
