@@ -52,7 +52,8 @@ UNKNOWN: Final = (
 )
 CUT_SHORT: Final = (
     "the model includes only {0} of this site's {1} steps, because another site finished first; give all sites the same epochs "
-    "and no time limit, or each its own --site-steps ({1} here). To train on without a finished site, add --keep-training"
+    "and no time limit, or each its own --site-steps ({1} here). With --keep-training this site trains on, but the model "
+    "may then forget the data of a finished site"
 )
 JOINED_LATE: Final = (
     "this site joined after much smaller sites had set the number of updates, so they will finish before it is "
