@@ -26,13 +26,13 @@ def _fields(pid: int, file: str, *names: str) -> list[int]:
     return [0] * len(names)
 
 
-def _family(pid: int) -> list[int]:
+def family(pid: int) -> list[int]:
     """Return a process and all its descendants."""
     children: list[str] = []
     with suppress(OSError):
         for file in Path(f"/proc/{pid}/task").glob("*/children"):
             children += file.read_text().split()
-    return [pid, *(each for child in children for each in _family(int(child)))]
+    return [pid, *(each for child in children for each in family(int(child)))]
 
 
 class PeakMemory:
@@ -64,7 +64,7 @@ class PeakMemory:
         mapped: list[int] = []
         while not self._stopped.wait(SAMPLE_SECONDS) and Path(f"/proc/{self._pid}").exists():
             if self._with_children and time.monotonic() > listed_at + 0.5:
-                pids, listed_at = _family(self._pid), time.monotonic()
+                pids, listed_at = family(self._pid), time.monotonic()
             sizes = [_fields(pid, "status", "RssAnon", "RssShmem") for pid in pids]
             if mapped != (mapped := [size for _, size in sizes]):  # the proportional size is slow to read
                 shared = max(*mapped, sum(_fields(pid, "smaps_rollup", "Pss_Shmem")[0] for pid in pids))

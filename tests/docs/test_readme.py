@@ -200,9 +200,9 @@ def test_every_option_in_the_documentation_exists() -> None:
     for source in (
         "bench/race.py",
         "bench/agreement.py",
+        "bench/costs.py",
         "bench/language_model.py",
         "bench/public_scripts.py",
-        "bench/round_cost.py",
         "bench/soak.py",
         "bench/support/tables.py",
         "examples/sites.py",
