@@ -79,7 +79,7 @@ def _plan(peers: int) -> Cost:
     return _whole(ours), _whole(record(Workload(), f"{PYTHON} -c 'import torch'"))
 
 
-_RESULT: Final = "one evaluation and one save"
+_RESULT: Final = "one evaluation of 2 x 2,000 samples, and one save"
 _RESUME: Final = up(Workload(steps=2), CHECKPOINTED), loop("plain_with_checkpoints"), _until_step
 _EXPORT: Final = f"{GRAPEVINE} export kept {TASK} --save b.safetensors", f"{PYTHON} -c {shlex.quote(CONVERT)}", _whole
 ROWS: Final = [

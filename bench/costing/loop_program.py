@@ -11,7 +11,7 @@ from typing import Any, Final
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import ConcatDataset, DataLoader, Subset
 
 import grapevine
 from costing.models import make_model, make_optimizers, marked_loss
@@ -44,8 +44,10 @@ class Training:
 
     @torch.no_grad()
     def evaluate(self) -> None:
+        """Compute the losses on a part of the training set and on the test set, as the end of a task does."""
         self.model.eval()
-        for inputs, targets in DataLoader(self._make_data(TEST_SAMPLES), self.workload.batch_size, **self._options):
+        both = ConcatDataset[Any]([Subset(self.loader.dataset, range(TEST_SAMPLES)), self._make_data(TEST_SAMPLES)])
+        for inputs, targets in DataLoader(both, self.workload.batch_size, **self._options):
             marked_loss(self.model(inputs), targets)
 
     def site(self) -> grapevine.Gossip:
