@@ -38,6 +38,7 @@ NAVIGATION = {
         "faulty-peers",
         "docker",
         "monitoring",
+        "failed-runs",
         "troubleshooting",
         "non-blocking-dpsgd",
         "comparing",

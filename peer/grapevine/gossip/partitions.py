@@ -1,6 +1,6 @@
 """Decides whether a gossip run fails, because its peers are partitioned or could not mix. A slow transfer is no failure.
 
-docs/reference/exit-codes.md lists the cases. The daemon (daemon/watches/partition_watch.py) and the simulator collect the evidence.
+docs/guides/failed-runs.md lists the cases. The daemon (daemon/watches/partition_watch.py) and the simulator collect the evidence.
 """
 
 import math
@@ -50,7 +50,6 @@ class Split(NamedTuple):
         if self.is_averaged:
             return f"the final model is the mean of models that trained apart: {self.cause}"
         return f"the run ended without a common model: {self.cause}"
-
 
 @dataclass(slots=True)
 class Pause:
@@ -158,7 +157,6 @@ def slow_warning(peer: int, neighbors: Collection[int]) -> str:
     """Return the warning for `StalledEdges.slow`."""
     what = f"no exchange with {names_of(neighbors)} has finished in the second half of the training so far"
     return f"peer {peer}: {what}; train for longer, or use a faster link"
-
 
 @dataclass(slots=True)
 class _Failures:
