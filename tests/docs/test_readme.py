@@ -1,5 +1,5 @@
 """Tests that the commands and the code in the README and in the documentation work exactly as they are written there, and that the README
-is short."""
+and the manual are short."""
 
 import re
 import runpy
@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
+from grapevine.options.scenario import Scenario, load_scenario
 from tests.conftest import Grapevine
 from tests.ports import free_address
 
@@ -33,6 +34,7 @@ PAGES = [
     *("guides/restarts.md", "guides/security.md", "guides/troubleshooting.md"),
 ]
 MOST_WORDS = 900
+MOST_WORDS_OF_THE_MANUAL = 40_000
 #: The time limit of an example in seconds. Most examples need only a few seconds, but a busy machine can be much slower.
 MAX_SECONDS = 150.0
 
@@ -62,6 +64,22 @@ def test_the_readme_is_short() -> None:
     """The limit is for all words, including those in code and tables."""
     text = re.sub(r"<!--.*?-->|\]\([^)]*\)", " ", README, flags=re.DOTALL)
     assert len(re.findall(r"\w[\w.,:'/=-]*", text)) <= MOST_WORDS
+
+
+def test_the_manual_is_short() -> None:
+    """Words are counted as by `wc -w`, without code blocks and generated pages."""
+    written = [text for page in (ROOT / "docs").rglob("*.md") if "<!-- Written by" not in (text := page.read_text())]
+    num_words = sum(len(re.sub(r"```.*?```", "", text, flags=re.DOTALL).split()) for text in written)
+    assert 0 < num_words < MOST_WORDS_OF_THE_MANUAL
+
+
+def test_the_example_of_a_scenario_is_valid_and_has_every_entry(tmp_path: Path) -> None:
+    example = block((ROOT / "docs/guides/comparing.md").read_text(), "toml", "[network]")
+    (tmp_path / "example.toml").write_text(example)
+    load_scenario(str(tmp_path / "example.toml"), num_peers=4)
+    schema = Scenario.model_json_schema()
+    entries = {name for table in (schema, *schema["$defs"].values()) for name in table["properties"]}
+    assert set(re.findall(r"^(?:# |\[+)?(\w+)(?: =|\])", example, re.MULTILINE)) == entries
 
 
 def test_the_table_of_patches_is_current() -> None:

@@ -51,6 +51,7 @@ class Split(NamedTuple):
             return f"the final model is the mean of models that trained apart: {self.cause}"
         return f"the run ended without a common model: {self.cause}"
 
+
 @dataclass(slots=True)
 class Pause:
     """A suspension of this process. To the other peers it looked lost, so they may have finished without it.
@@ -157,6 +158,7 @@ def slow_warning(peer: int, neighbors: Collection[int]) -> str:
     """Return the warning for `StalledEdges.slow`."""
     what = f"no exchange with {names_of(neighbors)} has finished in the second half of the training so far"
     return f"peer {peer}: {what}; train for longer, or use a faster link"
+
 
 @dataclass(slots=True)
 class _Failures:
