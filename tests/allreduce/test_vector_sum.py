@@ -147,6 +147,22 @@ async def test_later_sums_do_not_wait_until_a_paused_machine_has_read_the_last_o
         await rig.stop()
 
 
+@pytest.mark.parametrize("receivers", [(), (2,)])
+@in_virtual_time
+async def test_a_mean_is_in_use_until_all_machines_have_received_it(receivers: tuple[int, ...]) -> None:
+    rig, vector = Rig("memory"), torch.ones(1 << 23)  # more than the buffers of a link hold
+    try:
+        machines = [VectorAllReduce(slot, member.transport) for slot, member in enumerate(await rig.cluster(3))]
+        close = AllReducePlan(0, 0, {0: 1.0, 1: 1.0}, receivers, (len(vector), 0), "fp32")
+        (mean, _), _ = await asyncio.gather(*(machine.all_reduce(close, vector) for machine in machines[:2]))
+        await asyncio.sleep(0.1)
+        assert mean is not None
+        assert machines[0].is_done_with(mean) == (not receivers)
+        assert not machines[0].is_done_with(mean.clone())
+    finally:
+        await rig.stop()
+
+
 @in_virtual_time
 async def test_optimizers_of_equal_size_do_not_get_the_rounding_errors_of_each_other() -> None:
     rig, vector = Rig("memory"), torch.randn(GRADIENTS, generator=torch.Generator().manual_seed(0))

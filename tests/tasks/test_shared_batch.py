@@ -1,6 +1,7 @@
 """Tests peers that share their batches: each computes a part, and all make the same steps."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
@@ -8,6 +9,8 @@ from torch import Tensor
 
 from grapevine.options.config import Config
 from grapevine.tasks.parts import warm_up
+from grapevine.tasks.task_steps import TaskSteps
+from grapevine.training.step.optimizer import MasterOptimizer
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.virtual.loop import VirtualLoop
@@ -37,6 +40,33 @@ def run(settings: Config) -> Rig:
 
 def models(rig: Rig) -> list[Tensor]:
     return [peer.final_model()[0] for peer in rig.peers]
+
+
+def use_large_gradients(monkeypatch: pytest.MonkeyPatch) -> list[Tensor]:
+    """Treat every gradient as large, and let each step overwrite it, as an optimizer may. Return a list that collects these gradients."""
+    monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
+    monkeypatch.setattr("grapevine.tasks.task_steps.LOCAL_BYTES", 0)
+    gradients, step = list[Tensor](), MasterOptimizer.step
+
+    def overwriting_step(self: MasterOptimizer, gradient: Tensor, *args: Any) -> None:
+        step(self, gradient, *args)
+        gradients.append(gradient.detach().fill_(torch.nan))
+
+    monkeypatch.setattr(MasterOptimizer, "step", overwriting_step)
+    return gradients
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_peers", [1, 2])
+def test_a_large_mean_needs_neither_new_memory_nor_a_copy(num_peers: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = shared(peers=num_peers, max_rounds=10)
+    alone = train_alone(settings, 10)
+    gradients = use_large_gradients(monkeypatch)
+    monkeypatch.delattr(TaskSteps, "_copy")
+    for model in models(run(settings)):
+        torch.testing.assert_close(model, alone, rtol=1e-4, atol=1e-5)
+    assert len(gradients) == 10 * num_peers
+    assert len({each.data_ptr() for each in gradients}) <= 2  # a peer alone alternates between two gradients
 
 
 @pytest.mark.slow
@@ -85,8 +115,7 @@ def test_the_other_peers_compute_the_rows_of_a_straggler(
     straggler: str, is_large: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_large:
-        monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
-        monkeypatch.setattr("grapevine.tasks.task_steps.LOCAL_BYTES", 0)
+        use_large_gradients(monkeypatch)
     settings = shared(peers=3, batch_size=24, max_rounds=60, straggler=(straggler,))
     rig = run(settings)
     alone = train_alone(settings, 60)
@@ -102,8 +131,7 @@ def test_the_other_peers_compute_the_rows_of_a_straggler(
 def test_shards_of_padded_tokens_give_the_steps_of_one_machine(is_large: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Some shards are pure padding, and the other peers take over those of a straggler."""
     if is_large:
-        monkeypatch.setattr("grapevine.daemon.step_driver.SMALL_BYTES", 0)
-        monkeypatch.setattr("grapevine.tasks.task_steps.LOCAL_BYTES", 0)
+        use_large_gradients(monkeypatch)
     task = "tests.training.chunks.split_tasks:Masked"
     rig = Rig(settings := shared(task=task, peers=3, batch_size=8, max_rounds=40, straggler=("0=pause:3s@1s",)))
 

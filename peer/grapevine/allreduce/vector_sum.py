@@ -165,6 +165,10 @@ class VectorAllReduce:
 
         return await self.stream(close, own, lambda total, part: None)
 
+    def is_done_with(self, mean: Tensor) -> bool:
+        """Return whether a vector is the last result, and no peer is still receiving it."""
+        return mean.data_ptr() == self._total.data_ptr() and all(handle.outcome.done() for handle, _ in self._opened)
+
     def release(self) -> None:
         """Hand the result buffer over to the caller, so that the next all-reduce does not overwrite it."""
         self._total = torch.zeros(0, device="cpu")
@@ -183,7 +187,7 @@ class VectorAllReduce:
         if not close.owners or not 0 <= close.size[1] <= close.size[0]:
             return None, self._slot
         await self._finish_previous(close.grace)
-        # A straggler's training loop may still be copying the previous result.
+        # A straggler's training loop may still be using the previous result.
         if self._total.numel() < close.size[0] or self._slot not in close.weights:
             self._total = torch.empty(close.size[0], device="cpu")
         total = self._total[: close.size[0]]

@@ -147,8 +147,8 @@ class StepDriver:
         """Submit the loop's gradient for the all-reduce.
 
         Args:
-            vector: Must not change before the event `Result`. One on an accelerator is copied only if another peer needs it. Otherwise
-                it is itself the vector of the result.
+            vector: Must not change before the event `Result`. Unless it is small or another peer takes part, it is not copied, and is
+                itself the vector of the result.
         """
         self._vector, self.num_elements = vector, max(self.num_elements, vector.numel())
         self._asked = self.now, gradient, gradient.step - self.steps.next_step
@@ -156,6 +156,10 @@ class StepDriver:
         is_small &= not (gradient.about.shapes and self._factors.project)
         self.steps.add(gradient._replace(vector=vector) if is_small else gradient, self.now)
         self._handle()
+
+    def may_change(self, mean: Tensor) -> bool:
+        """Return whether the loop may change the vector of a `Result` until its next `add`, because nothing else uses its memory."""
+        return self._vectors.is_done_with(mean)
 
     def expect(self, num_peers: int) -> None:
         """Delay the first step until this many peers have joined."""
@@ -333,13 +337,11 @@ class StepDriver:
         """All-reduce a large gradient with the other peers, and report the outcome to the leader."""
         async with self._summing:
             peers, vector = {*close.weights, *close.receivers}, self._vector
-            if vector is not None and not vector.is_cpu and self.steps.slot in close.owners:
-                if len(peers) == 1:
-                    self.steps.transferred(close, vector, None, self.now)
-                    self._handle()
-                    return
+            if vector is not None and not vector.is_cpu and self.steps.slot in close.owners and len(peers) > 1:
                 vector = await asyncio.to_thread(vector.cpu)
-            if close.shapes and self.steps.ratio and len(peers) > 1:
+            if len(peers) == 1:
+                total, lost = vector, None
+            elif close.shapes and self.steps.ratio:
                 total, lost = await self._factors.all_reduce(close, vector)
             elif self._neighbors.keys() >= peers:
                 lost = None

@@ -143,9 +143,10 @@ class TaskSteps:
         done: Done | More = self._done
         if isinstance(done, More):
             return ExtraSamples(done.keeps)
-        if done.vector is not None and done.vector is not vector:
-            await self._copy(vector, done.vector)  # other peers may still receive it, and the optimizer may change it
-        return BatchGradient(vector, done.sum.weight, self._steps.has_used(done), Steps.ticks_of(done))
+        mean = vector if done.vector is None else done.vector
+        if mean is not vector and not (vector.is_cpu and self._driver.may_change(mean)):  # as the optimizer may
+            mean = await self._copy(vector, mean)
+        return BatchGradient(mean, done.sum.weight, self._steps.has_used(done), Steps.ticks_of(done))
 
     async def _wait_while_hung(self) -> None:
         """Keep a hung site silent. With an empty gradient after each `--round-timeout`, every step would wait that long for it."""
