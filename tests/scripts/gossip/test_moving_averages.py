@@ -30,7 +30,9 @@ def show(name):
     tensors = smooth.module[0].weight, follower[0].weight, ema.shadow["0.weight"], frozen[0].weight, best["0.weight"]
     print(name, torch.stack(tensors).flatten(1).tolist())
 
+seen = set()
 for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(160, 4), 8, shuffle=True)):
+    seen.update(range(8 * step, 8 * step + len(x)))
     optimizer.zero_grad()
     (model(x) - x[:, 2 * site : 2 * site + 2]).square().mean().backward()
     optimizer.step()
@@ -43,6 +45,7 @@ for step, x in enumerate(torch.utils.data.DataLoader(torch.randn(160, 4), 8, shu
     if step == 19:
         show("before")
 show("after")
+print("seen", len(seen))
 torch.save([smooth.state_dict(), ema.shadow], "averages.pt")
 """
 
@@ -71,3 +74,16 @@ def test_the_averages_get_their_mean(options: str, averaged: list[int], machine:
     assert not any("averages.pt holds" in each or ("different models" in each and 1 in averaged) for each in outputs), (
         outputs
     )
+
+
+@pytest.mark.nightly
+def test_a_script_that_resumes_after_its_loop_has_the_same_averages_and_variables(
+    machine: Start, tmp_path: Path
+) -> None:
+    (tmp_path / "train.py").write_text(SCRIPT)
+    options = "--algorithm dpsgd --closing barrier --checkpoint saved"
+    first, again = (run_local(machine, tmp_path, 2, options, script="train.py") for _ in range(2))
+    for one, other in zip(first, again, strict=True):
+        assert "seen 160" in other
+        expected, found = (torch.tensor(json.loads(re.findall(r"(?m)^after (\[.*)", each)[0])) for each in (one, other))
+        torch.testing.assert_close(found, expected, atol=1e-6, rtol=0)

@@ -212,7 +212,8 @@ class GossipLoop(Engine):
         self._take_mean()
         self.batches.end_loop()
         is_final = script.life_cycle is LifeCycle.AVERAGED and not script.reply.averaged.has_longer
-        if num_steps and is_final and script.model.fits and self._daemon.is_open and self._times.pace.num_peers > 1:
+        is_alone = self._times.pace.num_steps and self._times.pace.num_peers <= 1  # skipped steps count no peers
+        if num_steps and is_final and script.model.fits and self._daemon.is_open and not is_alone:
             # With all-reduced gradients, there are no pauses that distinguish a best model from an average.
             needs_name = self._request.has_own_data or isinstance(script, CommonSteps)
             average_over_peers(script, num_steps, needs_name=needs_name)

@@ -46,6 +46,9 @@ class SkippedReads:
         self._reads = StepReads(lambda: self._batches.phase, self._on_mismatch, self._counters)
         self._position = self._target = 0
         self._saved: SavedCounters | None = None  # at the target
+        self._at_loop_end: SavedCounters | None = (
+            None  # the last checkpoint follows the script, whose variables are then gone
+        )
 
     def before_step(self) -> None:
         """Begin the next position. Call this once for each gradient of the script."""
@@ -57,7 +60,7 @@ class SkippedReads:
         self._reads.move_to(self._position + 1)
         if self._position == self._target:
             self._reads.end_replay()
-        self._position += 1
+        self._position, self._at_loop_end = self._position + 1, None
         self.restore_counters()
 
     def restore_counters(self) -> None:
@@ -69,9 +72,12 @@ class SkippedReads:
         """Let the code after the last skipped loop read its own values, because it has the trained model."""
         if not self.is_replaying:
             self._reads.end_replay()
+            self.restore_counters()
+            self._at_loop_end = self._at_loop_end or self._counters.save()
 
     def state(self) -> dict[str, Any]:
-        return {"position": self._position, "logs": self._reads.state(), "counters": json.dumps(self._counters.save())}
+        counters = self._at_loop_end or self._counters.save()
+        return {"position": self._position, "logs": self._reads.state(), "counters": json.dumps(counters)}
 
     def replay(self, state: dict[str, Any]) -> None:
         """Give the script the values of a state, if it has yet to reach its position."""
