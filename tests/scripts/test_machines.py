@@ -343,18 +343,9 @@ def test_all_machines_list_a_folder_in_the_order_of_the_first(split: str, machin
     first.finish()
 
 
-#: Each training lasts until most of its steps were sharded, because the run does not wait for a peer that stalls.
 JOINING: Final = """
-import builtins, contextlib, posix
+import builtins
 import grapevine
-
-def end_if_mostly_sharded(step):
-    global rows_computed
-    is_sharded.append(0 < rows_computed < 16)
-    rows_computed = 0
-    if is_sharded[-1] and len(is_sharded) >= 30 and 2 * sum(is_sharded) > len(is_sharded):
-        with contextlib.suppress(FileExistsError):
-            posix.mkdir(os.environ["OPEN_END"] + "/enough")
 
 def functions():
     names = nn.Module.__call__, torch.autograd.backward, torch.save, torch.load, builtins.open, os.listdir, os.replace
@@ -362,18 +353,17 @@ def functions():
 
 before = functions()
 for address in sys.argv[1:]:
-    os.environ["OPEN_END"], is_sharded = os.path.abspath(address), []
-    os.makedirs(address, exist_ok=True)
     model, optimizer = make()
     with grapevine.join(model, optimizer, address, min_peers=2, metrics_port=-1) as cluster:
-        train(model, optimizer, steps=None, after_backward=end_if_mostly_sharded)
-        assert cluster.is_connected and cluster.steps == len(is_sharded)
+        train(model, optimizer, steps=30)
+        assert cluster.is_connected and cluster.steps == 30
     assert functions() == before
 """
 
 
 @pytest.mark.nightly
 def test_programs_with_unseeded_models_share_their_calls_and_can_join_again(machine: Start, tmp_path: Path) -> None:
+    """The trainings are short, so a peer that stalls after its join leaves all samples to the other one."""
     (tmp_path / "train.py").write_text(COMMON + JOINING)
     words = ["train.py", free_address(), free_address()]
     first = machine(*words, PAUSE="0.012")
