@@ -67,10 +67,17 @@ def test_no_module_unpickles_data() -> None:
     """Pickled data from the network could contain code, which Python would execute.
 
     host_batches.py reads only from the DataLoader workers of the same command, through a socket in a folder with mode 700.
+    block_files.py reads only from the DataLoader workers of its own process, through a file in memory that they inherit.
     training/problem.py reads only what it has just written to memory, to copy a dataset.
     caller_code.py reads only what the caller of `grapevine.fit` has written, in a folder with mode 700.
     rank_group.py reads only from the other ranks of the script's own process group, as the object collectives of torch.distributed do."""
-    allowed = ("host_batches.py", "training/problem.py", "system/caller_code.py", "sites/api/rank_group.py")
+    allowed = (
+        "host_batches.py",
+        "data/block_files.py",
+        "training/problem.py",
+        "system/caller_code.py",
+        "sites/api/rank_group.py",
+    )
     for path in (each for each in SOURCES if not any(map(each.match, allowed))):
         assert not re.search(r"^\s*(import|from) pickle\b|torch\.load\(", path.read_text(), re.MULTILINE), path
 

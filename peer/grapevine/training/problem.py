@@ -34,6 +34,7 @@ from grapevine.system.user_code import ANNOTATE, global_value
 from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import ShardedStream, generator
 from grapevine.training.devices import CPU
+from grapevine.training.fetching import fetch
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import num_samples
 
@@ -231,7 +232,7 @@ def _read(dataset: Dataset[Any], count: int, seconds: float) -> tuple[list[_Samp
     if isinstance(dataset, IterableDataset):
         samples: Iterator[Any] = islice(dataset, count)
     else:
-        samples = (dataset[index] for index in _positions(num_samples(dataset), count).tolist())
+        samples = (fetch(dataset, [index])[0] for index in _positions(num_samples(dataset), count).tolist())
     for sample in samples:
         labels = _labels_of(sample)
         fields = dict(islice(_fields("sample", sample, only_labels=False), 2 * MAX_FIELDS))

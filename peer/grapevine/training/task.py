@@ -23,6 +23,7 @@ from grapevine.system.user_code import names_in, signature_of
 from grapevine.system.user_errors import describe_error
 from grapevine.training.devices import CPU, share_default_device
 from grapevine.training.fake_quantizers import observe_weights
+from grapevine.training.fetching import fetch
 from grapevine.training.moving import moved
 from grapevine.training.seeding import preserved_generators, seed_accelerators, seeded
 from grapevine_topology.suggestion import closest_name
@@ -110,8 +111,8 @@ class Task(ABC):
         repeatable: Whether the gradient depends only on the samples and the parameters. Set it only if the task has no dropout, no random
             augmentation and no state. Grapevine then saves the time for seeding generators, and simulated peers share one model.
         loader: Keyword arguments for `DataLoader`: `collate_fn`, and for training also `sampler`, `batch_sampler`, `num_workers` and the
-            others. With workers, the random numbers that a dataset draws depend on the number of workers. The workers load samples, and
-            `collate_fn` runs in the process that computes the gradients.
+            others. With workers, the random numbers that a dataset draws depend on the number of workers. `collate_fn` runs in a worker, or
+            in the process that computes the gradients.
         eval_batch_size: The batch size of evaluations. The default is `--batch-size`, but at most 128. It is halved whenever the device
             runs out of memory.
 
@@ -359,7 +360,7 @@ class Task(ABC):
         elif hasattr(dataset, "targets"):
             labels = np.asarray(moved(dataset.targets, CPU))
         else:
-            samples = [dataset[i] for i in range(num_samples(dataset))]
+            samples = fetch(dataset, range(num_samples(dataset)))
             if samples and isinstance(samples[0], Mapping):
                 raise TaskError(
                     f"the samples of task {self.name!r} are dicts, without labels: use --partition iid or override targets()."

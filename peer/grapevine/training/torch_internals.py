@@ -22,6 +22,10 @@ views_like: Final[Callable[[Tensor, Sequence[Tensor]], Sequence[Tensor]]] = find
 # nested containers
 
 tree_map_only: Final[Callable[..., Any]] = find("torch.utils._pytree:tree_map_only")
+#: `default_collate` is this function with these functions, one for each type.
+collate_by_type: Final[Callable[..., Any]] = find("torch.utils.data._utils.collate:collate")
+collate_functions: Final[dict[Any, Any]] = find("torch.utils.data._utils.collate:default_collate_fn_map")
+collate_tensors: Final[Callable[..., Any]] = find("torch.utils.data._utils.collate:collate_tensor_fn")
 
 # operators
 

@@ -15,21 +15,19 @@ host, container, user or operating system), frames use gRPC.
 
 import asyncio
 import contextlib
-import ctypes
 import mmap
 import os
 import secrets
 import socket
 import struct
-import sys
 from collections.abc import Mapping
 from typing import Any, Final
 
+from grapevine.system.memory_file import CAN_SHARE, create_memory_file
 from grapevine.transport.codec import FRAME_BYTES, HEADER_BYTES
 from grapevine.transport.handshake import MAX_CONTROL_BYTES
 from grapevine.transport.message_stream import Bytes, StreamClosed
 
-CAN_SHARE: Final = sys.platform == "linux" and hasattr(ctypes.CDLL(None), "memfd_create")
 #: How long a peer waits until the other one has opened its segment.
 CONNECT_SECONDS: Final = 2.0
 #: How many frames can wait for their receiver. After that, the sender waits.
@@ -39,7 +37,6 @@ SEGMENT_BYTES: Final = SLOTS * (FRAME_BYTES + mmap.PAGESIZE)
 #: If this many received control messages wait for their reader, the connection stops reading the socket.
 MAX_UNREAD: Final = 64
 
-_MFD_CLOEXEC: Final = 1
 _HEADER = struct.Struct("<cI")
 _TOKEN = struct.Struct("<Q")
 _PLACE = struct.Struct("<II")  # the pid, and the file descriptor of the shared memory
@@ -220,14 +217,6 @@ async def connect_local(name: str, token: int) -> LocalConnection | None:
         if connection is None:
             (sock if writer is None else writer).close()
     return connection
-
-
-def create_memory_file() -> int:
-    """Return the descriptor of an empty file in memory. Raises OSError. The builds of conda lack `os.memfd_create`."""
-    file: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"grapevine", _MFD_CLOEXEC)
-    if file < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return file
 
 
 async def _share_memory(

@@ -28,6 +28,7 @@ from grapevine.training.chunks.split_watch import HIDDEN_COUNT, SplitWatch
 from grapevine.training.data.reading import copied
 from grapevine.training.data.sampling import generator
 from grapevine.training.devices import CPU, selected
+from grapevine.training.fetching import fetch
 from grapevine.training.model.flat import FlatModel, Layout
 from grapevine.training.model.rollback import Rollback
 from grapevine.training.seeding import seeded
@@ -168,7 +169,7 @@ class SplitCheck:
         rng, dataset = generator(0, "split-check"), self._samples(2 * size, STREAM_SAMPLES)
         for number in range(MAX_BATCHES):
             with seeded(number, self._device):
-                samples = [dataset[int(i)] for i in rng.integers(num_samples(dataset), size=size)]
+                samples = fetch(dataset, rng.integers(num_samples(dataset), size=size).tolist())
             if cause := self._compare(samples, request.part_samples):
                 return cause
             if len(self._compared) == CHECKED_BATCHES or (self._compared and time.monotonic() > deadline):

@@ -1,7 +1,7 @@
 """Prefetches the samples of a task with persistent DataLoader workers.
 
 The workers send single samples, because the size of a pass is known only when the peer starts it. With a map-style dataset, they also
-collate a batch of the expected size.
+collate a batch of the expected size, and send both through memory (block_files.py).
 """
 
 import hashlib
@@ -11,15 +11,15 @@ import random
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, count, islice
+from itertools import count, islice
 from multiprocessing import parent_process
 from multiprocessing.reduction import ForkingPickler
 from operator import methodcaller
 from types import FrameType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -27,28 +27,24 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
+from grapevine.training.data.block_files import BlockFile, Loaded, Rows, block_files, by_value, unpacked
 from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.samplers import SELECTING
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.data.streams import Epochs
 from grapevine.training.devices import CPU, as_task_default
+from grapevine.training.fetching import fetch
+from grapevine.training.torch_internals import collate_by_type, collate_functions, collate_tensors
 
 #: The workers of a stream take turns after this many samples. Positions in checkpoints refer to the resulting order.
 BLOCK: Final = 8
-
-
-class Loaded(NamedTuple):
-    """Samples, and their batch if a worker has collated exactly these."""
-
-    samples: list[Any]
-    batch: Any = None
 
 
 class Prefetched:
     """Loads the samples of a map-style dataset ahead, in the order in which a peer will probably need them.
 
     Args:
-        collate: The task's collate function, which must leave the samples unchanged.
+        collate: The task's collate function, which must leave the samples unchanged. None is torch's default.
     """
 
     def __init__(
@@ -59,12 +55,10 @@ class Prefetched:
         collate: Callable[[list[Any]], Any] | None,
         epochs: MapEpochs | None = None,
     ) -> None:
-        if epochs is not None:
-            options = {**options, "worker_init_fn": partial(epochs.start_worker, options.get("worker_init_fn"))}
-        self._in_workers = dataset if epochs is None else epochs
-        self._collate = partial(_with_batch, collate)
+        self._in_workers = _InWorker(dataset, epochs, options.get("worker_init_fn"))
+        self._collate = collate
         self._dataset = dataset
-        self._options = options
+        self._options = {**options, "worker_init_fn": self._in_workers.start}
         self._order = order
         self._sampler = _Sampler(order, has_positions=epochs is not None)
         self._loader: DataLoader[Any] | None = None
@@ -79,10 +73,9 @@ class Prefetched:
             seed = self._order.seed
             self._order.chunk_samples = len(indices)
             if self._order.next().tolist() != indices:  # a warm-up, which would seed the workers of all peers alike
-                return Loaded([self._dataset[i] for i in indices])
-            self._loader = _loader(
-                self._in_workers, self._options, seed, batch_sampler=self._sampler, collate_fn=self._collate
-            )
+                return Loaded(fetch(self._dataset, indices))
+            send = partial(_with_batch, self._collate, block_files(self._options["num_workers"]))
+            self._loader = _loader(self._in_workers, self._options, seed, batch_sampler=self._sampler, collate_fn=send)
         if list(islice(requested, len(indices))) != indices:
             self._sampler.restart(indices, position)
             self._blocks, self._left = iter(self._loader), []
@@ -97,8 +90,54 @@ class Prefetched:
         return Loaded(samples[: len(indices)], batch)
 
 
-def _with_batch(collate: Callable[[list[Any]], Any] | None, samples: list[Any]) -> Loaded:
-    return Loaded(samples, collate(samples) if collate is not None else None)
+class _InWorker(Dataset[Any]):
+    """Reads the samples for the keys of `_Sampler`."""
+
+    def __init__(
+        self, dataset: Dataset[Any], epochs: MapEpochs | None, initialize: Callable[[int], None] | None
+    ) -> None:
+        self._dataset, self._epochs, self._initialize = dataset, epochs, initialize
+
+    def __getitems__(self, keys: list[Any]) -> list[Any]:
+        return fetch(self._dataset, keys) if self._epochs is None else self._epochs.fetch(keys)
+
+    def start(self, worker: int) -> None:
+        """Show the task's code its own dataset as that of this worker, and call its `worker_init_fn`."""
+        object.__setattr__(get_worker_info(), "dataset", self._dataset)
+        if self._initialize is not None:
+            self._initialize(worker)
+
+
+def _with_batch(collate: Callable[[list[Any]], Any] | None, files: list[BlockFile], samples: list[Any]) -> object:
+    batch, rows = (collate(samples), {}) if collate is not None else _default_batch(samples)
+    return _send(files, samples, batch, rows)
+
+
+def _send(files: list[BlockFile], samples: list[Any], batch: Any = None, rows: Rows | None = None) -> object:
+    """Return an object that arrives as `Loaded`."""
+    loaded, worker = Loaded(samples, batch), get_worker_info()
+    if files and worker is not None:
+        with suppress(OSError):  # the pipe is only slower
+            return files[worker.id].write(loaded, rows or {})
+    return loaded
+
+
+def _default_batch(samples: list[Any]) -> tuple[Any, Rows]:
+    """Return the result of `default_collate`, which would need /dev/shm here, and its rows."""
+    rows: Rows = {}
+
+    def stack(tensors: Sequence[Tensor], **_: object) -> Tensor:
+        stacked = torch.stack([*tensors]).contiguous()
+        rows.update((each, row) for each, row in zip(tensors, stacked, strict=True) if each.dtype is row.dtype)
+        return stacked
+
+    functions = dict(collate_functions)
+    if functions[Tensor] is collate_tensors:
+        functions[Tensor] = stack
+    try:
+        return collate_by_type(samples, collate_fn_map=functions), rows
+    except Exception:  # the process that trains reports it, if it occurs there too
+        return None, {}
 
 
 class _Sampler:
@@ -143,9 +182,12 @@ def stream_epochs(epochs: Epochs, options: Mapping[str, Any], seed: int, batch_s
     ahead = (options.get("prefetch_factor") or 2) * math.ceil(batch_samples / BLOCK)
     if not epochs.are_alike:
         stream, options = _InTurn(epochs, options.get("worker_init_fn")), {**options, "worker_init_fn": None}
-    loader = _loader(stream, options, seed, batch_size=BLOCK, num_workers=num_workers, prefetch_factor=ahead)
+    send = partial(_send, block_files(num_workers))
+    loader = _loader(
+        stream, options, seed, batch_size=BLOCK, collate_fn=send, num_workers=num_workers, prefetch_factor=ahead
+    )
     for following in count(1):
-        yield chain.from_iterable(loader)
+        yield (unpacked(each) for block in loader for each in block.samples)
         # Hugging Face increments an epoch in shared memory. If it were not set here first, two workers could both increment it.
         epochs.start(following)
 
@@ -209,7 +251,7 @@ class _HostLoader(DataLoader[Any]):
 
 
 def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixed: Any) -> DataLoader[Any]:
-    """Return a DataLoader that yields lists of samples. `fixed` overrides the task's options."""
+    """Return a DataLoader for blocks of samples. `fixed` overrides the task's options."""
     # With other threads in this process, a fork may hang. Those of another DataLoader lock only its own queues.
     threads = [each for each in threading.enumerate() if each.name != "QueueFeederThread"]
     context = "fork" if len(threads) == 1 else "forkserver"
@@ -219,7 +261,6 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
         "multiprocessing_context": context,
         "generator": torch.Generator().manual_seed(seed),
         **{key: value for key, value in options.items() if key not in SELECTING},
-        "collate_fn": list,
         "worker_init_fn": partial(_start_worker, seed, options.get("worker_init_fn")),
         "persistent_workers": True,
         "drop_last": False,
@@ -232,8 +273,7 @@ def _loader(dataset: Dataset[Any], options: Mapping[str, Any], seed: int, **fixe
 
 def _start_worker(seed: int, initialize: Callable[[int], None] | None, worker: int) -> None:
     threading.Thread(target=_exit_with_parent, name="parent-watch", daemon=True).start()
-    # Send tensors by value. In shared memory, each tensor of each prefetched sample would hold a file descriptor.
-    ForkingPickler.register(Tensor, _by_value)
+    ForkingPickler.register(Tensor, by_value)
     for storage in (torch.TypedStorage, torch.UntypedStorage):
         ForkingPickler.register(storage, methodcaller("__reduce__"))
     if seed & SECRET_BIT:  # the DataLoader has used only 32 bits of it
@@ -251,9 +291,3 @@ def _exit_with_parent() -> None:
     while parent.is_alive() and os.getppid() == first:  # `is_alive` watches a pipe, which other children may hold open
         parent.join(1.0)
     os._exit(0)
-
-
-def _by_value(tensor: Tensor) -> Any:
-    with suppress(TypeError, RuntimeError):  # numpy lacks the dtype or the layout
-        return torch.from_numpy, (tensor.numpy(),)
-    return tensor.detach().clone().__reduce_ex__(4)  # type: ignore[no-untyped-call]  # a view would send its whole storage

@@ -1,21 +1,22 @@
 """Calls `set_epoch` of a map-style dataset in the process that reads a sample, which may be a worker that reads ahead."""
 
-from collections.abc import Callable, Sequence
-from itertools import count
+from collections.abc import Iterable, Sequence
+from itertools import count, groupby
 from typing import Any
 
-from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, get_worker_info
+from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset
 
 from grapevine.training.data.sampling import SampleStream
 from grapevine.training.data.streams import has_epochs
 from grapevine.training.devices import CPU
+from grapevine.training.fetching import fetch
 from grapevine.training.seeding import preserved_generators, seeded
 from grapevine.training.task import AS_SCRIPT, TaskError, num_samples
 from grapevine_topology.randomness import stable_seed
 
 
-class MapEpochs(Dataset[Any]):
-    """Returns a sample by its index and its position in a peer's order, from which the epoch follows."""
+class MapEpochs:
+    """Reads samples by their indices and their positions in a peer's order, from which the epoch follows."""
 
     def __init__(self, dataset: Dataset[Any], order: SampleStream) -> None:
         self._dataset, self._epoch_at, self._seed = dataset, order.epoch_at, order.common_seed
@@ -28,17 +29,14 @@ class MapEpochs(Dataset[Any]):
             return None
         return cls(dataset, order)
 
-    def __getitem__(self, key: tuple[int, int]) -> Any:
-        index, position = key
-        if (epoch := self._epoch_at(position)) != self._epoch:
-            self._start(epoch)
-        return self._dataset[index]
-
-    def start_worker(self, initialize: Callable[[int], None] | None, number: int) -> None:
-        """Show the task's code its own dataset as that of this worker, and call its `worker_init_fn`."""
-        object.__setattr__(get_worker_info(), "dataset", self._dataset)
-        if initialize is not None:
-            initialize(number)
+    def fetch(self, keys: Iterable[tuple[int, int]]) -> list[Any]:
+        """Return the samples for the result of `with_positions`."""
+        samples = []
+        for epoch, part in groupby(keys, lambda key: self._epoch_at(key[1])):
+            if epoch != self._epoch:
+                self._start(epoch)
+            samples += fetch(self._dataset, (index for index, _ in part))
+        return samples
 
     def _start(self, epoch: int) -> None:
         # If it draws a new order, all peers and workers need the same one.

@@ -13,10 +13,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
-from grapevine.training.data.loader_workers import Loaded, Prefetched, stream_epochs
+from grapevine.training.data.block_files import Loaded, unpacked
+from grapevine.training.data.loader_workers import Prefetched, stream_epochs
 from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.sampling import Indices, SampleStream, ShardedStream
 from grapevine.training.data.streams import Epochs, peek
+from grapevine.training.fetching import fetch
 from grapevine.training.moving import moved
 from grapevine.training.task import Batch, TaskError
 
@@ -105,9 +107,7 @@ def batch_reader(
             Prefetched(dataset, options, order, in_workers, epochs).take, collate, order, is_stream=False
         )
     if epochs is not None:
-        return lambda indices, position: Batch.of(
-            collate([epochs[key] for key in with_positions(indices.tolist(), position)])
-        )
+        return lambda indices, position: Batch.of(collate(epochs.fetch(with_positions(indices.tolist(), position))))
     if isinstance(dataset, TensorDataset) and "collate_fn" not in options:
 
         def read_tensors(indices: Indices, position: int = 0) -> Batch:
@@ -119,7 +119,7 @@ def batch_reader(
         return read_tensors
 
     def read_samples(indices: Indices, position: int = 0) -> Batch:
-        return Batch.of(collate([dataset[int(i)] for i in indices]))
+        return Batch.of(collate(fetch(dataset, indices.tolist())))
 
     return read_samples
 
@@ -171,7 +171,7 @@ class _SequentialReader:
 
     @property
     def kept(self) -> list[Any]:
-        return [*self._kept.values()]
+        return [*map(unpacked, self._kept.values())]
 
     def __call__(self, indices: Indices, position: int = 0) -> Batch:
         wanted: list[int] = indices.tolist()
@@ -190,7 +190,7 @@ class _SequentialReader:
         self._batch_samples = max(self._batch_samples, len(wanted))
         while len(self._kept) > 2 * self._batch_samples:
             self._kept.popitem(last=False)
-        return Batch.of(_collate_copies(self._collate, samples) if batch is None else batch)
+        return Batch.of(_collate_copies(self._collate, [*map(unpacked, samples)]) if batch is None else batch)
 
 
 def _collate_copies(collate: Callable[[list[Any]], Any], samples: list[Any]) -> Any:

@@ -11,6 +11,7 @@ from torch.utils.data import Dataset, default_collate
 
 from grapevine.training.data.reading import copied, first_samples
 from grapevine.training.devices import CPU, is_out_of_memory, selected
+from grapevine.training.fetching import fetch
 from grapevine.training.loss_scale import has_float16
 from grapevine.training.model.references import reachable
 from grapevine.training.model.rollback import Rollback
@@ -40,7 +41,7 @@ def two_samples(task: Task, dataset: Dataset[Any], method: str) -> list[Any]:
     """Return the first two samples of the result of a data method. Raises TaskError."""
     with explained(f"{method}() of task {task.name!r} failed"), preserved_generators(), seeded(0, CPU):
         dataset = first_samples(dataset, 2)
-        samples = [dataset[i] for i in range(min(2, num_samples(dataset)))]
+        samples = fetch(dataset, range(min(2, num_samples(dataset))))
     if not samples:
         raise TaskError(f"{method}() of task {task.name!r} has no sample.")
     return samples
