@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from matplotlib.figure import Figure
 
 from grapevine.compare.cells import CellResult, matrix
+from grapevine.compare.plots import DRAW, _method
 from grapevine.compare.report_page import element, headline, overall, render, write_comparison
 from grapevine.compare.run import config_of
 from grapevine.compare.tables import summarise
@@ -244,3 +246,68 @@ def test_texts_and_attributes_are_escaped_but_nested_elements_are_not() -> None:
 def test_the_page_of_a_run_without_a_target_shows_no_miss() -> None:
     results = [example(seconds=None, config={"target_loss": None})]
     assert "not reached" not in render(results, summarise(results), [])
+
+
+def with_losses(closing: str, *losses: float | None, scenario: str = "none") -> CellResult:
+    """Return a run with these losses, which has missed the target in 50 s."""
+    curve = [{"seconds": 50 * i / (len(losses) - 1), "loss": loss} for i, loss in enumerate(losses)]
+    return example(scenario, closing=closing, seconds=None, curve=curve)
+
+
+def loss_figure(*results: CellResult) -> Figure:
+    figure = DRAW["loss-seconds"]("none", [_method([result], 0) for result in results])
+    assert figure is not None
+    return figure
+
+
+@pytest.mark.parametrize(
+    "runs",
+    [
+        [(2.3, 0.5, 0.2), (2.3, 1e12, 1e38)],
+        [(2.3, 0.5, 0.2), (2.3, 1e12, None)],
+        [(2.3, 1e12, 1e38)],
+        [(2.3, 1e12, 0.2)],
+        [(0.13, 0.12, 0.11)],
+        [(2.3, -1.0, -4.0)],
+    ],
+)
+def test_the_loss_axis_has_numbers_for_any_range(runs: list[tuple[float | None, ...]]) -> None:
+    axes, labels = loss_figure(*(with_losses(c, *run) for c, run in zip(("first", "barrier"), runs, strict=False))).axes
+    low, high = axes.get_ylim()
+    assert 3 <= sum(low <= tick <= high for tick in axes.get_yticks()) <= 10
+    if len(runs) > 1:
+        assert high < 10, "a diverged run does not flatten the others"
+        assert {text.get_text() for text in labels.texts} == {"dpsgd first, 0.2 at the end", "dpsgd barrier, diverged"}
+
+
+def test_labels_of_runs_with_the_same_limit_have_samples_of_their_curves() -> None:
+    axes, labels = loss_figure(with_losses("first", 2.3, 0.2), with_losses("barrier", 2.3, 0.4)).axes
+    samples = [line for line in labels.lines if line.get_marker() != "None"]
+    curves = [line for line in axes.lines if line.get_linewidth() == 1.9]
+    assert [line.get_linestyle() for line in samples] == [line.get_linestyle() for line in curves] == ["-", "--"]
+
+
+@pytest.mark.parametrize(
+    ("scenarios", "expected"),
+    [
+        (["none", "x/net.toml"], ["none", "net"]),
+        (["/a/x/net.toml", "/a/y/net.toml", "wan"], ["x/net.toml", "y/net.toml", "wan"]),
+        (["none", "none.toml"], ["none", "none.toml"]),
+        ([f"{'n' * 50}{i}.toml" for i in (1, 2)], [f"{'n' * 20}{i}.toml" for i in (1, 2)]),
+    ],
+)
+def test_scenarios_have_different_headings(scenarios: list[str], expected: list[str]) -> None:
+    results = [example(scenario) for scenario in scenarios]
+    page = render(results, summarise(results), [])
+    assert re.findall(r'scope="rowgroup">(\S+) ', page) == 2 * expected
+
+
+def test_only_the_shortest_times_are_green() -> None:
+    times = {
+        ("matcha", "barrier"): 60.0,
+        ("matcha", "first"): 20.0,
+        ("dpsgd", "barrier"): 12.0,
+        ("dpsgd", "first"): 12.3,
+    }
+    results = [example("none", *method, seconds=seconds) for method, seconds in times.items()]
+    assert re.findall(r'class="faster"><span>([^<]+)', render(results, summarise(results), [])) == ["12.0 s", "12.3 s"]

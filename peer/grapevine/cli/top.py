@@ -14,11 +14,11 @@ from rich.text import Text
 from grapevine.members.links import ROUTES, by_pair, describe, format_round_trip
 from grapevine.members.script_status import MAX_TEXT
 from grapevine.monitoring.terminal.crawl import Crawl
+from grapevine.monitoring.terminal.numbers import format_loss
 from grapevine.monitoring.terminal.table import (
     RECENT,
     Screen,
     format_gain,
-    format_loss,
     format_progress,
     on_topology,
     printable,

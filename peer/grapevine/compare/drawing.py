@@ -9,7 +9,7 @@ algorithm has its own marker, and each closing policy its own line style.
 import io
 import re
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -134,9 +134,19 @@ def number_axis(axes: Axes) -> None:
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,g}"))
 
 
-def short(scenario: str) -> str:
-    """Return the heading for a scenario, given its name or path."""
-    return clean(Path(scenario).stem or scenario, 40)
+def headings(scenarios: Iterable[str]) -> dict[str, str]:
+    """Return a different heading for each scenario, given its name or path: the file's stem, or the part of the path that differs."""
+    stems = {scenario: clean(Path(scenario).stem or scenario, 40) for scenario in scenarios}
+    found = {}
+    for scenario, stem in stems.items():
+        alike = [other for other in stems if stems[other] == stem]
+        num_common = next(
+            (i for i in range(len(scenario)) if len({each[: i + 1] for each in alike}) > 1), len(scenario)
+        )
+        # The heading begins with a whole name of a folder or file, unless the difference would then be cut off.
+        start = max(scenario.rfind("/", 0, num_common) + 1, num_common - 20)
+        found[scenario] = stem if len(alike) == 1 else clean(scenario[start:], 40)
+    return found
 
 
 def clean(text: str, longest: int = 60) -> str:

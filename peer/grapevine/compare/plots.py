@@ -13,7 +13,7 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Rectangle
-from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
 from rich import filesize
 
 from grapevine.compare import drawing
@@ -43,6 +43,10 @@ WIDTH = WIDTH_POINTS - GUTTER - 62
 #: A curve is drawn with at most this number of points. More would not be visible.
 MAX_POINTS = 600
 MAX_BARS = 8
+#: A run has diverged if its last loss is more than this many times its first one, or is not finite.
+DIVERGED = 2.0
+#: The width of the sample of a curve beside its label.
+KEY = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +55,7 @@ class Plot:
 
     Attributes:
         kind: A key of `DRAW`, or "time".
-        scenario: The scenario that it shows, or None for all.
+        scenario: The heading of the scenario that it shows, or None for all.
     """
 
     kind: str
@@ -70,6 +74,7 @@ def write_plots(results: Sequence[CellResult], folder: Path) -> list[Plot]:
         scenario: [_method(runs, algorithms.index(algorithm)) for (algorithm, _), runs in methods.items()]
         for scenario, methods in grouped(results).items()
     }
+    titles = drawing.headings(scenarios)
     written: list[Plot] = []
 
     def write(kind: str, name: str, scenario: str | None, draw: Callable[[], Figure | None]) -> None:
@@ -77,17 +82,17 @@ def write_plots(results: Sequence[CellResult], folder: Path) -> list[Plot]:
             if (figure := draw()) is not None:
                 written.append(Plot(kind, name, scenario, *drawing.save(figure, name, folder)))
 
-    write("time", "time-to-target", None, partial(time_to_target, scenarios))
+    write("time", "time-to-target", None, partial(time_to_target, [(titles[s], m) for s, m in scenarios.items()]))
     slugs = _slugs(list(scenarios))
     for kind, draw in DRAW.items():
         for scenario, methods in scenarios.items():
-            name = f"{kind}-{slugs[scenario]}"
+            name, title = f"{kind}-{slugs[scenario]}", titles[scenario]
             if kind != "gantt":
-                write(kind, name, scenario, partial(draw, scenario, methods))
+                write(kind, name, title, partial(draw, title, methods))
                 continue
             for algorithm in dict.fromkeys(method.algorithm for method in methods):  # each has its own chart
                 part = [method for method in methods if method.algorithm == algorithm]
-                write(kind, f"{name}-{algorithm_slugs[algorithm]}", scenario, partial(draw, scenario, part))
+                write(kind, f"{name}-{algorithm_slugs[algorithm]}", title, partial(draw, title, part))
     return written
 
 
@@ -147,15 +152,31 @@ def _points(result: CellResult, x: str, y: str) -> list[tuple[float, float]]:
     return points[:-1:step] + points[-1:]
 
 
+def _has_diverged(run: CellResult) -> bool:
+    if not (curve := _until_target(run)):
+        return False
+    first, last = curve[0].get("loss"), curve[-1].get("loss")
+    return first is None or last is None or not last <= DIVERGED * abs(first)
+
+
+def _below(line: list[tuple[float, float]], top: float) -> list[tuple[float, float]]:
+    """Return a curve up to the place where it first rises above `top`."""
+    end = next((i for i, (_, y) in enumerate(line) if y > top), None)
+    return line if end is None else [*line[:end], (line[end][0], top)]
+
+
 def curves(x: str, y: str, x_title: str, y_title: str, scenario: str, methods: Sequence[Method]) -> Figure | None:
     """Plot the report field `y` against `x` for each run, for example "loss" against "seconds"."""
-    points = {id(run): _points(run, x, y) for method in methods for run in method.runs}
+    runs = [run for method in methods for run in method.runs]
+    points, diverged = {id(run): _points(run, x, y) for run in runs}, {id(run) for run in runs if _has_diverged(run)}
+    if (highest := max((v for run in points.keys() - diverged for _, v in points[run]), default=0.0)) > 0:
+        points |= {run: _below(points[run], DIVERGED * highest) for run in diverged}  # or they flatten the others
     drawn = [method for method in methods if points[id(method.typical)]]
     if not drawn:
         return None
     labels_height = ROW * len(drawn) + 8
     figure = drawing.make_figure(40 + 190 + labels_height + 38)
-    drawing.heading(figure, drawing.short(scenario))
+    drawing.heading(figure, scenario)
     target = methods[0].typical.report["config"].get("target_loss") if y == "loss" else None
     drawing.heading(
         figure, y_title if target is None else f"{y_title}; the line is the target, {target:g}", 21, bold=False
@@ -172,7 +193,8 @@ def curves(x: str, y: str, x_title: str, y_title: str, scenario: str, methods: S
     axes.spines["bottom"].set_visible(False)
     axes.tick_params(bottom=False, labelbottom=False)
     ends = {method: points[id(method.typical)][-1] for method in drawn}
-    _draw_labels(axes, labels, ends, {method: _label(method, x, y, end) for method, end in ends.items()})
+    texts = {m: f"{m.label}, diverged" if id(m.typical) in diverged else _label(m, x, y, ends[m]) for m in drawn}
+    _draw_labels(axes, labels, ends, texts)
     _x_axis(labels, x_title)
     return figure
 
@@ -197,16 +219,19 @@ def _label(method: Method, x: str, y: str, end: tuple[float, float]) -> str:
 
 
 def _loss_axis(axes: Axes, target: float | None) -> None:
-    axes.set_yscale("log")
-    axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
+    """Scale and label the axis, so that it has a few numbers for any range of losses."""
+    if target is not None:
+        axes.axhline(target, color=INK, linewidth=0.8)
+    low, high = map(float, axes.dataLim.intervaly)
+    if low > 0 and high > 5 * low:
+        axes.set_ylim(0.85 * low, 1.15 * high)
+        axes.set_yscale("log")
+        axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if high < 1000 * low else (1.0,), numticks=8))
+    else:
+        axes.yaxis.set_major_locator(MaxNLocator(5))
     axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
     axes.yaxis.set_minor_formatter(NullFormatter())
     axes.minorticks_off()
-    if target is None:
-        return
-    low, high = axes.get_ylim()
-    axes.set_ylim(min(low, target * 0.85), high)
-    axes.axhline(target, color=INK, linewidth=0.8)
 
 
 def _draw_labels(
@@ -214,13 +239,14 @@ def _draw_labels(
 ) -> None:
     """Draw the labels below the curves, each in its own row, and a vertical line from each label to the end of its curve.
 
+    Each label has a sample of its curve, because curves that end at the same limit share the vertical line.
     The upper rows have the labels that fit to the right of their lines, from the longest curve on. The others follow, from the shortest
     on."""
     furthest = labels.get_xlim()[1]
     width = WIDTH_POINTS - LEFT - RIGHT
 
     def fits(method: Method) -> bool:
-        return ends[method][0] / furthest * width + len(texts[method]) * FONT_SIZE * 0.56 + 8 < width
+        return ends[method][0] / furthest * width + len(texts[method]) * FONT_SIZE * 0.56 + KEY + 8 < width
 
     ordered = sorted(ends, key=lambda method: ends[method][0])
     rows = [m for m in reversed(ordered) if fits(m)] + [m for m in ordered if not fits(m)]
@@ -230,10 +256,14 @@ def _draw_labels(
         line: dict[str, Any] = {"color": method.color, "linewidth": 0.8, "zorder": 1.5}
         axes.plot([x, x], [axes.get_ylim()[0], y], **line)
         labels.plot([x, x], [0.5, -row - 0.4], clip_on=False, **line)
+        side = 1 if fits(method) else -1
+        sample = [x + side * part * KEY * furthest / width for part in (0.2, 1.0)]
+        style: dict[str, Any] = {"linestyle": method.dashes, "marker": method.marker, "markersize": 5, "markevery": [0]}
+        labels.plot(sample, [-row - 0.4] * 2, color=method.color, linewidth=1.6, clip_on=False, **style)
         labels.annotate(
             texts[method],
             (x, -row - 0.4),
-            xytext=(4 if fits(method) else -4, 0),
+            xytext=(side * (KEY + 4), 0),
             textcoords="offset points",
             ha="left" if fits(method) else "right",
             va="center",
@@ -259,20 +289,20 @@ def _marks(axes: Axes, method: Method, x: Sequence[float], y: float, **style: An
     )
 
 
-def time_to_target(scenarios: dict[str, list[Method]]) -> Figure | None:
+def time_to_target(scenarios: Sequence[tuple[str, list[Method]]]) -> Figure | None:
     """Draw how many seconds each run needed to reach the target loss, and the median of each method, grouped by scenario."""
-    times = [seconds_to_target(run) for methods in scenarios.values() for m in methods for run in m.runs]
+    times = [seconds_to_target(run) for _, methods in scenarios for m in methods for run in m.runs]
     longest = max(filter(math.isfinite, times), default=None)
     if longest is None:
         return None
-    height = sum(24.0 + 17.0 * len(methods) for methods in scenarios.values())
+    height = sum(24.0 + 17.0 * len(methods) for _, methods in scenarios)
     figure = drawing.make_figure(8 + height + 40)
     axes = drawing.place(figure, GUTTER, 8, WIDTH, height)
     axes.set_ylim(height, 0)
     axes.set_xlim(0, longest * 1.04)
     y = 0.0
-    for scenario, methods in scenarios.items():
-        drawing.beside(axes, 2 - GUTTER, y + 15, drawing.short(scenario), fontweight="bold", fontsize=FONT_SIZE)
+    for scenario, methods in scenarios:
+        drawing.beside(axes, 2 - GUTTER, y + 15, scenario, fontweight="bold", fontsize=FONT_SIZE)
         y += 24
         for method in methods:
             _time_row(axes, y + 8, method)
@@ -303,7 +333,7 @@ def bytes_per_peer(scenario: str, methods: Sequence[Method]) -> Figure | None:
         return None
     height = 28.0 * len(methods)
     figure = drawing.make_figure(42 + height + 40)
-    drawing.heading(figure, drawing.short(scenario))
+    drawing.heading(figure, scenario)
     drawing.heading(figure, "filled: sent, empty: received; right: mean of the bytes sent", 21, bold=False)
     axes = drawing.place(figure, GUTTER, 42, WIDTH, height)
     axes.set_ylim(height, 0)
@@ -328,7 +358,7 @@ def staleness(scenario: str, methods: Sequence[Method]) -> Figure | None:
     last = max(max(counts) for _, counts in drawn)
     bars = min(max(last, 1), MAX_BARS - 1)
     figure = drawing.make_figure(42 + 42.0 * len(drawn) + 38)
-    drawing.heading(figure, drawing.short(scenario))
+    drawing.heading(figure, scenario)
     drawing.heading(figure, "share of chunks", 21, bold=False)
     for i, (method, counts) in enumerate(drawn):
         axes = drawing.place(figure, GUTTER, 42 + 42.0 * i + 14, WIDTH_POINTS - GUTTER - RIGHT, 26)
@@ -389,7 +419,7 @@ def gantt(scenario: str, methods: Sequence[Method]) -> Figure | None:
     begin, end = _window([peers for _, peers in strips])
     heights = [STRIP * len(peers) for _, peers in strips]
     figure = drawing.make_figure(44 + sum(heights) + 24 * len(strips) + 34)
-    title = f"{drawing.short(scenario)}, {drawing.clean(methods[0].algorithm)}"
+    title = f"{scenario}, {drawing.clean(methods[0].algorithm)}"
     most = max(len(method.peers) for method in methods)
     drawing.heading(figure, title if most <= MAX_PEERS else f"{title}, {MAX_PEERS} of {most} peers")
     _draw_legend(figure)

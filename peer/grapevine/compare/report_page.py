@@ -8,7 +8,7 @@ from pathlib import Path
 
 from grapevine.compare import drawing, tables, tuning
 from grapevine.compare.cells import ALONE, CellResult
-from grapevine.compare.drawing import short
+from grapevine.compare.drawing import headings
 from grapevine.compare.plots import Plot, write_plots
 from grapevine.compare.tables import REFERENCE, TIE, Entry, Summary, factor_text, format_number, seconds_text
 from grapevine.options.scenario import load_scenario
@@ -24,7 +24,7 @@ _SECTIONS = {
     "loss-seconds": (
         "Loss over time",
         "Each line is the training loss of the mean model. The median seed is bold, the other seeds are thin. A thin vertical "
-        "line connects the end of a bold line with its name and its median time to the target.",
+        "line connects the end of a bold line with its name and its median time to the target. A diverged run leaves the plot at the top.",
     ),
     "loss-samples": (
         "Loss over samples",
@@ -148,7 +148,8 @@ def headline(results: Sequence[CellResult]) -> str:
     best = max(findings, key=lambda found: found.factor)
     verb = "reaches" if len(best.winners) == 1 else "reach"
     description = _description(best.scenario, results)
-    scenario = f"{short(best.scenario)} ({description})" if description else short(best.scenario)
+    heading = headings(result.cell.scenario for result in results)[best.scenario]
+    scenario = f"{heading} ({description})" if description else heading
     where = f"In scenario {scenario}, {_listed(best.winners)} {verb} loss {target}"
     if best.factor < TIE:
         return f"{where} {'fastest, ' if best.others else ''}in {seconds_text(best.seconds)}."
@@ -205,8 +206,8 @@ def _extent(results: Sequence[CellResult]) -> str:
 
 def _results_section(results: Sequence[CellResult], summaries: Sequence[Summary]) -> list[Markup]:
     text = (
-        f"Seconds until the mean model's training loss is at most {_target(results)}. Speedups over barrier with the same "
-        f"algorithm are bold above {TIE:g}."
+        f"Seconds until the mean model's training loss is at most {_target(results)}. The shortest time of a scenario is green, "
+        f"and so are those within {TIE - 1:.0%} of it. A speedup compares a method with the same algorithm with barrier."
     )
     has_target = _target(results) != "?"
     if not has_target:
@@ -249,10 +250,10 @@ def _table(
     """Return an HTML table. The callback `described` supplies the text beside each scenario's name."""
     names = ("method", *(each.title for line in lines[:1] for each in line))
     rows: list[Markup] = []
-    before = None
+    before, titles = None, headings(entry.scenario for entry in summaries)
     for entry, line in zip(summaries, lines, strict=True):
         if entry.scenario != before:
-            heading = (short(entry.scenario), " ", element("span", described(entry)))
+            heading = (titles[entry.scenario], " ", element("span", described(entry)))
             cell = element("th", *heading, colspan=str(len(names)), scope="rowgroup")
             rows.append(element("tr", cell, class_="scenario"))
             before = entry.scenario
@@ -270,7 +271,7 @@ def _plot_sections(plots: Sequence[Plot]) -> list[Markup]:
     for kind, (title, caption) in _SECTIONS.items():
         figures = []
         for plot in (plot for plot in plots if plot.kind == kind):
-            label = title if plot.scenario is None else f"{title}, scenario {short(plot.scenario)}"
+            label = title if plot.scenario is None else f"{title}, scenario {plot.scenario}"
             figures.append(element("figure", Markup(drawing.inline(plot.svg, plot.name, html.escape(label)))))
         if figures:
             sections += [element("h2", title), element("p", caption), element("div", *figures, class_="plots")]

@@ -14,6 +14,7 @@ from rich.text import Text
 
 from grapevine.compare.cells import ALONE, UNWEIGHTED, CellResult, method_label, short_name
 from grapevine.gossip.algorithms import ALGORITHMS
+from grapevine.monitoring.terminal.numbers import value_text
 from grapevine.system.logs import plain
 
 REFERENCE = "barrier"
@@ -410,24 +411,23 @@ STYLES = {"missed": "yellow", "faster": "bold green", "min – max, s": "dim"}
 def results_line(entry: Summary, entries: Sequence[Summary], *, has_target: bool) -> list[Entry]:
     """Return the line of a method in the table with the results. All its `entries` determine the columns."""
     missed = has_target and entry.seconds is None
-    faster = (entry.speed_up or 0) > TIE
+    times = [each.seconds for each in entries if each.scenario == entry.scenario and each.seconds is not None]
+    is_fastest = entry.seconds is not None and entry.seconds <= TIE * min(times)
+    mark = "missed" if missed else "faster" if is_fastest else ""
     worst, expected = entry.worst_peer_test_accuracy, entry.expected_speed_up
     failed = f"{entry.failed} failed" if entry.failed else ""
     speed_up = factor_text(entry.speed_up, at_least=entry.at_least)
-    mark = "faster" if (entry.speed_up_alone or 0) > TIE else ""
-    alone = Entry("vs. alone", factor_text(entry.speed_up_alone, at_least=entry.at_least_alone), mark=mark)
+    alone = Entry("vs. alone", factor_text(entry.speed_up_alone, at_least=entry.at_least_alone))
     metrics = metric_names(entries)
     return [
-        Entry(
-            "to target", seconds_text(entry.seconds) if has_target else "no target", failed, "missed" if missed else ""
-        ),
+        Entry("to target", seconds_text(entry.seconds) if has_target else "no target", failed, mark),
         Entry("min – max, s", _spread_text(entry) if has_target else "–"),
-        Entry("speedup", speed_up, mark="faster" if faster else ""),
+        Entry("speedup", speed_up),
         *([alone] if any(each.algorithm == ALONE for each in entries) else []),
         Entry("samples/s", format_number(entry.rate)),
         Entry("vs. barrier", factor_text(entry.rate_gain), f"expected {factor_text(expected)}" if expected else ""),
         Entry("accuracy", _share_text(entry.test_accuracy), "" if worst is None else f"worst {_share_text(worst)}"),
-        *(Entry(name, f"{entry.metrics[name]:.4g}" if name in entry.metrics else "–") for name in metrics),
+        *(Entry(name, value_text(name, entry.metrics[name]) if name in entry.metrics else "–") for name in metrics),
         Entry("idle", _share_text(entry.idle_fraction)),
         Entry("of ceiling", _share_text(entry.share_of_ceiling)),
     ]

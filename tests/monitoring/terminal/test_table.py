@@ -9,6 +9,7 @@ from rich.console import Console
 from rich.text import Text
 
 from grapevine.members.script_status import ScriptStatus
+from grapevine.monitoring.terminal.numbers import format_loss
 from grapevine.monitoring.terminal.table import (
     COLUMNS,
     HEADER_LINES,
@@ -18,7 +19,6 @@ from grapevine.monitoring.terminal.table import (
     SHARES,
     Row,
     Screen,
-    format_loss,
     update_rows,
 )
 from grapevine.transport.records import encode_script

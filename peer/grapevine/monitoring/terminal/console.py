@@ -16,6 +16,7 @@ from rich.segment import ControlType, Segment
 from rich.text import Text
 
 from grapevine.members.validation import MEAN, Validation
+from grapevine.monitoring.terminal.numbers import value_text
 from grapevine.options.memory import MemoryNeed
 from grapevine.options.plan import TrainingPlan
 from grapevine.system.event_loop import Interrupted
@@ -107,10 +108,9 @@ class ProgressLine:
 
 def results_text(values: Mapping[str, float | None]) -> str:
     """Return the results of an evaluation on the test set, as in "test loss 0.3120, accuracy 91.2%, F1 0.9"."""
-    forms = {"loss": "test loss {:.4f}", "accuracy": "accuracy {:.1%}"}
     known = [(name, value) for name, value in values.items() if value is not None]
     words = [
-        forms[name].format(value) if name in forms else f"{name} {value:.4g}" for name, value in known[:MAX_RESULTS]
+        f"{'test loss' if name == 'loss' else name} {value_text(name, value)}" for name, value in known[:MAX_RESULTS]
     ]
     return ", ".join(words) + (f", and {len(known) - len(words)} more" if len(known) > len(words) else "")
 
@@ -171,7 +171,7 @@ class Reporter:
 
     def best_model(self, best: Mapping[str, Any], *, is_wanted: bool = True) -> None:
         """Print the report's entry for the best model."""
-        value = f"{best['monitor']} {best['value']:.4g} in round {best['round']}"
+        value = f"{best['monitor']} {value_text(best['monitor'], best['value'])} in round {best['round']}"
         absent = (
             f"not on this host; peer {best['peer']} has evaluated it"
             if is_wanted
@@ -179,7 +179,8 @@ class Reporter:
         )
         place = best["path"] or absent
         if lost := best.get("lost"):
-            text = f"peer {lost['peer']} had a better model ({best['monitor']} {lost['value']:.4g} in round {lost['round']})"
+            better = value_text(best["monitor"], lost["value"])
+            text = f"peer {lost['peer']} had a better model ({best['monitor']} {better} in round {lost['round']})"
             self.emit(
                 f"{text}, but its file did not reach this host; the next best takes its place",
                 "best-model-replaced",

@@ -23,7 +23,8 @@ from grapevine.members.validation import Validation, metric_name
 from grapevine.monitoring.report.divergence import has_stopped_improving
 from grapevine.monitoring.report.observation import Observation
 from grapevine.monitoring.terminal.console import Reporter, results_text, validation_text
-from grapevine.monitoring.terminal.progress import BestProgress, ProgressRow, RunProgress, value_text
+from grapevine.monitoring.terminal.numbers import value_text
+from grapevine.monitoring.terminal.progress import BestProgress, ProgressRow, RunProgress
 from grapevine.monitoring.terminal.table import (
     Row,
     Screen,
@@ -96,7 +97,7 @@ class ProgressView(Reporter):
         seen = curve[-1]
         self._next = seen.seconds + EVERY_SECONDS
         self._shown_at = time.monotonic()
-        line = f"{seen.seconds:7.1f} s  round {seen.rounds:6.0f}  loss {seen.loss:7.4f}"
+        line = f"{seen.seconds:7.1f} s  round {seen.rounds:6.0f}  loss {value_text('loss', seen.loss):>7}"
         facts: dict[str, Any] = {**asdict(seen), "idle_fraction": None, "answering": len(answering)}
         if len(statuses) != 1 and not self._config.method.shares_batches:  # otherwise all peers have the same model
             line += f"  consensus distance {seen.consensus_distance:7.4f}"
@@ -107,7 +108,7 @@ class ProgressView(Reporter):
             line += f"  speedup {gain:.1f}"
         if alone:
             facts |= {"seconds_alone": alone[-1].seconds, "loss_alone": alone[-1].loss}
-            line += f"  one machine alone {alone[-1].loss:7.4f} after {alone[-1].seconds:.1f} s"
+            line += f"  one machine alone {value_text('loss', alone[-1].loss):>7} after {alone[-1].seconds:.1f} s"
         progress, best = RunProgress.of(answering, self._config), BestProgress.of(answering)
         line = "  ".join([line, *progress.words(self._config), *best.words(self._config)])
         facts |= progress._asdict() | best._asdict()
@@ -243,7 +244,7 @@ def _progress_line(name: str, curve: Curve, points: Curve) -> Text:
     text = Text(style="not dim")
     text.append(f"{curve[-1].seconds:6.1f} s  ", style="bold")
     text.append(f"loss of {name} ")
-    text.append(f"{curve[-1].loss:.4f} ", style="bold")
+    text.append(f"{value_text('loss', curve[-1].loss)} ", style="bold")
     return text.append(_sparkline(curve, points), style="cyan")
 
 
@@ -381,17 +382,21 @@ def _models(report: Mapping[str, Any]) -> Iterator[SummaryRow]:
     elif report["best"]:
         name = "the final model"
     if report.get("test_loss") is not None:
-        yield "test loss", f"{report['test_loss']:.4f}", f"{name}, {_share_of(report, 'test', 'test')}"
+        yield "test loss", value_text("loss", report["test_loss"]), f"{name}, {_share_of(report, 'test', 'test')}"
     if report["test_accuracy"] is not None:
         yield "test accuracy", f"{report['test_accuracy']:.1%}", f"{name}, {_share_of(report, 'test', 'test')}"
     if report["worst_peer_test_accuracy"] is not None and not _has_one_model(config):
         yield "", f"{report['worst_peer_test_accuracy']:.1%}", "worst peer"
     for metric, value in report["metrics"].items():
-        yield metric, f"{value:.4g}", name
+        yield metric, value_text(metric, value), name
     if report["train_loss"] is None and report["stop_reason"] == "interrupted":
         yield "train loss", known(None), "interrupted before it was evaluated"
     if report["train_loss"] is not None:
-        yield "train loss", f"{report['train_loss']:.4f}", f"{name}, {_share_of(report, 'train', 'training')}"
+        yield (
+            "train loss",
+            value_text("loss", report["train_loss"]),
+            f"{name}, {_share_of(report, 'train', 'training')}",
+        )
 
 
 def _scales_rate(report: Mapping[str, Any]) -> bool:

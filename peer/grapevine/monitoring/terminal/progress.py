@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from grapevine.gossip.algorithms import traits_of
-from grapevine.members.validation import metric_name
+from grapevine.monitoring.terminal.numbers import value_text
 from grapevine.options.config import Config
 from grapevine.wire.gossip_pb2 import StatusReply
 
@@ -90,12 +90,6 @@ def may_end_early(config: Config) -> bool:
 
 def patience_unit(config: Config) -> str:
     return "validation" if config.eval_steps else "epoch"
-
-
-def value_text(name: str | None, value: float) -> str:
-    """Return the value of the loss, the accuracy or a metric of the task."""
-    formats = {"loss": ".4f", "accuracy": ".1%"}
-    return format(value, formats.get(metric_name(str(name), formats) or "", ".4g"))
 
 
 def time_text(seconds: float) -> str:

@@ -27,6 +27,7 @@ from grapevine.members.script_status import (
     representative,
 )
 from grapevine.monitoring.report.figures import CLOSE_REASONS
+from grapevine.monitoring.terminal.numbers import format_loss
 from grapevine.options.config import SCRIPT
 from grapevine.transport.records import decode_script, state_name
 from grapevine.wire.gossip_pb2 import State, StatusReply
@@ -384,12 +385,6 @@ def what_trains(status: StatusReply) -> str:
 def on_topology(topology: str) -> str:
     """Return the topology as part of a sentence, as in "on a ring" or "on topology complete"."""
     return f"on a {topology}" if topology in ("ring", "torus", "star") else f"on topology {topology}"
-
-
-def format_loss(value: float) -> str:
-    if math.isnan(value):
-        return "-"
-    return f"{value:.4f}" if abs(value) < 1000 else f"{value:.3g}"
 
 
 def _rate(samples: float) -> str:
