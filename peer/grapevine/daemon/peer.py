@@ -370,6 +370,7 @@ class Peer(BasePeer):
     # events of the links
 
     def on_membership(self) -> None:
+        self._estimate.set_num_peers(self.num_ready())
         if self.state == "training":
             self._name_run()
         if self.limits.update() and self.state == "training" and self._ended_at == math.inf and not self.stop_reason:

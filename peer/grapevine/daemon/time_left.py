@@ -15,6 +15,13 @@ class TimeLeft:
     def __init__(self) -> None:
         self._marks: deque[tuple[float, Sequence[float]]] = deque(maxlen=MAX_MARKS)
         self._latest: tuple[float, Sequence[float]] = (0.0, ())
+        self._num_peers = 0
+
+    def set_num_peers(self, num_peers: int) -> None:
+        """Note how many peers train. If their number has changed, the earlier rates no longer hold."""
+        if num_peers != self._num_peers:
+            self._num_peers = num_peers
+            self._marks.clear()
 
     def add(self, now: float, counts: Sequence[float]) -> None:
         """Note the counters at the end of a round. The first round sets no rate, because it includes the warm-up."""

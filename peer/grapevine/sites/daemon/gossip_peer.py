@@ -383,6 +383,7 @@ class GossipPeer(ScriptPeer, Peer):
 
     def _advance(self, advanced: ProgressReport) -> None:
         self._advanced = advanced
+        self._script_time_left.set_num_peers(self.num_ready())
         if not advanced.counter or self._link_to_script.is_skipping:
             self._script_time_left.forget()
         else:

@@ -13,6 +13,13 @@ class TimeLeft:
 
     def __init__(self) -> None:
         self._changes: deque[tuple[float, float]] = deque(maxlen=NUM_CHANGES)  # (time, fraction)
+        self._num_peers = 0
+
+    def set_num_peers(self, num_peers: int) -> None:
+        """Note how many peers train. If their number has changed, the earlier rate no longer holds."""
+        if num_peers != self._num_peers:
+            self._num_peers = num_peers
+            self.forget()
 
     def add(self, fraction: float, now: float) -> None:
         if self._changes and fraction < self._changes[-1][1]:  # the next training, or the bar of the next epoch

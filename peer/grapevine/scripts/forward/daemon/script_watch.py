@@ -24,6 +24,7 @@ class ScriptWatch:
     def advance(self, advanced: ProgressReport) -> None:
         """Record a progress report. A fast-forward resets the time estimate, because its speed is not representative."""
         self._advanced = advanced
+        self._time_left.set_num_peers(len(self._control.coordination.ready()))
         if not advanced.counter or self._state() == "fast_forwarding":
             self._time_left.forget()
         else:
