@@ -20,6 +20,7 @@ DATA = {
     "grapevine/monitoring/web/page.css",
     "grapevine/monitoring/web/page.html",
     "grapevine/monitoring/web/page.js",
+    "grapevine/monitoring/web/worker.js",
     "grapevine/wire/engines.binpb",
     "grapevine/wire/gossip.binpb",
     "grapevine/wire/gossip_pb2.pyi",

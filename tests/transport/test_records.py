@@ -40,6 +40,7 @@ DIGEST = Digest(
     waits_seconds=12.5,
     links=(LinkStatus(1, "forwarded", "peer 2", 0.125, 0.25, 4.0),),
     history=(2.0, 1.0),
+    page="127.0.0.1:9100",
 )
 RECORD = Record(
     0,

@@ -139,6 +139,7 @@ class BasePeer(ABC):
             reason=self._reason,
             problems=lambda: self.health.problems,
             end=self._end_of_training,
+            recent_loss=lambda: self.totals.recent_loss,
         )
         self.control = ControlLinks(self, parts, spans)
         self.edge_rates = EdgeRates()
@@ -281,6 +282,7 @@ class BasePeer(ABC):
     def _announce_training(self) -> None:
         self.control.announce(State.TRAINING, checkpoints=())
         self._started_at = self._loop.time()
+        self.monitor.resumed = self.joining.resumed
         self._rival_seen.set()  # the record of an earlier process may have arrived while this peer copied a model
 
     def _end(self, reason: str) -> None:

@@ -19,6 +19,8 @@ MAX_SHARES = 8
 MAX_FURTHER = 32
 #: The maximum number of losses in `history`.
 MAX_HISTORY = 64
+#: The maximum length of `page`.
+MAX_PAGE = 255
 MAX_COUNT = 1 << 53
 MAX_AGE_SECONDS = 1e7
 _NOTHING: Mapping[Any, Any] = MappingProxyType({})
@@ -54,6 +56,7 @@ class Digest(NamedTuple):
     script: ScriptStatus | None = None
     links: tuple[LinkStatus, ...] = ()
     problems: Mapping[str, str] = _NOTHING
+    page: str = ""
 
     @property
     def is_alone(self) -> bool:
@@ -84,6 +87,7 @@ def invalid_field(digest: Digest, num_slots: int) -> str | None:
         "peers": all(0 <= peer < num_slots for peer in named),
         "lengths": max(len(digest.waited_for), len(digest.closed_by), len(digest.waits_for)) <= MAX_SHARES
         and len(digest.history) <= MAX_HISTORY
+        and len(digest.page) <= MAX_PAGE
         and len(digest.further) <= MAX_FURTHER
         and all(len(name) <= MAX_FURTHER for name in digest.further),
         "links": len(digest.links) <= MAX_LINKS and all(link.is_valid(num_slots) for link in digest.links),

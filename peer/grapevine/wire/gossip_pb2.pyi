@@ -1150,6 +1150,7 @@ class Digest(_message.Message):
     HISTORY_FIELD_NUMBER: _builtins.int
     LINKS_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
     SCRIPT_FIELD_NUMBER: _builtins.int
     seconds: _builtins.float
     """Seconds of training."""
@@ -1177,6 +1178,8 @@ class Digest(_message.Message):
     """The seconds for which the open round has waited for them."""
     rounds_alone: _builtins.int
     """The number of consecutive rounds, up to the latest, in which all exchanges failed."""
+    page: _builtins.str
+    """Where its web page listens, as "host:port", or the URL from --page. In a large cluster, only while a page is open."""
     @_builtins.property
     def closed_rounds(self) -> Global___ClosedRounds:
         """Closed rounds since the start."""
@@ -1237,11 +1240,12 @@ class Digest(_message.Message):
         history: _abc.Iterable[_builtins.float] | None = ...,
         links: _abc.Iterable[Global___Digest.Link] | None = ...,
         problems: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        page: _builtins.str = ...,
         script: Global___ScriptStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_rounds", b"closed_rounds", "script", b"script"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "history", b"history", "links", b"links", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "problems", b"problems", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_by", b"closed_by", "closed_rounds", b"closed_rounds", "computing", b"computing", "exchanging", b"exchanging", "finished_fraction", b"finished_fraction", "further", b"further", "history", b"history", "links", b"links", "max_staleness", b"max_staleness", "mixing", b"mixing", "neighbor_distance", b"neighbor_distance", "page", b"page", "problems", b"problems", "rounds_alone", b"rounds_alone", "samples", b"samples", "samples_per_second", b"samples_per_second", "script", b"script", "seconds", b"seconds", "train_loss", b"train_loss", "waited_for", b"waited_for", "waiting", b"waiting", "waits_for", b"waits_for", "waits_seconds", b"waits_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -42,6 +42,17 @@ def test_the_loss_of_a_peer_that_returns_is_that_of_its_new_model() -> None:
     assert totals.train_loss == 0.25
 
 
+def test_the_loss_of_the_page_does_not_lag_in_a_young_run() -> None:
+    totals = Totals(quota=8)
+    for round in range(40):
+        totals.add(report(round)._replace(loss_sum=16 * 0.95**round))
+    assert totals.recent_loss == pytest.approx((0.95**38 + 0.95**39) / 2)
+    assert totals.train_loss > 2 * totals.recent_loss
+    for round in range(40, 1100):
+        totals.add(report(round)._replace(loss_sum=16.0 * (round % 2)))
+    assert totals.recent_loss == totals.train_loss == 0.5
+
+
 def test_a_digest_has_shares_of_the_recent_rounds() -> None:
     recent_rounds, totals = RecentRounds(), Totals(8)
     assert recent_rounds.digest(totals, Exchanges(), 0.0).computing == 0.0

@@ -5,10 +5,12 @@ import os
 import re
 import shutil
 import signal
+import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
@@ -18,6 +20,7 @@ from grapevine.members.anomaly import Anomaly
 from grapevine.members.links import LinkStatus
 from grapevine.members.script_status import ScriptStatus
 from grapevine.members.validation import Validation
+from grapevine.monitoring.terminal.numbers import format_loss
 from grapevine.monitoring.web.cluster_monitor import ClusterMonitor, PeerEnd
 from tests.monitoring.web.rig import RunningServer, make_monitor, member, receive_records, running_server
 from tests.tasks.launch.tasks import held
@@ -41,12 +44,12 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def server_thread(monitor: ClusterMonitor) -> Iterator[RunningServer]:
+def server_thread(monitor: ClusterMonitor, tokens: tuple[str, ...] = ()) -> Iterator[RunningServer]:
     """Run the web server of a peer in its own thread. The browser tests use Playwright, which blocks the event loop of this thread."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
-    serving = running_server(monitor)
+    serving = running_server(monitor, tokens=tokens)
     try:
         yield asyncio.run_coroutine_threadsafe(serving.__aenter__(), loop).result(10)
     finally:
@@ -54,6 +57,11 @@ def server_thread(monitor: ClusterMonitor) -> Iterator[RunningServer]:
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
+
+
+def wait_until_reloadable(page: Page) -> None:
+    page.evaluate("async () => { while (!canReload) await new Promise((done) => setTimeout(done, 20)); }")
+    page.evaluate("navigator.serviceWorker.ready.then(() => null)")
 
 
 def background(page: Page) -> str:
@@ -86,6 +94,7 @@ def test_the_page_of_a_real_cluster(browser: Browser, tmp_path: Path) -> None:
         for peer in range(4):  # the page also shows peer 2, which is not a neighbour of peer 0
             expect(page.locator(f"#peer-{peer} td").nth(1)).to_have_text(re.compile(r"[1-9]\d*"), timeout=TIMEOUT_MS)
         expect(page.locator("#events")).to_contain_text("peer 0 is a straggler", timeout=TIMEOUT_MS)
+        expect(page.locator("#slow")).to_contain_text("Peer 0 is slow", timeout=TIMEOUT_MS)
         expect(page.locator("#loss path.mean")).to_have_count(1, timeout=TIMEOUT_MS)
         expect(page.locator("#reasons")).to_contain_text("the local batch was finished")
         expect(page.locator("#links tr")).to_have_count(2)
@@ -185,7 +194,7 @@ def test_the_page_shows_only_what_means_something_if_the_peers_share_each_batch(
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#title")).to_have_text("4 peers share each batch, task digits")
         expect(page.locator("#columns")).to_have_text("peertimestepsamples/sshard sizelast update")
-        expect(page.locator("#peer-2 td").nth(3)).to_have_text("60\u00a0%")
+        expect(page.locator("#peer-2 td").nth(3)).to_have_text("60%")
         expect(page.locator("#peer-3 th small")).to_have_text("idle")
         expect(page.locator("#peer-3 .bar .computing")).to_have_css("width", "0px")
         for name in (
@@ -218,7 +227,7 @@ def test_the_page_of_a_script(browser: Browser) -> None:
         expect(page.locator("#title")).to_have_text("Your script: 4 peers on alice, bob, <b>carol")
         expect(page.locator("#facts")).to_contain_text("speedup1.4x")
         expect(page.locator("#reason")).to_have_text("The speedup is limited because bob is slow.")
-        expect(page.locator("#progress")).to_have_text("42\u00a0% (Trainer), 10 min left")
+        expect(page.locator("#progress")).to_have_text("42% (Trainer), 10 min 0 s left")
         expect(page.locator("#time-parts")).to_have_text("Peer 1: 4.0 sstartup 3.0 scommunication 1.0 s")
         expect(page.locator("#peer-1")).to_contain_text("alicecuda:1 NVIDIA A100")
         expect(page.locator("#peer-2")).to_contain_text("fast-forwarding7 steps behind")
@@ -264,12 +273,16 @@ def test_the_end_of_the_training_does_not_look_like_a_failure(browser: Browser) 
         page.goto(f"http://127.0.0.1:{server.port}/")
         expect(page.locator("#live")).to_have_text("live")
         expect(page.locator("#end")).to_be_hidden()
+        wait_until_reloadable(page)
         monitor.end = lambda: PeerEnd("finished", "target loss 0.1 reached")
     expect(page.locator("#end")).to_have_text(
         "Finished after 3.0 s: target loss 0.1 reached. The model is in /models/digits.safetensors."
     )
     expect(page.locator("#live")).to_have_text("finished")
-    assert page.locator("#live.off, #topology .lost, #peers .old, #peers .bad").count() == 0
+    assert page.locator("#live.off, #topology .lost, #peers .old, #peers .bad, #offline:visible").count() == 0
+    before = page.locator("header").inner_text()
+    page.reload()
+    expect(page.locator("header")).to_have_text(before, use_inner_text=True, timeout=TIMEOUT_MS)
     page.close()
 
 
@@ -286,7 +299,7 @@ def test_a_silent_peer_and_a_lost_connection_look_like_a_failure(
         page.clock.run_for(7000)
         expect(page.locator("#live.off")).to_have_text("this peer does not answer")
     expect(page.locator("#live.off")).to_have_text("this peer has stopped")
-    expect(page.locator("#facts")).to_contain_text("state of peer 0unknownpeers online0 of 4")
+    expect(page.locator("#facts")).to_contain_text("state of peer 0unknownpeers onlineunknown")
     page.close()
 
 
@@ -391,8 +404,76 @@ def test_the_page_shows_the_epoch_the_time_left_the_best_value_and_the_test_loss
         expect(page.locator("#facts")).to_contain_text("best loss, round\u00a01090.5500epoch20.50/200")
         expect(page.locator("#facts")).to_contain_text("validation of the mean modelround 109")
         expect(page.locator("#progress")).to_have_text(
-            "10\u00a0%, at most 4 min left, early stopping in 7 epochs (40 s) unless the loss improves"
+            "10%, at most 4 min 0 s left, early stopping in 7 epochs (40 s) unless the loss improves"
         )
         monitor.add_validation(seen._replace(seconds=12.0, loss=0.6), 10.0)
         expect(page.locator("#loss path.test")).to_have_attribute("d", re.compile("^M[^L]+L[^L]+$"), timeout=TIMEOUT_MS)
+        page.close()
+
+
+@pytest.mark.slow
+def test_the_page_of_a_dead_peer_leads_to_a_page_that_answers_without_revealing_the_token(browser: Browser) -> None:
+    monitor, page = make_monitor(), browser.new_page()
+    monitor.every = 1.0
+    urls: list[str] = []
+    with server_thread(make_monitor(), ("secret",)) as other, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        here, there = f"127.0.0.1:{other.port}", f"127.0.0.1:{closed.getsockname()[1]}"
+        receive_records(
+            monitor,
+            member(1, version=11, address="127.0.0.1:1", page=there),
+            member(2, version=11, address="bob.invalid:1", page=here),  # the same port on the loopback of another host
+            member(3, version=11, address="127.0.0.1:1", page=here),
+        )
+        with server_thread(monitor, ("secret",)) as server:
+            page.goto(f"http://127.0.0.1:{server.port}/?token=secret")
+            expect(page.locator("#live")).to_have_text("live")
+            wait_until_reloadable(page)
+            page.on(
+                "request", lambda sent: urls.append(f"{sent.url} {sent.all_headers()}") if here in sent.url else None
+            )
+        for _ in range(2):
+            expect(page.locator("#offline")).to_contain_text("Peer 0 does not answer.", timeout=TIMEOUT_MS)
+            expect(page.locator("#offline a")).to_have_text(["peer 3"], timeout=TIMEOUT_MS)
+            page.reload()
+        expect(page.locator("#offline a")).to_have_attribute("href", f"http://{here}/")
+        assert urls
+        assert "secret" not in str(urls)
+        page.locator("#offline a").click()
+        expect(page.locator("#live")).to_have_text("live")
+    page.close()
+
+
+@pytest.mark.slow
+def test_32_peers_and_many_metrics_are_readable_on_a_phone(browser: Browser) -> None:
+    monitor = make_monitor(32)
+    monitor.every, monitor.resumed = 100.0, "round 1129, from <b>its checkpoint"
+    metrics = ("val_acc", 0.435), ("x" * 100, -1e-5), ("<b>", 1234567.0), *((f"m{i}", i) for i in range(9))
+    monitor.validation = lambda: Validation(1, 0, "mean", 1124, 70, 11.0, -1e-5, 0.8, metrics)
+    changed: dict[int, dict[str, Any]] = {
+        5: {"samples_per_second": 20.0},
+        7: {"broken_links": (8,)},
+        9: {"broken_links": (8,)},
+    }
+    receive_records(monitor, *(member(i, version=11, round=1234567, **changed.get(i, {})) for i in range(1, 32)))
+    assert monitor._coordination is not None
+    for _ in range(2):
+        monitor._event_log.check_speeds([held.member for held in monitor.held.values()])
+    with server_thread(monitor) as server:
+        page = browser.new_page(viewport={"width": 360, "height": 740})
+        page.goto(f"http://127.0.0.1:{server.port}/")
+        expect(page.locator("#warnings")).to_have_text("Peer 8 is lost.", timeout=TIMEOUT_MS)
+        expect(page.locator("#slow")).to_have_text(
+            "Peer 5 is slow: it computes 20 samples/s, and the fastest peer 100."
+        )
+        expect(page.locator("#slow")).to_be_in_viewport()
+        expect(page.locator("#resumed")).to_contain_text("resumed: in round 1129, from <b>its checkpoint.")
+        for text in ("test loss-1e-05", "test val_acc43.5%", "x-1e-05test <b>1.235e+06", "test m88", "round 1,124"):
+            expect(page.locator("#facts")).to_contain_text(text)
+        overflows = (
+            "(nodes) => nodes.filter((node) => node.scrollWidth > node.clientWidth).map((node) => node.textContent)"
+        )
+        assert page.locator("html, #facts div, #facts dt, #facts dd, #peers td").evaluate_all(overflows) == []
+        losses = [0.0, 0.435, -1e-5, 0.00099, 12.5, -1234.5, 1e38]
+        assert page.evaluate("(values) => values.map(loss)", losses) == [*map(format_loss, losses)]
         page.close()

@@ -19,6 +19,7 @@ from grapevine.daemon.peer import Peer
 from grapevine.launch.addresses import page_listen
 from grapevine.launch.slots.start import Slot
 from grapevine.members.deadlines import PRESETS
+from grapevine.monitoring.web.other_pages import plain_url
 from grapevine.options.config import Config
 from grapevine.options.scenario import Scenario
 from grapevine.security.keyring import Keyring, is_local
@@ -162,6 +163,7 @@ async def serving_web(config: Config, peer: BasePeer, keyring: Keyring, port: in
         advice = "; try another --metrics-port" if why.errno == errno.EADDRINUSE else ""
         raise Fatal(ExitCode.PORT, f"peer {peer.peer} can't serve metrics: {why.strerror}{advice}") from None
     peer.bound = BoundPorts(peer.peer, "", listener.getsockname()[1])
+    peer.monitor.page = plain_url(config.page or "") or str(address._replace(port=peer.bound.metrics_port))
     if tokens:
         with suppress(OSError):  # the page works without the file
             store_read_token(tokens[0], peer.bound.metrics_port)

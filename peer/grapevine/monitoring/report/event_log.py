@@ -5,6 +5,7 @@ The log keeps the last MAX_EVENTS events. If the same event happens again within
 event. So an event that is repeated often does not push the other events out of the log. All methods get the time as an argument.
 """
 
+import statistics
 from collections import Counter, deque
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -111,6 +112,7 @@ class EventLog:
         self._alone = _Lasting()
         self._broken = _Lasting()
         self._blocking = _Lasting()
+        self._slow = _Lasting()
 
     def add(self, kind: str, peer: int | None, text: str, at: float, times: int = 1) -> None:
         """Add an `Event`. If the same one has happened shortly before, only increase its counter."""
@@ -207,7 +209,33 @@ class EventLog:
         self._steps.pop(peer, None)
         self._stragglers.discard(peer)
         self._blocking.reported.discard(peer)
+        self._slow.reported.discard(peer)
         self._alone.reported.discard(peer)
+
+    def slow_peers(self) -> dict[int, str]:
+        """Return the peers that are slow now, each with the strongest sign: "stalled", "awaited", "straggler" or "throughput"."""
+        return {
+            **dict.fromkeys(self._slow.reported, "throughput"),
+            **dict.fromkeys(self._stragglers, "straggler"),
+            **dict.fromkeys(self._blocking.reported, "awaited"),
+            **{peer: "stalled" for peer, step in self._steps.items() if step.is_stalled},
+        }
+
+    def check_speeds(self, members: Collection[Member]) -> None:
+        """Find the peers with a low throughput. With sharded batches, or without common rounds, that is the only sign of a straggler.
+
+        Args:
+            members: The latest records of the peers that compute gradients.
+        """
+        rates = {m.slot: m.digest.samples_per_second for m in members if m.state is State.TRAINING and m.digest.samples}
+        usual, validating = (
+            statistics.median_high(rates.values() or [0.0]),
+            {m.slot for m in members if m.is_validating},
+        )
+        slow = {peer for peer, rate in rates.items() if rate < STRAGGLES_BELOW * usual} - validating
+        self._slow.update(
+            slow, {peer for peer in self._slow.reported if rates.get(peer, usual) >= KEEPS_UP_ABOVE * usual}
+        )
 
     def check_waiting(self, members: Collection[Member], at: float) -> None:
         """Log each peer that at least half of the others are waiting for, now or during most of their recent rounds.

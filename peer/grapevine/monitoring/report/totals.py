@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low, mode
 
@@ -15,6 +15,8 @@ from grapevine.gossip.core.round import RoundReport
 TIMELINE_ROUNDS = 300
 #: The training loss is the mean of this many rounds.
 LOSS_ROUNDS = 32
+#: The loss on the web page covers at most one in this many rounds of the run, so that it does not visibly lag.
+RECENT_PART = 16
 #: The usual staleness of an edge is the median of this many exchanges.
 RECENT_EXCHANGES = 5
 
@@ -204,9 +206,13 @@ class Totals:
     @property
     def train_loss(self) -> float:
         """The mean training loss of this peer over its last 32 rounds. NaN before the first round has ended."""
-        recent = list(self._losses)
-        samples = sum(n for _, _, n in recent)
-        return sum(loss for _, loss, _ in recent) / samples if samples else float("nan")
+        return _mean_loss(list(self._losses))
+
+    @property
+    def recent_loss(self) -> float:
+        """Like `train_loss`, but over fewer rounds in a young run, whose loss falls too fast for a mean of 32."""
+        with_samples = [each for each in self._losses if each[2]]
+        return _mean_loss(with_samples[-max(self.round // RECENT_PART, 1) :])
 
     @property
     def finished_fraction(self) -> float:
@@ -220,3 +226,9 @@ class Totals:
             recent = sorted(self.round_seconds)
             self._typical = self.rounds, recent[len(recent) // 2]
         return self._typical[1]
+
+
+def _mean_loss(rounds: Sequence[tuple[int, float, int]]) -> float:
+    """Return the loss per sample of rounds, each given as its number, the sum of its losses, and its samples."""
+    samples = sum(n for _, _, n in rounds)
+    return sum(loss for _, loss, _ in rounds) / samples if samples else float("nan")

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from grapevine.assembly.parts import in_effect
 from grapevine.gossip.core.coordination import Coordination, Status
 from grapevine.gossip.core.round import RoundReport
-from grapevine.members.digest import NUMBERS, Digest, publish_every
+from grapevine.members.digest import MAX_PAGE, NUMBERS, Digest, publish_every
 from grapevine.members.findings import finding_of
 from grapevine.members.links import LinkStatus, Pair, by_pair
 from grapevine.members.records import Held, NewRecord, State
@@ -25,7 +25,9 @@ from grapevine.members.watchers import EXPIRES_AFTER, RENEW_AFTER
 from grapevine.monitoring.report.event_log import Event, EventLog
 from grapevine.monitoring.report.loss_history import completed, own_history
 from grapevine.monitoring.report.recent_rounds import LossCurve, Point, RecentRounds, loss_point, mean_loss
+from grapevine.monitoring.terminal.numbers import value_text
 from grapevine.monitoring.terminal.progress import may_end_early, patience_unit
+from grapevine.monitoring.web.other_pages import page_link
 from grapevine.options.config import SCRIPT, Config
 from grapevine.options.run_names import name_of
 from grapevine.wire.gossip_pb2 import Neighbor
@@ -53,6 +55,8 @@ RECENT_EVENTS = 20
 RECENT_VALIDATIONS = 20
 #: Peers publish their records at regular intervals. A record counts as old if it is older than this number of intervals.
 OLD_AFTER = 3.0
+#: The name of the loss that the page shows, in `Digest.further`.
+RECENT_LOSS = "recent_loss"
 
 
 class PeerEnd(NamedTuple):
@@ -78,12 +82,15 @@ class ClusterMonitor:
         reason: Returns a description of the bottleneck, or "" if the run scales well.
         problems: Returns why this peer is unhealthy: descriptions by reason.
         end: Returns how this peer's training ended, or None while it runs.
+        recent_loss: Returns its training loss with less smoothing than that of `digest`, or NaN.
 
     Attributes:
         every: Seconds between two records of a peer.
         about: The options of the run, and after `conclude` its files.
         progress: Returns the epoch, the time left and the best value of a task, as far as they are known.
         validations: Those of a task, with `seconds` as in the loss curve.
+        page: Where this peer serves its page; see `Digest.page`.
+        resumed: The round and the model with which this process continued; "" for a new run.
         scrape_by: A stopping peer waits for the last scrape of Prometheus at most until this time.
     """
 
@@ -100,6 +107,7 @@ class ClusterMonitor:
         reason: Callable[[], str] = str,
         problems: Callable[[], Mapping[str, str]] = dict,
         end: Callable[[], PeerEnd | None] = lambda: None,
+        recent_loss: Callable[[], float] = lambda: math.nan,
     ) -> None:
         self.peer = peer
         self._first_peers = config.peers
@@ -123,7 +131,9 @@ class ClusterMonitor:
         self.links, self.validation, self.parts = links, validation, parts
         self.reason, self.problems, self.end = reason, problems, end
         self.scrape_by = math.inf
-        self._digest = digest
+        self.page = self.resumed = ""
+        self._digest, self._recent_loss = digest, recent_loss
+        self._idle_peer = config.method.idle_peer
         self._schedule = schedule
         self._event_log = EventLog(shares_batches=self._shares_batches)
         self.events = self._event_log.events
@@ -264,6 +274,9 @@ class ClusterMonitor:
         """The newest record of each member."""
         return self._coordination.members.held if self._coordination is not None else {}
 
+    def slow_peers(self) -> Mapping[int, str]:
+        return self._event_log.slow_peers()
+
     def edges(self) -> Sequence[tuple[int, int]]:
         return self._schedule.control_graph(self._coordination.round if self._coordination is not None else 0).edges
 
@@ -288,9 +301,15 @@ class ClusterMonitor:
 
     def _publish_digest(self, coordination: Coordination, now: float) -> None:
         digest = self._digest()
-        if coordination.dissemination.watchers.exist(now):
+        if is_watched := coordination.dissemination.watchers.exist(now):
             digest = digest._replace(history=own_history(self._points(), digest.seconds))
+        if is_watched or not self._is_on_demand:  # only pages need these
+            further = {**digest.further, RECENT_LOSS: self._own_loss(digest)}
+            digest = digest._replace(further=further, page=self.page if len(self.page) <= MAX_PAGE else "")
         coordination.publish_digest(digest, now)
+
+    def _own_loss(self, digest: Digest) -> float:
+        return digest.train_loss if math.isnan(loss := self._recent_loss()) else loss
 
     def _publish(self, coordination: Coordination, now: float) -> None:
         at = time.time()
@@ -307,10 +326,11 @@ class ClusterMonitor:
             self._partial_until = own.digest.seconds
         else:
             self._event_log.check_waiting(recent, at)
-        losses = [member.digest.train_loss for member in recent]
+            self._event_log.check_speeds([m for m in recent if m.slot != self._idle_peer and not self.rests(m.slot)])
+        own_loss = self._own_loss(own.digest)
+        losses = [own_loss if member.slot == self.peer else _shown_loss(member.digest) for member in recent]
         if self._shares_batches:  # then all have the same model, and each loss is that of one peer's shards
-            losses = [mean_loss((member.digest.train_loss, member.digest.samples_per_second) for member in recent)]
-        own_loss = own.digest.train_loss
+            losses = [mean_loss(zip(losses, (member.digest.samples_per_second for member in recent), strict=True))]
         point = loss_point(own.digest.seconds, own_loss if math.isfinite(own_loss) else math.nan, losses)
         if point is not None and (self.curve.latest is None or point.seconds > self.curve.latest.seconds):
             self.curve.add(point)
@@ -344,6 +364,10 @@ class ClusterMonitor:
         self._event_log.add(kind, other, text, time.time())
 
 
+def _shown_loss(digest: Digest) -> float:
+    return digest.further.get(RECENT_LOSS, digest.train_loss)
+
+
 def full_state(monitor: ClusterMonitor) -> str:
     """Return the complete state of the cluster as JSON. `/state` returns it, and each event stream begins with it."""
     about = {
@@ -375,23 +399,30 @@ def _current(monitor: ClusterMonitor, events: Iterable[Event], validations: Iter
     edges = sorted(
         {*monitor.edges(), *(pair for pair, link in routes.items() if link.route in ("forwarded", "missing"))}
     )
-    shown, parts, end = _shown(monitor, edges), monitor.parts(), monitor.end()
+    shown, parts, end, slow = _shown(monitor, edges), monitor.parts(), monitor.end(), monitor.slow_peers()
     edges = [edge for edge in edges if edge[0] in shown and edge[1] in shown] if len(edges) <= MAX_EDGES else []
+    values, progress = seen.values() if seen else {}, monitor.progress()
     reasons: Counter[str] = Counter()
     for member, _ in held.values():
         reasons.update(member.digest.closed_rounds)
     return {
         "at": round(time.time(), 3),
         "end": None if end is None else end._asdict(),
-        "peers": [_row(monitor, held[i], now, parts.get(i)) if i in held else _unknown_row(monitor, i) for i in shown],
+        "peers": [
+            _row(monitor, held[i], now, parts.get(i), slow.get(i, "")) if i in held else _unknown_row(monitor, i)
+            for i in shown
+        ],
         "findings": [each._asdict() for i in sorted(held) if (each := finding_of(held[i].member))],
         "edges": edges,
         "routes": [{"peers": edge, **_route(routes[edge])} for edge in edges if edge in routes],
         "links": [_link(link) for link in monitor.links()],
-        "evaluation": {name: _number(value) for name, value in seen.values().items()} if seen else {},
+        "evaluation": {name: _number(value) for name, value in values.items()},
+        "evaluation_texts": [[name, value_text(name, value)] for name, value in values.items()],
         "evaluated": seen and {"model": seen.model, "peer": seen.peer, "round": seen.round},
         "test_curve": [[_number(each.seconds), _number(each.loss)] for each in validations],
-        "progress": {name: _number(value) for name, value in monitor.progress().items()},
+        "progress": {name: _number(value) for name, value in progress.items()},
+        "best_text": value_text(monitor.about["monitor"], progress["best_value"]) if "best_value" in progress else "",
+        "resumed": monitor.resumed,
         "reasons": dict(reasons),
         "gain_reason": monitor.reason(),
         **(_of_scripts(monitor, now) if monitor.about["task"] == SCRIPT else {}),
@@ -438,9 +469,9 @@ def _unknown_row(monitor: ClusterMonitor, peer: int) -> dict[str, Any]:
     return {"peer": peer, "age": None, "membership": monitor.membership(peer)}
 
 
-def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None) -> dict[str, Any]:
+def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None, slow: str) -> dict[str, Any]:
     member, age = held.member, max(now - held.published_at, 0.0)
-    digest = member.digest
+    digest, link = member.digest, page_link(member, monitor.held[monitor.peer].member)
     if member.slot == monitor.peer:  # this peer's own data are always current
         if digest.waits_for:
             digest = digest._replace(waits_seconds=digest.waits_seconds + age)
@@ -454,6 +485,9 @@ def _row(monitor: ClusterMonitor, held: Held, now: float, part: float | None) ->
         "round": member.round,
         "part": None if part is None else _number(part),
         **{name: _number(getattr(digest, name)) for name in NUMBERS},
+        RECENT_LOSS: _number(_shown_loss(digest)),
+        "slow": slow,
+        "page": link and link._asdict(),
         "closed_rounds": dict(digest.closed_rounds),
         "broken_links": list(member.broken_links),
         "waited_for": _pairs(digest.waited_for),

@@ -27,9 +27,15 @@ function set(node, attributes) {
   }
 }
 function setText(node, text) { if (node.textContent !== text) node.textContent = text; }
-const percent = (share) => share > 0 && share < 0.005 ? "<1\u00a0%" : `${Math.round(100 * share)}\u00a0%`; /* with a no-break space */
-const whole = (value) => value === null || value === undefined ? "–" : Math.round(value).toLocaleString("en").replace(/,/g, " ");
-function loss(value) { return value === null || value === undefined ? "–" : value >= 1000 || value < 0.001 && value > 0 ? value.toExponential(2) : value.toFixed(4); }
+/* Numbers look as in the terminal (terminal/numbers.py, terminal/progress.py). The peer sends the texts of metrics. */
+const percent = (share) => share > 0 && share < 0.005 ? "<1%" : `${Math.round(100 * share)}%`;
+const whole = (value) => value === null || value === undefined ? "–" : Math.round(value).toLocaleString("en");
+function loss(value) {
+  if (value === null || value === undefined) return "–";
+  const size = Math.abs(value), rounded = +value.toPrecision(3);
+  if (!size || size >= 0.001 && size < 1000) return value.toFixed(4);
+  return size >= 0.0001 && size < 1 ? String(rounded) : rounded.toExponential().replace(/(?<=e[+-])\d$/, "0$&");
+}
 const roundTrip = (seconds) => seconds === null ? "–" : `${+(1000 * seconds).toPrecision(2)} ms`;
 const routeOf = (link) => link.forwarder ? `forwarded through ${link.forwarder}` : link.route || "–";
 const hasExchanged = (link) => Number.isFinite(link?.staleness);
@@ -40,19 +46,30 @@ function exchangeRate({ exchange_rate: rate }) {
 const staleness = (link) => String(+link.staleness.toFixed(link.staleness < 10 ? 1 : 0));
 const lateness = (link) => `${staleness(link)} ${staleness(link) === "1" ? "round" : "rounds"} late`;
 function duration(seconds) {
-  if (seconds < 100) return `${seconds.toFixed(seconds < 10 ? 1 : 0)} s`;
-  const minutes = Math.round(seconds / 60);
-  return minutes < 120 ? `${minutes} min` : `${(minutes / 60).toFixed(1)} h`;
+  if (seconds < 9.95) return `${seconds.toFixed(1)} s`;
+  const all = Math.round(seconds), minutes = Math.floor(all / 60);
+  return minutes >= 60 ? `${Math.floor(minutes / 60)} h ${minutes % 60} min` : minutes ? `${minutes} min ${all % 60} s` : `${all} s`;
+}
+const MAX_NAMED = 8;
+/* Return for instance "Peer 1 is", or "Peers 1, 2 and 5 are". */
+function peersAre(rows) {
+  const ids = rows.map((row) => row.peer), names = ids.length > MAX_NAMED ? [...ids.slice(0, MAX_NAMED - 1), `${ids.length - MAX_NAMED + 1} more`] : ids;
+  return ids.length === 1 ? `Peer ${ids[0]} is` : `Peers ${names.slice(0, -1).join(", ")} and ${names.at(-1)} are`;
 }
 
 /* `row` is the entry of a peer in the state. row.age: how many seconds ago the peer published its data; null if there are no data */
 
 /* While the page is live, it shows the view of the last update, however late the browser draws it. */
 const isLive = () => $("live").classList.contains("on");
+/* Without its peer, the page has no news of the others either. */
+const isStale = () => !isLive() && !current.end;
+const ownRow = () => current.peers.find((row) => row.peer === about.peer);
+/* The seconds that the run had trained before this process resumed it. */
+const secondsBefore = () => current.resumed && Math.max(0, ownRow()?.run_seconds - ownRow()?.seconds) || 0;
 const ageOf = (row) => row.age === null ? null : row.age + (isLive() ? 0 : performance.now() - receivedAt) / 1000;
 const isOld = (row) => row.age === null || !current.end && ageOf(row) > about.old_after;
 /* A peer is lost if the peer that serves this page has lost it. It is also lost if its data are old and a neighbour with newer data has lost it. */
-const isLost = (row) => row.membership === "suspect" || isOld(row) && current.peers.some((other) => !isOld(other) && other.broken_links.includes(row.peer));
+const isLost = (row) => row.membership === "suspect" || isOld(row) && !hasLeft(row) && current.peers.some((other) => !isOld(other) && other.broken_links.includes(row.peer));
 const hasLeft = (row) => row.membership === "left";
 const rowsWithData = () => current.peers.filter((row) => row.age !== null);
 const verdictOf = (row) => current.findings.find(({ peer }) => peer === row.peer)?.verdict;
@@ -96,6 +113,7 @@ function evaluatedModel(seen) {
   if (about.is_evaluated && about.kind !== "replica") return "the final model";
   return seen.model === "mean" ? "the mean model" : `peer ${seen.peer}'s replica`;
 }
+const MAX_NARROW_VALUE = 11, MAX_NARROW_NAME = 32; /* characters */
 function drawHeader() {
   const rows = rowsWithData(), online = rows.filter((row) => !isOld(row) && !isLost(row) && (current.end || !hasLeft(row)));
   const own = rows.find((row) => row.peer === about.peer);
@@ -109,34 +127,35 @@ function drawHeader() {
   document.title = `peer ${about.peer} – grapevine`;
   const rounds = (online.length ? online : rows).map((row) => row.round), low = Math.min(...rounds), high = Math.max(...rounds);
   const point = curve[curve.length - 1], seen = current.evaluated;
-  const MAX_RESULTS = 8, { epoch, best_value: best, best_round: bestRound } = current.progress;
-  const result = (name, value) => name === "accuracy" && value !== null && value <= 1 ? `${(100 * value).toFixed(1)}\u00a0%` : loss(value);
+  const { epoch, best_round: bestRound } = current.progress;
   const steps = about.rounds || sharesBatches() || low === high ? whole(about.rounds || high) : `${whole(low)} – ${whole(high)}`;
   const gain = script ? script.gain : own?.gain, reason = script ? script.reason : current.gain_reason;
-  const running = [
+  const running = isStale() ? [[`state of peer ${about.peer}`, "unknown"], ["peers online", "unknown"]] : [
     [`state of peer ${about.peer}`, !own ? "starting" : isOld(own) ? "unknown" : stateOf(own) || own.state],
     ["peers online", `${online.length} of ${numPeers()}`],
     ["total samples/s", whole(online.reduce((sum, row) => sum + row.samples_per_second, 0))],
     ...(online.includes(own) && gain && numPeers() > 1 ? [["speedup", `${gain.toFixed(1)}x`]] : []),
   ];
   const facts = [
-    ...(best === undefined ? [] : [[`best ${about.monitor}, round\u00a0${whole(bestRound)}`, result(about.monitor, best)]]),
+    ...(!current.best_text ? [] : [[`best ${about.monitor}, round\u00a0${whole(bestRound)}`, current.best_text]]),
     ...(epoch === undefined ? [] : [["epoch", `${epoch.toFixed(2)}${about.max_epochs ? `/${about.max_epochs}` : ""}`]]),
     ...(current.end ? [] : running),
-    ["training time", own ? duration(own.seconds) : "–"],
+    ["training time", own ? duration(secondsBefore() + own.seconds) : "–"],
     [sharesBatches() ? "steps" : "round", rounds.length ? steps : "–"],
     ...("train_loss" in about ? [["training loss", loss(about.train_loss)]]
       : point || !isScript() ? [[sharesBatches() ? "training loss" : "loss, mean of the peers", point ? loss(point[1]) : "–"]] : []),
-    ...Object.entries(current.evaluation).slice(0, MAX_RESULTS)
-      .map(([name, value]) => [`test ${name}`, result(name, value)]),
+    ...current.evaluation_texts.map(([name, text]) => [`test ${name}`, text]),
     ...(seen ? [[`validation of ${evaluatedModel(seen)}`, `${isScript() ? "step" : "round"} ${whole(seen.round)}`]] : []),
   ];
   const list = $("facts");
   if (list.children.length !== facts.length || facts.some(([name], i) => list.children[i].firstChild.textContent !== name)) {
     list.replaceChildren(...facts.map(([name]) => element("div", {}, element("dt", {}, name), element("dd"))));
   }
-  facts.forEach(([, value], i) => setText(list.children[i].lastChild, value));
-  $("reason").hidden = !reason || Boolean(current.end);
+  facts.forEach(([name, value], i) => {
+    setText(list.children[i].lastChild, value);
+    if (value.length > MAX_NARROW_VALUE || name.length > MAX_NARROW_NAME) list.children[i].className = "wide"; /* for good, or the list would jump */
+  });
+  $("reason").hidden = !reason || Boolean(current.end) || isStale();
   setText($("reason"), `The speedup is limited because ${reason}.`);
 }
 
@@ -145,11 +164,11 @@ function drawProgress() {
   const { progress, seconds_left: left, patience_left: patience, patience_seconds: seconds } = script || current.progress;
   const text = [
     has(progress) && `${percent(Math.floor(100 * progress) / 100)}${script ? ` (${script.counter})` : ""}`,
-    has(left) && `${about.may_end_early ? "at most " : ""}${duration(left)} left`,
+    has(left) && `${about.may_end_early ? "at most " : ""}${duration(Math.ceil(left))} left`,
     has(patience) && `early stopping in ${patience} ${about.patience_unit}${patience === 1 ? "" : "s"}`
       + `${has(seconds) ? ` (${duration(seconds)})` : ""} unless the ${about.monitor} improves`,
   ].filter(Boolean).join(", ");
-  $("progress").hidden = !text || Boolean(current.end);
+  $("progress").hidden = !text || Boolean(current.end) || isStale();
   $("progress").querySelector(".bar").hidden = !has(progress);
   $("progress").querySelector("i").style.width = `${100 * (progress || 0)}%`;
   setText($("done"), text);
@@ -175,10 +194,10 @@ function drawEnd() {
   const end = current.end, box = $("end");
   box.hidden = !end;
   if (!end) return;
-  const own = current.peers.find((row) => row.peer === about.peer);
+  const own = ownRow();
   const files = [[about.kind === "replica" ? "The replica" : "The model", about.model], ["The best model", about.best_model]];
   const model = files.filter(([, path]) => path).map(([name, path]) => ` ${name} is in ${path}.`).join("");
-  setText(box, `${ENDS[end.how]}${own && own.age !== null ? ` after ${duration(own.seconds)}` : ""}: ${end.reason}.${model}`);
+  setText(box, `${ENDS[end.how]}${own && own.age !== null ? ` after ${duration(secondsBefore() + own.seconds)}` : ""}: ${end.reason}.${model}`);
   set(box, { class: end.how });
 }
 
@@ -201,16 +220,84 @@ function linkWarnings() {
   const more = names.length > MAX_NAMED_LINKS ? `, and ${names.length - MAX_NAMED_LINKS} more` : "";
   return [`Missing ${names.length > 1 ? "links" : "link"} between peers ${names.slice(0, MAX_NAMED_LINKS).join(", ")}${more}. Check the firewalls.`];
 }
-function drawWarnings() {
-  const script = current.peers.find((row) => row.peer === about.peer)?.script || current.script;
-  const problems = [...current.findings, ...script?.missing || []].map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`);
-  const unhealthy = current.peers.flatMap((row) => Object.values(problemsOf(row)).map((text) => `Peer ${row.peer}: ${text}.`));
-  const texts = [...problems, ...unhealthy, ...linkWarnings(), ...current.peers.filter(isAlone).map(warningOf)];
-  const box = $("warnings");
+function lostWarnings(missing) {
+  const lost = current.peers.filter((row) => isLost(row) && !hasLeft(row) && !missing.some(({ peer }) => peer === row.peer));
+  return lost.length ? [`${peersAre(lost)} lost.`] : [];
+}
+/* The signs of a slow peer (report/event_log.py): what such a peer is, and the details if it is the only one. */
+const SLOW = {
+  stalled: ["stalled", (row) => `it does not finish ${sharesBatches() ? "step" : "round"} ${whole(row.round)}`],
+  awaited: ["slow", () => "the others wait for it"],
+  straggler: ["slow", (row) => `it completes ${percent(row.finished_fraction)} of its batches`],
+  throughput: ["slow", (row) => `it computes ${whole(row.samples_per_second)} samples/s, and the fastest peer ${whole(Math.max(...rowsWithData().filter((each) => !isOld(each)).map((each) => each.samples_per_second)))}`],
+};
+const slownessOf = (row) => current.end || isOld(row) || stateOf(row) ? undefined : SLOW[row.slow]?.[0];
+function slowWarnings() {
+  const idle = current.end ? [] : current.peers.filter((row) => !isOld(row) && !isLost(row) && !hasLeft(row) && isIdle(row));
+  const groups = Map.groupBy(current.peers.filter(slownessOf), slownessOf);
+  return [
+    ...[...groups].map(([what, rows]) => `${peersAre(rows)} ${what}${rows.length > 1 ? "" : `: ${SLOW[rows[0].slow][1](rows[0])}`}.`),
+    ...(idle.length ? [`${peersAre(idle)} idle, because steps are faster without ${idle.length > 1 ? "them" : "it"}.`] : []),
+  ];
+}
+function drawLines(box, texts) {
   box.hidden = !texts.length;
-  document.body.classList.toggle("has-faults", faults().length > 0);
   if (box.children.length !== texts.length) box.replaceChildren(...texts.map(() => element("p")));
   texts.forEach((text, i) => setText(box.children[i], text));
+}
+function drawWarnings() {
+  const script = ownRow()?.script || current.script;
+  const problems = [...current.findings, ...script?.missing || []].map(({ text }) => `${text[0].toUpperCase()}${text.slice(1)}.`);
+  const unhealthy = current.peers.flatMap((row) => Object.values(problemsOf(row)).map((text) => `Peer ${row.peer}: ${text}.`));
+  drawLines($("warnings"), [...lostWarnings(script?.missing || []), ...problems, ...unhealthy, ...linkWarnings(), ...current.peers.filter(isAlone).map(warningOf)]);
+  drawLines($("slow"), isStale() ? [] : slowWarnings());
+  document.body.classList.toggle("has-faults", faults().length > 0);
+}
+
+/* the pages of other peers, after this one has gone */
+
+const MAX_PROBES = 8, MAX_PAGE_LINKS = 3, PROBE_MS = 3000;
+const isLoopback = (host) => /^(127\.[\d.]+|\[::1\]|(.+\.)?localhost)$/.test(host);
+let answering = null; /* the other pages that have answered this browser; null before the first attempt */
+/* The peers that were training at the last update. */
+const survivors = () => current.end?.how === "finished" ? []
+  : current.peers.filter((row) => row.peer !== about.peer && row.membership === "alive" && row.state === "training");
+/* Return the address of a peer's page for this browser, or null if it would lead to another host. */
+function addressOf({ page }) {
+  const url = page && !page.only_on && URL.parse(page.url);
+  if (!url) return null;
+  if (url.hostname === URL.parse(ownRow()?.page?.url)?.hostname) url.hostname = location.hostname; /* this name has the cookie */
+  return isLoopback(url.hostname) && !isLoopback(location.hostname) ? null : url;
+}
+/* Only the browser can tell which pages it reaches, as through an SSH tunnel. The probe needs no token, and sends none. */
+async function probePages() {
+  if (!current || isLive()) { answering = null; return; }
+  const isHere = ({ url }) => url.hostname === location.hostname;
+  const pages = survivors().map((row) => ({ peer: row.peer, url: addressOf(row) })).filter(({ url }) => url)
+    .sort((a, b) => isHere(b) - isHere(a)).slice(0, MAX_PROBES);
+  const results = await Promise.allSettled(pages.map(({ url }) =>
+    fetch(new URL("healthz", url), { mode: "no-cors", credentials: "omit", signal: AbortSignal.timeout(PROBE_MS) })));
+  answering = pages.filter((_, i) => results[i].status === "fulfilled").slice(0, MAX_PAGE_LINKS);
+  drawOffline();
+}
+function otherPages() {
+  if (answering?.length) {
+    const links = answering.flatMap(({ peer, url }, i) => [i ? ", " : "", element("a", { href: url, rel: "noreferrer" }, `peer ${peer}`)]);
+    const mayNeedToken = answering.some(({ url }) => url.hostname !== location.hostname);
+    return ["Follow the run on the page of ", ...links, mayNeedToken ? ". A page on another host asks for its read token." : "."];
+  }
+  const other = answering && survivors().find((row) => row.page);
+  if (!other) return [];
+  const where = other.page.only_on ? `, which opens only on its host ${other.page.only_on}` : "";
+  return [`This browser reaches no other page of the run. That of peer ${other.peer} was ${other.page.url}${where}.`];
+}
+function drawOffline() {
+  const parts = isLive() ? [] : otherPages(), line = element("p", {}, ...parts), shown = $("other-pages");
+  $("offline").hidden = !isStale() && !(parts.length && answering.length);
+  document.body.classList.toggle("is-stale", isStale());
+  const at = new Date(Date.now() - performance.now() + receivedAt).toTimeString().slice(0, 8);
+  setText($("silence"), isStale() ? `Peer ${about.peer} does not answer. This page shows its last update, from ${at}.` : "");
+  if (shown.textContent !== line.textContent) shown.replaceChildren(...line.childNodes);
 }
 
 /* topology */
@@ -335,8 +422,10 @@ function lossTicks(low, high, logarithmic) {
 function drawLoss() {
   const svg = $("loss"), points = curve.filter((point) => point[1] !== null);
   const width = Math.max(300, Math.min(640, svg.clientWidth || 600)), height = Math.round(0.2 * width + 210); /* in pixels, so that the text keeps its size */
-  const plot = { left: 52, right: width - 14, top: 10, bottom: height - 30 };
+  const plot = { left: 52, right: width - 22, top: 10, bottom: height - 30 };
   set(svg, { viewBox: `0 0 ${width} ${height}` });
+  $("resumed").hidden = !current.resumed;
+  setText($("resumed"), `The curves begin where peer ${about.peer} resumed: in ${current.resumed}.`);
   if (points.length < 2 && !testCurve.length) {
     svg.replaceChildren(element("text", { class: "axis", x: width / 2, y: height / 2, "text-anchor": "middle" }, `The curve starts after the first ${sharesBatches() ? "steps" : "rounds"}.`));
     return;
@@ -345,7 +434,7 @@ function drawLoss() {
   let low = Math.min(...values), high = Math.max(...values);
   const logarithmic = low > 0 && high / low > 4;
   if (!logarithmic) [low, high] = [low - 0.05 * (high - low || 1), high + 0.05 * (high - low || 1)];
-  const times = [...points, ...testCurve].map(([seconds]) => seconds), first = Math.min(...times), last = Math.max(...times, first + 1);
+  const times = [...points, ...testCurve].map(([seconds]) => seconds), first = current.resumed ? 0 : Math.min(...times), last = Math.max(...times, first + 1);
   const scale = logarithmic ? Math.log : (value) => value;
   const x = (seconds) => (plot.left + (plot.right - plot.left) * (seconds - first) / (last - first)).toFixed(1);
   const y = (value) => (plot.bottom - (plot.bottom - plot.top) * (scale(value) - scale(low)) / (scale(high) - scale(low))).toFixed(1);
@@ -356,8 +445,13 @@ function drawLoss() {
     parts.push(element("line", { class: "rule", x1: plot.left, x2: plot.right, y1: y(value), y2: y(value) }));
     parts.push(element("text", { class: "axis", x: plot.left - 8, y: +y(value) + 4, "text-anchor": "end" }, String(+value.toPrecision(3))));
   }
-  for (const seconds of ticks(first, last, width < 450 ? 4 : 6)) {
-    parts.push(element("text", { class: "axis", x: x(seconds), y: plot.bottom + 20, "text-anchor": "middle" }, `${+seconds.toPrecision(6)} s`));
+  const before = secondsBefore(), [unit, length] = last - first > 18000 ? ["h", 3600] : last - first > 300 ? ["min", 60] : ["s", 1];
+  for (const time of ticks((before + first) / length, (before + last) / length, width < 450 ? 4 : 6)) {
+    parts.push(element("text", { class: "axis", x: x(time * length - before), y: plot.bottom + 20, "text-anchor": "middle" }, `${+time.toPrecision(7)} ${unit}`));
+  }
+  if (current.resumed) {
+    parts.push(element("line", { class: "resume", x1: x(0), x2: x(0), y1: plot.top, y2: plot.bottom }));
+    parts.push(element("text", { class: "axis", x: +x(0) + 6, y: plot.bottom - 6 }, "resumed"));
   }
   const minimum = line(2), maximum = points.slice().reverse().map((point) => `${x(point[0])} ${y(point[3])}`).join("L");
   if (points.length) parts.push(element("path", { class: "band", d: `M${minimum}L${maximum}Z` }));
@@ -371,7 +465,7 @@ function drawLoss() {
   svg.replaceChildren(...parts);
   setText($("h-loss"), !testCurve.length ? "Training loss" : points.length ? "Training and test loss" : "Test loss");
   const [kind, drawn] = points.length ? ["Training", points] : ["Test", testCurve];
-  set(svg, { "aria-label": `${kind} loss over time, now ${loss(drawn[drawn.length - 1][1])} after ${duration(last)}` });
+  set(svg, { "aria-label": `${kind} loss over time, now ${loss(drawn[drawn.length - 1][1])} after ${duration(before + last)}` });
   setText($("own-name"), `peer ${about.peer}`);
 }
 
@@ -385,7 +479,7 @@ function columns() {
     isScript() && ["device", (row) => row.script?.device || "–"],
     current.peers.some((row) => row.script?.ranks) && ["ranks", (row) => row.script?.ranks || "–"],
     [sharesBatches() ? "step" : "round", (row) => whole(row.round)],
-    !sharesBatches() && ["loss", (row) => loss(row.train_loss)],
+    !sharesBatches() && ["loss", (row) => loss(row.recent_loss)],
     ["samples/s", (row) => whole(row.samples_per_second)],
     sharesBatches() && ["shard size", (row) => partOf(row) === null ? "–" : percent(partOf(row))],
     isScript() && ["samples redone by others", (row) => whole(current.computed_again[row.peer] || 0)],
@@ -430,8 +524,8 @@ function drawPeers() {
     const line = body.children[i], cells = line.children, known = row.age !== null;
     set(line, { class: isOld(row) || isLost(row) || hasLeft(row) && !current.end ? "old" : null });
     const tag = cells[0].lastChild;
-    setText(tag, [stateOf(row), isAlone(row) && !row.script && "trains alone", row.peer === about.peer && "serves this page"].filter(Boolean).join(", "));
-    set(tag, { class: isFaulty(row) || isAlone(row) || problemsOf(row).trainer_hung || isLost(row) && !hasLeft(row) ? "bad" : null });
+    setText(tag, [stateOf(row), slownessOf(row), isAlone(row) && !row.script && "trains alone", row.peer === about.peer && "serves this page"].filter(Boolean).join(", "));
+    set(tag, { class: isFaulty(row) || isAlone(row) || problemsOf(row).trainer_hung || isLost(row) && !hasLeft(row) ? "bad" : slownessOf(row) ? "slow" : null });
     const bar = cells[1].firstChild, wait = waitOf(row), shares = sharesOf(row, wait);
     PARTS.forEach((part, p) => { bar.children[p].style.width = `${100 * shares[p]}%`; });
     set(bar, { "aria-label": known ? PARTS.map((part, p) => `${part} ${percent(shares[p])}`).slice(0, row.script ? 1 : undefined).join(", ") : "unknown" });
@@ -523,7 +617,7 @@ function drawEvents() {
 
 function draw() {
   if (!current || !about) return;
-  drawHeader(); drawProgress(); drawEnd(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawTimes(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
+  drawHeader(); drawProgress(); drawEnd(); drawOffline(); drawWarnings(); drawTopology(); drawLoss(); drawPeers(); drawTimes(); drawLinks(); drawReasons(); drawEvents(); choosePanels();
 }
 function receive(data) {
   if (data.about) { about = data.about; events = new Map(); curve = data.curve; testCurve = []; recent = []; }
@@ -543,13 +637,41 @@ function receive(data) {
 function showConnection(kind, text) { $("live").className = `live ${kind}`; setText($("live"), text); }
 /* After the end of the training, a missing connection is no problem. */
 function showOffline(text) {
-  const end = current && current.end;
+  if (!current) restore();
+  const end = current && current.end, wasLive = isLive();
   showConnection(end && end.how !== "failed" ? "over" : "off", end ? end.how : text);
+  draw();
+  if (wasLive || !answering) probePages();
 }
+
+/* A reload after the peer has exited: worker.js serves a copy of the page, and this tab has stored the last state. */
+
+const STORE = "grapevine";
+let canReload = false;
+async function prepareReload() {
+  await Promise.all([navigator.serviceWorker.register("worker.js"), caches.open(STORE).then((cache) => cache.add("./"))]);
+  canReload = true;
+}
+function store() {
+  const at = Date.now() - performance.now() + receivedAt;
+  if (current) sessionStorage.setItem(STORE, JSON.stringify({ at, state: { ...current, about, curve, point: null, test_curve: testCurve, events: [...events.values()] } }));
+}
+function restore() {
+  const stored = JSON.parse(sessionStorage.getItem(STORE));
+  if (!stored) return;
+  receive(stored.state);
+  receivedAt -= Date.now() - stored.at;
+  canReload = Boolean(navigator.serviceWorker?.controller);
+}
+addEventListener("pagehide", store);
+/* Browsers allow no service worker with plain HTTP to another host. There the browser asks before it discards a result. */
+addEventListener("beforeunload", (event) => { if (current?.end && !canReload && !isLive() && !answering?.length) event.preventDefault(); });
+
 function connect() {
   const source = new EventSource("events");
   const onState = (event) => { showConnection("on", "live"); receive(JSON.parse(event.data)); };
   source.addEventListener("whole", onState);
+  source.addEventListener("whole", () => prepareReload().catch(() => {}));
   source.addEventListener("update", onState);
   source.addEventListener("end", (event) => {
     source.close();
@@ -569,5 +691,6 @@ setInterval(() => {
   if (isSilent && isLive()) showOffline("this peer does not answer");
   if ($("live").classList.contains("off")) draw();
 }, 1000);
+setInterval(probePages, RECONNECT_MS);
 addEventListener("resize", draw);
 connect();

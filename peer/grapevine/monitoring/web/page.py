@@ -16,9 +16,13 @@ from grapevine.monitoring.report.figures import CLOSE_REASONS, PeerSummary
 
 
 class Page(NamedTuple):
-    """The web page and its Content-Security-Policy, which allows only its own script and style, and requests to the peer."""
+    """The web page, its service worker, and its Content-Security-Policy.
+
+    The policy allows only the page's own scripts and style, requests to its peer, and the liveness probe of other peers.
+    """
 
     html: bytes
+    worker: bytes
     policy: str
 
 
@@ -28,10 +32,15 @@ def load_page() -> Page:
     html, style, script = (folder.joinpath(f"page.{kind}").read_text("utf-8") for kind in ("html", "css", "js"))
     script = script.replace("/*constants*/null", json.dumps(_constants()))
     policy = (
-        f"default-src 'none'; style-src '{_digest(style)}'; script-src '{_digest(script)}'; connect-src 'self'; img-src data:; "
+        f"default-src 'none'; style-src '{_digest(style)}'; script-src '{_digest(script)}'; img-src data:; worker-src 'self'; "
+        "connect-src 'self' http://*:*/healthz https://*:*/healthz; "
         "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     )
-    return Page(html.replace("/*style*/", style).replace("/*script*/", script).encode(), policy)
+    return Page(
+        html.replace("/*style*/", style).replace("/*script*/", script).encode(),
+        folder.joinpath("worker.js").read_bytes(),
+        policy,
+    )
 
 
 def _constants() -> dict[str, object]:

@@ -184,6 +184,7 @@ class WebServer:
         app = web.Application(middlewares=[self._respond], client_max_size=1024)
         app.on_response_prepare.append(self._on_response)
         app.router.add_get("/", self._page)
+        app.router.add_get("/worker.js", self._worker)
         app.router.add_get("/healthz", self._health)
         app.router.add_get("/readyz", self._readiness)
         app.router.add_get("/metrics", self._export)
@@ -216,6 +217,9 @@ class WebServer:
         page = load_page()
         headers = {"Content-Security-Policy": page.policy, "Content-Type": "text/html; charset=utf-8"}
         return web.Response(body=page.html, headers=headers)
+
+    async def _worker(self, request: web.Request) -> web.Response:
+        return web.Response(body=load_page().worker, content_type="text/javascript")
 
     async def _export(self, request: web.Request) -> web.Response:
         """Return the metrics in the format that the Accept header requests."""

@@ -116,6 +116,7 @@ class LocalRun:
         self.launcher = Launcher(results.peer_config, keyring or new_keyring(), on_validation=results.add_validation)
         self.stop = asyncio.Event()
         self._open_page = open_page
+        self._page_peer = 0  # the peer whose page the terminal has named last
         self._compares = alone
         self._alone: SingleMachine | None = None
         self._background = Background()
@@ -281,16 +282,27 @@ class LocalRun:
             working.cancel()
 
     def _show_page(self) -> None:
-        """Print the address of the web page of peer 0, and open the page in the browser if the user wants that."""
-        port = self.launcher.children[0].metrics_port
+        """Print the address of a peer's web page, and open the first one in the browser if the user wants that."""
+        port = self.launcher.children[self._page_peer].metrics_port
         if port <= 0:
             return
         listen = page_listen(self.config.listen, self.config.metrics_port)
         url = page_address(listen, port, self.launcher.keyring)
-        self.view.note(f"page of peer 0: {url if self.view.is_watched else page_address(listen, port, None)}")
+        self.view.note(
+            f"page of peer {self._page_peer}: {url if self.view.is_watched else page_address(listen, port, None)}"
+        )
         if self._open_page:
+            self._open_page = False
             why = "no browser could be opened; open the page yourself"
             open_in_browser(url, partial(asyncio.get_running_loop().call_soon_threadsafe, self.view.note, why))
+
+    def _replace_page(self) -> None:
+        """Name the page of another peer, if the last one is gone and the run continues."""
+        child = self.launcher.children[self._page_peer]
+        training = [each.peer for each in self._statuses if each and each.state in (STATE_TRAINING, STATE_RESTING)]
+        if training and self._statuses[child.peer] is None and (child.ended or child.is_silent):
+            self._page_peer = training[0]
+            self._show_page()
 
     # train
 
@@ -373,6 +385,7 @@ class LocalRun:
             launcher.check_answering()
             if any(status is not None and status.state in (STATE_TRAINING, STATE_RESTING) for status in self._statuses):
                 launcher.release(stopped)
+            self._replace_page()
             self._show()
             await asyncio.sleep(max(STATUS_SECONDS, self.config.peers / STATUSES_A_SECOND))
 
