@@ -17,8 +17,9 @@ type Commands = Callable[[Workload], Sequence[str]]
 
 
 def workload_of(parameters: int, **changes: Any) -> Workload:
-    """Return a workload that trains for several seconds."""
-    return Workload(parameters, steps=min(max(1_500_000_000 // parameters, 60), 300))._replace(**changes)
+    """Return a workload that trains for several seconds. A model that is too small for a row only tests it."""
+    steps = min(1_500_000_000 // parameters, 300) if parameters > 100_000 else 0
+    return Workload(parameters, steps=max(steps, 60))._replace(**changes)
 
 
 @cache
