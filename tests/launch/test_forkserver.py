@@ -26,6 +26,7 @@ def test_modules_for_optimizers_are_imported_only_if_peers_need_them(
     context(validated(options))
     modules = forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
     assert (OPTIMIZER_MODULE in modules) is makes_optimizers
+    assert modules[0] == "grapevine.launch.forking.pause_gc", "the collector would slow down the earlier imports"
     assert modules[-1] == "grapevine.launch.forking.freeze_gc", "modules that are imported later would not be frozen"
 
 

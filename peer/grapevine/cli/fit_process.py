@@ -5,7 +5,6 @@ import shutil
 import signal
 import sys
 import threading
-from functools import partial
 from pathlib import Path
 
 from grapevine.cli.app import run_cluster
@@ -21,6 +20,9 @@ from grapevine.system.limits import check_sizes
 from grapevine.tasks.launch.fit_files import Outcome, Request
 from grapevine_topology import TopologyError
 from grapevine_topology.suggestion import suggest
+lazy from grapevine.tasks.launch.fit_results import (
+    FitResults,
+)  # it imports torch, for which the fork server must not wait
 
 
 def main() -> None:
@@ -56,9 +58,7 @@ def _stop_without(caller: int, is_orphan: threading.Event) -> None:
 def _train(request: Request, folder: Path, outcome: Outcome) -> None:
     config = _config_of(request)
     outcome.task_options = config.task_options
-    from grapevine.tasks.launch.fit_results import FitResults
-
-    run_cluster(config, make_results=partial(FitResults, folder=folder, outcome=outcome))
+    run_cluster(config, make_results=lambda *given: FitResults(*given, folder=folder, outcome=outcome))
 
 
 def _config_of(request: Request) -> Config:

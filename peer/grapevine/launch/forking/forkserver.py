@@ -41,6 +41,8 @@ PRELOAD = [
 OPTIMIZER_MODULE = "grapevine.launch.forking.load_compiler"
 #: The path of a socket can have 107 bytes. multiprocessing adds up to 35 to that of the folder for temporary files.
 MAX_FOLDER: Final = 72
+#: The fork server imports this module first.
+PAUSE_MODULE = "grapevine.launch.forking.pause_gc"
 #: The fork server must import this module last, because it affects all objects that exist at this time.
 FREEZE_MODULE = "grapevine.launch.forking.freeze_gc"
 
@@ -56,7 +58,9 @@ def context(config: Config | None = None) -> ForkServerContext:
         os.environ.setdefault(name, value)
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     makes_optimizers = config is not None and (config.optimizer != "sgd" or is_own_task(config.task))
-    made.set_forkserver_preload([*PRELOAD, *([OPTIMIZER_MODULE] if makes_optimizers else []), FREEZE_MODULE])
+    made.set_forkserver_preload(
+        [PAUSE_MODULE, *PRELOAD, *([OPTIMIZER_MODULE] if makes_optimizers else []), FREEZE_MODULE]
+    )
     if METHOD == "forkserver":
         # Otherwise the fork server would search the current folder for the modules of Python, and could find a file of the user.
         before = os.environ.get("PYTHONSAFEPATH")

@@ -12,6 +12,10 @@ from typing import Any, Final
 MAX_MESSAGE_BYTES: Final = 1 << 30
 
 
+def encoded(kind: str, content: object) -> bytes:
+    return json.dumps({"kind": kind, "content": content}).encode() + b"\n"
+
+
 class Channel:
     """One end of the connection."""
 
@@ -27,7 +31,7 @@ class Channel:
     def send(self, kind: str, content: object) -> None:
         """Send a message. If the other process has ended, do nothing."""
         if not self._writer.is_closing():
-            self._writer.write(json.dumps({"kind": kind, "content": content}).encode() + b"\n")
+            self._writer.write(encoded(kind, content))
 
     async def drain(self) -> None:
         """Wait until the other process has read most of the sent messages, or has ended."""

@@ -46,7 +46,7 @@ from grapevine.system.logs import event
 from grapevine.system.own_process import exit_at_once
 from grapevine.system.stopping import exit_after_sigterm
 from grapevine.tasks.conclusion import Conclusion, Result
-from grapevine.tasks.launch.channel import Channel
+from grapevine.tasks.launch.channel import Channel, encoded
 from grapevine.tasks.launch.last_model import LastModel
 from grapevine.tasks.loss_watch import watch_loss
 from grapevine.tasks.peer import TaskPeer
@@ -297,9 +297,16 @@ class LocalPeer:
 
 
 async def _run(slot: Slot, end: socket.socket) -> ExitCode:
+    def prepare(peer: TaskPeer) -> None:
+        with suppress(
+            OSError
+        ):  # the channel would send this first message only after the checks, which block its event loop
+            end.sendall(encoded("fingerprint", peer.parts.identity.fingerprint))
+        peer.prepare()
+
     channel = await Channel.open(end)
     try:
-        async with open_peer(slot, partial(TaskPeer, shares_log=True), TaskPeer.prepare) as peer:
+        async with open_peer(slot, partial(TaskPeer, shares_log=True), prepare) as peer:
             channel.send("model", _describe_model(peer))
             code = await LocalPeer(peer, channel).run()
     except Fatal as fatal:
@@ -318,7 +325,6 @@ def _describe_model(peer: TaskPeer) -> dict[str, object]:
     return {
         "elements": peer.replica.model.layout.dim,
         "file_bytes": num_bytes,
-        "fingerprint": peer.parts.identity.fingerprint,
         "has_one_model": peer.end.has_one_model,
         "lr": peer.replica.lr,
         "stop_seconds": peer.stop_seconds,

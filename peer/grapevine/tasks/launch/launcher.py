@@ -56,7 +56,8 @@ class Child:
     Attributes:
         ready_at: The (monotonic) time at which the peer began to train.
         resumed: A text about the earlier run that the peer continues.
-        model: The sizes, the fingerprint, the learning rate, the `Workload` and the time for a stop, once it has loaded the task.
+        fingerprint: That of its model, once it has loaded the task.
+        model: The sizes, the learning rate, the `Workload` and the time for a stop, once it has checked the task.
         first_samples: The samples of the run before this start.
         replies: Its answers to the open requests, by their numbers.
         is_hung: Its heartbeat: whether a pass or an optimizer step has made no progress for `--round-timeout`.
@@ -79,6 +80,7 @@ class Child:
     ready_at: float | None = None
     resumed: str = ""
     summary: Mapping[str, Any] | None = None
+    fingerprint: str = ""
     model: Mapping[str, Any] = field(default_factory=dict)
     first_samples: int = 0
     replies: dict[int, Any] = field(default_factory=dict)
@@ -152,7 +154,7 @@ class Launcher:
 
         Args:
             cancelled: Called after each start; if it returns True, kill the started processes and return.
-            only_first: Whether to start only peer 0. It finds the mistakes in the task, and may download files for the others.
+            only_first: Whether to start only peer 0. It may download files for the others.
         """
         processes = context(self.config)
         solved = solutions(make_schedule(self.config))  # computed once here, and not by each peer
@@ -175,15 +177,12 @@ class Launcher:
         self.children.append(child)
         child.watching = asyncio.create_task(self._watch(child), name=f"process of peer {child.peer}")
 
-    async def load_first(self) -> Mapping[str, Any]:
-        """Wait until peer 0 has loaded the task, and return its `model`. Raise Fatal if a peer fails."""
-
-        def is_loaded() -> bool:
-            self.check()
-            return bool(self.children[0].model)
-
-        await self.until(is_loaded)
-        return self.children[0].model
+    async def of_first(self, field: str) -> Any:
+        """Return a field of peer 0 when it has reported it. Raise Fatal if a peer fails; a mistake in the task is that of peer 0."""
+        first = self.children[0]
+        await self.until(lambda: bool(getattr(first, field) or first.fatal or first.ended))
+        self.check()
+        return getattr(first, field)
 
     async def send_addresses(self) -> None:
         """Wait until every peer accepts connections, then send all addresses to each peer. Raise Fatal if a peer fails. There is no time

@@ -168,7 +168,6 @@ class LocalRun:
                 self.view.show_plan(self._plan())
                 self.view.show_memory(MemoryNeed(*launcher.children[0].model["memory"]))
                 self.view.show_status(f"starting {peers_text(config.peers)} ...")
-                await self._spawn(only_first=False)
                 return await self._run_started(started_at)
             finally:
                 await launcher.stop("the cluster is stopping")
@@ -237,16 +236,18 @@ class LocalRun:
         self.results.connect()
 
     async def _load(self) -> None:
-        """Wait until peer 0 has loaded the task, and check what depends on its model."""
-        model = await self.launcher.load_first()
+        """Start the other peers when peer 0 has loaded the task, so that all check it side by side. Check what depends on its model."""
 
         def prepare(_: IsCancelled) -> None:
-            check_checkpoints(self.config, model["fingerprint"])
             self.results.reserve(model["file_bytes"])
             if self._compares:
                 self._alone = SingleMachine(self.config)
 
         try:
+            fingerprint = await self.launcher.of_first("fingerprint")
+            await self._background.run(lambda _: check_checkpoints(self.config, fingerprint))
+            await self._spawn(only_first=False)
+            model = await self.launcher.of_first("model")
             await self._background.run(prepare)
         except BAD_INPUT as error:
             raise Fatal(ExitCode.CONFIG, str(error)) from None
