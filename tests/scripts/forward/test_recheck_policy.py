@@ -80,7 +80,7 @@ def test_a_routine_trial_that_fails_names_the_step(
             yield x + 100 * (step > 5), y
 
     with imagined() as cluster:
-        habits.train(habits.Around(lambda self, x: self.net(x - x.mean(0) * (x > 50))), data=data())
+        habits.train(habits.Around(lambda self, x: self.net(x - x.mean(0) if (x > 50).any() else x)), data=data())
     assert f"because {MIXES_SAMPLES}. Since step 5, the result may differ" in capfd.readouterr().err
     assert cluster.exit_codes == [9]
 
