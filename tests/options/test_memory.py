@@ -13,7 +13,7 @@ from grapevine.assembly.parts import make_schedule
 from grapevine.assembly.planning import memory_of, plan_of
 from grapevine.gossip.mixing.references import MAX_EDGES
 from grapevine.options.config import SCRIPT, validated
-from grapevine.options.memory import MAX_REFERENCES, OTHER_ALGORITHMS, Footprint, MemoryNeed
+from grapevine.options.memory import MAX_KEPT_BYTES, MAX_REFERENCES, OTHER_ALGORITHMS, Footprint, MemoryNeed
 from grapevine.options.methods import CHOICES
 from grapevine.options.plan import Workload
 from grapevine.system.host_memory import host_bytes
@@ -45,8 +45,10 @@ def need_of(model: Footprint, **options: Any) -> MemoryNeed:
 @pytest.mark.parametrize(
     ("model", "options", "expected"),
     [
-        (CPU, {}, (0, 34, 8)),
-        (CPU, SAVES, (0, 36, 6)),
+        (CPU, {}, (0, 54, 8)),
+        (CPU, SAVES, (0, 62, 0)),
+        (CPU, {"algorithm": "shared-batch"}, (0, 48, 8)),
+        (CPU, {"algorithm": "shared-batch", "peers": 1}, (0, 44, 0)),
         (GPU, {}, (20, 18, 8)),
         (GPU, {"algorithm": "matcha", **SAVES}, (20, 20, 6)),
         (GPU._replace(state_bytes=0), SAVES, (12, 18, 0)),
@@ -80,7 +82,23 @@ def test_bytes_per_parameter(model: Footprint, options: dict[str, Any], expected
     "options", [*({"algorithm": name} for name in OTHER_ALGORITHMS), {"clipped_gossip": 1}], ids=str
 )
 def test_other_runs_get_a_lower_bound(options: dict[str, Any]) -> None:
-    assert need_of(CPU._replace(state_bytes=0), **options).describe().startswith("memory per peer: at least ")
+    need = need_of(CPU._replace(state_bytes=0), preset="lan", **options)
+    assert need.describe().startswith("memory per peer: at least ")
+
+
+def test_compression_gets_a_lower_bound() -> None:
+    assert need_of(CPU, algorithm="shared-batch", compress=True).is_lower_bound
+
+
+def test_the_memory_that_the_allocator_keeps_is_bounded() -> None:
+    large = Footprint(1000 * N, 4000 * N, state_bytes=8000 * N)
+    assert need_of(large, algorithm="shared-batch").host_bytes == 40_000 * N + MAX_KEPT_BYTES
+
+
+def test_only_one_peer_of_a_host_evaluates() -> None:
+    need = MemoryNeed(0, 3 * 10**9, evaluation_bytes=10**9)
+    assert not [*need.shortages(0, 7e9, on_host=3)]
+    assert next(need.shortages(0, 6e9, on_host=3)).startswith("3 peers need about 7.0 GB on the host")
 
 
 def test_the_constants_match_the_algorithms() -> None:

@@ -66,7 +66,7 @@ def test_a_large_mean_needs_neither_new_memory_nor_a_copy(num_peers: int, monkey
     for model in models(run(settings)):
         torch.testing.assert_close(model, alone, rtol=1e-4, atol=1e-5)
     assert len(gradients) == 10 * num_peers
-    assert len({each.data_ptr() for each in gradients}) <= 2  # a peer alone alternates between two gradients
+    assert len({each.data_ptr() for each in gradients}) == num_peers
 
 
 @pytest.mark.slow

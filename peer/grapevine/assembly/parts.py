@@ -625,7 +625,8 @@ def make_accumulator(
         never_stale=isinstance(config.method, SyncSGDOptions) and config.method.backup_workers > 0,
         replaces_failed=not config.method.shares_batches,
         # These algorithms, and all that keep their model on a device, use a sum only in its round.
-        single_buffer=pool is not None and (config.algorithm in ("dpsgd", "matcha") or not start.is_cpu),
+        single_buffer=pool is not None
+        and (config.algorithm in ("dpsgd", "matcha", "shared-batch") or not start.is_cpu),
         pool=pool,
         result_device=start.device,
         spreader=Spreader(num_params or start.numel()) if plan_of(config).spreading else None,

@@ -34,6 +34,11 @@ OTHER_ALGORITHMS: Final[Mapping[str, tuple[float, float]]] = {
 }
 #: How many of these vectors are on the device of the peer's model.
 BESIDE_MODEL: Final[Mapping[str, int]] = {"relay": 2, "qg-dsgdm": 1}
+#: The vectors of a task's evaluations on the CPU: a model for the loss curve, one for a validation, and the module's copy of either.
+#: The untrained model of the check for a collapse needs as many.
+EVALUATION_VECTORS: Final = 3
+#: Beside a task on the CPU, the allocator keeps freed tensors, and the links have buffers: two vectors, but at most this much.
+MAX_KEPT_BYTES: Final = 128_000_000
 
 
 class Footprint(NamedTuple):
@@ -69,6 +74,7 @@ class MemoryNeed(NamedTuple):
         device_bytes: On its accelerator. 0 if it has none.
         join_bytes: What it needs beyond `host_bytes` while another peer copies its state.
         is_lower_bound: Whether it can need far more.
+        evaluation_bytes: The part of `host_bytes` that only the peer needs which evaluates the run's model.
     """
 
     device_bytes: int
@@ -77,6 +83,12 @@ class MemoryNeed(NamedTuple):
     device: str = "cpu"
     is_lower_bound: bool = False
     is_state_assumed: bool = False
+    evaluation_bytes: int = 0
+
+    @property
+    def training_bytes(self) -> int:
+        """What each peer needs on the host, whether it evaluates or not."""
+        return self.host_bytes - self.evaluation_bytes
 
     def describe(self) -> str:
         """Return the line of the plan."""
@@ -97,13 +109,13 @@ class MemoryNeed(NamedTuple):
         """
         fixes = "train fewer parameters, or choose an optimizer with less state"
         for need, count, total, place, effect in (
-            (self.device_bytes, on_device, device_bytes, f"on {self.device}", "be slow or fail"),
-            (self.host_bytes, on_host, host_bytes, "on the host", "be killed"),
+            (on_device * self.device_bytes, on_device, device_bytes, f"on {self.device}", "be slow or fail"),
+            (on_host * self.training_bytes + self.evaluation_bytes, on_host, host_bytes, "on the host", "be killed"),
         ):
-            if count * need > (total or math.inf):
+            if need > (total or math.inf):
                 who = "this peer needs" if count == 1 else f"{count} peers need"
                 yield (
-                    f"{who} {self._about} {filesize.decimal(count * need)} {place} without activations, but only "
+                    f"{who} {self._about} {filesize.decimal(need)} {place} without activations, but only "
                     f"{filesize.decimal(int(total))} are available there, so the training may {effect}; "
                     f"{'run fewer peers here, ' * (count > 1)}{fixes}"
                 )
@@ -124,8 +136,9 @@ def estimate(
         links: The number of its neighbours in all rounds together, if that is larger.
     """
     vector, is_script = 4 * model.trained, plan.workload.is_script
+    is_local = options.get("preset", "local") == "local"
     device, host = (_of_script if is_script else _of_task)(model, plan, options)
-    host += vector * _algorithm_vectors(plan, degree, links, is_local=options.get("preset", "local") == "local")
+    host += vector * _algorithm_vectors(plan, degree, links, is_local=is_local)
     # A joining peer gets a copy of the state, and a checkpoint buffers half of one. A script's optimizer is in a file, but its daemon
     # needs a second vector.
     state = vector + (vector if is_script else model.state_bytes)
@@ -133,6 +146,13 @@ def estimate(
     if model.device == "cpu":
         device, host = 0, host + device
     is_measured = plan.algorithm.value in MIXING_GRADIENTS and degree > 0
+    evaluation = 0
+    if model.device == "cpu" and not is_script:
+        evaluation = EVALUATION_VECTORS * vector
+        host += evaluation + min(2 * vector, MAX_KEPT_BYTES)
+        if options.get("checkpoint"):  # the passes leave its writer little time, so it may buffer the whole state
+            transient = state
+        is_measured |= plan.algorithm.value == "shared-batch" and is_local and not options.get("compress")
     is_special = options.get("clipped_gossip") or options.get("wire_dtype") or options.get("trainer") == "process"
     return MemoryNeed(
         device_bytes=round(device),
@@ -141,6 +161,7 @@ def estimate(
         device=model.device,
         is_lower_bound=not is_measured or bool(is_special),
         is_state_assumed=model.is_state_assumed,
+        evaluation_bytes=evaluation,
     )
 
 

@@ -187,7 +187,8 @@ class TaskPeer(Peer):
             transfer_seconds=lambda: runner.totals.transfer_seconds(master.params.nbytes),
             epoch_samples=epoch,
             events=self._events,
-            has_memory=parts.memory.host_bytes + master.params.nbytes <= VALIDATION_MEMORY * (host_bytes() or math.inf),
+            has_memory=parts.memory.training_bytes + master.params.nbytes
+            <= VALIDATION_MEMORY * (host_bytes() or math.inf),
         )
         self.monitor.progress = self._progress
         self.validator.listeners.append(
