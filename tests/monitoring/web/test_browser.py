@@ -1,6 +1,7 @@
 """Tests the web page of a peer in a real browser, mostly with the data of real clusters."""
 
 import asyncio
+import json
 import os
 import re
 import shutil
@@ -131,7 +132,7 @@ def test_the_page_of_a_real_cluster(browser: Browser, tmp_path: Path) -> None:
 @pytest.mark.timeout(150)
 def test_the_page_shows_the_peer_that_the_others_wait_for(browser: Browser) -> None:
     """With the closing policy `barrier`, a round ends only when all peers have finished. Here peer 3 stops computing in the middle of a
-    round, so the others wait for it. The page must show this."""
+    round, so the others wait for it. The page must show this. Then peer 0 dies, and its page and the terminal lead to another page."""
     options = [
         "--peers",
         "4",
@@ -162,6 +163,15 @@ def test_the_page_shows_the_peer_that_the_others_wait_for(browser: Browser) -> N
         expect(page.locator("#waits .now text").first).to_have_text(re.compile(r"^[\d.]+ s$"))
         expect(page.locator("#topology")).to_have_attribute("aria-label", re.compile("3 peers waiting$"))
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page fits on a narrow screen"
+        expect(page.locator("#slow")).to_contain_text("Peer 3 is")
+
+        with start_command("status", wait_for(process, "grapevine top").split()[-1], "--json") as status:
+            os.kill(int(json.loads(status.communicate(timeout=DONE_WITHIN)[0])["pid"]), signal.SIGKILL)
+        number, url = re.findall(r"page of peer (\d): (\S+)", wait_for(process, "page of peer"))[-1]
+        link = page.locator("#offline").get_by_role("link", name=f"peer {number}")
+        expect(link).to_have_attribute("href", url, timeout=TIMEOUT_MS)
+        link.click()
+        expect(page.locator("#warnings")).to_contain_text("Peer 0 is lost.", timeout=TIMEOUT_MS)
         page.close()
         process.send_signal(signal.SIGINT)
         out, err = process.communicate(timeout=DONE_WITHIN)
@@ -474,6 +484,12 @@ def test_32_peers_and_many_metrics_are_readable_on_a_phone(browser: Browser) -> 
             "(nodes) => nodes.filter((node) => node.scrollWidth > node.clientWidth).map((node) => node.textContent)"
         )
         assert page.locator("html, #facts div, #facts dt, #facts dd, #peers td").evaluate_all(overflows) == []
+        page.set_viewport_size({"width": 700, "height": 740})
+        assert page.evaluate("document.documentElement.scrollWidth") <= 700
+        page.evaluate(
+            "receive({...current, about: null, peers: current.peers.map((row) => row.peer === 3 ? {...row, age: 400} : row)})"
+        )
+        expect(page.locator("#slow")).to_contain_text("Peer 3 is silent: no update for 6 min 40 s.")
         losses = [0.0, 0.435, -1e-5, 0.00099, 12.5, -1234.5, 1e38]
         assert page.evaluate("(values) => values.map(loss)", losses) == [*map(format_loss, losses)]
         page.close()

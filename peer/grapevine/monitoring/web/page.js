@@ -113,7 +113,7 @@ function evaluatedModel(seen) {
   if (about.is_evaluated && about.kind !== "replica") return "the final model";
   return seen.model === "mean" ? "the mean model" : `peer ${seen.peer}'s replica`;
 }
-const MAX_NARROW_VALUE = 11, MAX_NARROW_NAME = 32; /* characters */
+const MAX_NARROW_VALUE = 10, MAX_NARROW_NAME = 32; /* characters */
 function drawHeader() {
   const rows = rowsWithData(), online = rows.filter((row) => !isOld(row) && !isLost(row) && (current.end || !hasLeft(row)));
   const own = rows.find((row) => row.peer === about.peer);
@@ -234,8 +234,10 @@ const SLOW = {
 const slownessOf = (row) => current.end || isOld(row) || stateOf(row) ? undefined : SLOW[row.slow]?.[0];
 function slowWarnings() {
   const idle = current.end ? [] : current.peers.filter((row) => !isOld(row) && !isLost(row) && !hasLeft(row) && isIdle(row));
+  const silent = current.end ? [] : current.peers.filter((row) => row.state === "training" && isOld(row) && !isLost(row) && !hasLeft(row));
   const groups = Map.groupBy(current.peers.filter(slownessOf), slownessOf);
   return [
+    ...(silent.length ? [`${peersAre(silent)} silent: no update for ${duration(Math.min(...silent.map(ageOf)))}.`] : []),
     ...[...groups].map(([what, rows]) => `${peersAre(rows)} ${what}${rows.length > 1 ? "" : `: ${SLOW[rows[0].slow][1](rows[0])}`}.`),
     ...(idle.length ? [`${peersAre(idle)} idle, because steps are faster without ${idle.length > 1 ? "them" : "it"}.`] : []),
   ];
@@ -308,7 +310,7 @@ function position(index, count) {
   return count === 1 ? [CENTER, CENTER] : [CENTER + RADIUS * Math.cos(angle), CENTER + RADIUS * Math.sin(angle)];
 }
 function drawTopology() {
-  const svg = $("topology"), rows = current.peers, size = Math.max(1.6, Math.min(19, 0.42 * 2 * Math.PI * RADIUS / rows.length));
+  const svg = $("topology"), rows = current.peers, size = Math.max(1.6, Math.min(19, 0.33 * 2 * Math.PI * RADIUS / rows.length));
   const at = new Map(rows.map((row, i) => [row.peer, position(i, rows.length)]));
   const graph = JSON.stringify([rows.map((row) => row.peer), current.edges]);
   if (graph !== drawnGraph) {
@@ -345,7 +347,8 @@ function drawTopology() {
     const exchanges = mixes ? `, exchange rate ${exchangeRate(link)}, ${lateness(link)}` : "";
     set(edge, { class: `edge${broken ? " lost" : isUnknown ? " unknown" : link?.route === "forwarded" ? " forwarded" : ""}${late ? " late" : ""}` });
     setText(edge.firstChild, `peers ${i} and ${j}: ${broken ? "missing" : link && !gone ? routeOf(link) : "no data"}${time && `, round trip ${time}`}${exchanges}`);
-    const [x, y] = [0, 1].map((axis) => 0.58 * at.get(i)[axis] + 0.42 * at.get(j)[axis]); /* diagonals cross in the middle */
+    const along = 2 * Math.abs(rows.indexOf(ends[0]) - rows.indexOf(ends[1])) === rows.length && rows.length > 2 ? 0.35 : 0.5; /* diameters cross in the middle */
+    const [x, y] = [0, 1].map((axis) => (1 - along) * at.get(i)[axis] + along * at.get(j)[axis]);
     const lines = current.edges.length > MAX_LABELLED_EDGES ? [] : [time, mixes && exchangeRate(link), late && lateness(link)].filter(Boolean);
     labels.push(...lines.map((line, n) => element("text", { x, y: y + LINE_HEIGHT * (n - (lines.length - 1) / 2) }, line)));
   }
@@ -430,7 +433,7 @@ function drawLoss() {
     svg.replaceChildren(element("text", { class: "axis", x: width / 2, y: height / 2, "text-anchor": "middle" }, `The curve starts after the first ${sharesBatches() ? "steps" : "rounds"}.`));
     return;
   }
-  const values = [...points, ...testCurve].flatMap((point) => point.slice(1)).filter((value) => value !== null);
+  const values = [...points, ...testCurve].flatMap((point) => point.slice(1, sharesBatches() ? 2 : undefined)).filter((value) => value !== null);
   let low = Math.min(...values), high = Math.max(...values);
   const logarithmic = low > 0 && high / low > 4;
   if (!logarithmic) [low, high] = [low - 0.05 * (high - low || 1), high + 0.05 * (high - low || 1)];
