@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import count, islice
+from itertools import chain, count, islice
 from multiprocessing import parent_process
 from multiprocessing.reduction import ForkingPickler
 from operator import methodcaller
@@ -27,7 +27,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
-from grapevine.training.data.block_files import BlockFile, Loaded, Rows, block_files, by_value, unpacked
+from grapevine.training.data.block_files import BlockFile, Loaded, Rows, block_files, by_value
 from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.samplers import SELECTING
 from grapevine.training.data.sampling import SampleStream
@@ -109,16 +109,12 @@ class _InWorker(Dataset[Any]):
 
 
 def _with_batch(collate: Callable[[list[Any]], Any] | None, files: list[BlockFile], samples: list[Any]) -> object:
+    """Collate the samples in a worker. The result arrives as `Loaded`."""
     batch, rows = (collate(samples), {}) if collate is not None else _default_batch(samples)
-    return _send(files, samples, batch, rows)
-
-
-def _send(files: list[BlockFile], samples: list[Any], batch: Any = None, rows: Rows | None = None) -> object:
-    """Return an object that arrives as `Loaded`."""
     loaded, worker = Loaded(samples, batch), get_worker_info()
     if files and worker is not None:
         with suppress(OSError):  # the pipe is only slower
-            return files[worker.id].write(loaded, rows or {})
+            return files[worker.id].write(loaded, rows)
     return loaded
 
 
@@ -182,12 +178,11 @@ def stream_epochs(epochs: Epochs, options: Mapping[str, Any], seed: int, batch_s
     ahead = (options.get("prefetch_factor") or 2) * math.ceil(batch_samples / BLOCK)
     if not epochs.are_alike:
         stream, options = _InTurn(epochs, options.get("worker_init_fn")), {**options, "worker_init_fn": None}
-    send = partial(_send, block_files(num_workers))
     loader = _loader(
-        stream, options, seed, batch_size=BLOCK, collate_fn=send, num_workers=num_workers, prefetch_factor=ahead
+        stream, options, seed, batch_size=BLOCK, collate_fn=list, num_workers=num_workers, prefetch_factor=ahead
     )
     for following in count(1):
-        yield (unpacked(each) for block in loader for each in block.samples)
+        yield chain.from_iterable(loader)
         # Hugging Face increments an epoch in shared memory. If it were not set here first, two workers could both increment it.
         epochs.start(following)
 
