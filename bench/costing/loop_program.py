@@ -24,6 +24,7 @@ CHUNKS, CHECKPOINT = 4, Path("plain.pt")
 class Training:
     def __init__(self) -> None:
         self.workload = Workload.of_process()
+        torch.optim.SGD([torch.zeros(1)])  # this imports the compiler before the model is built, as `up` does
         self.model = make_model(self.workload)
         self.optimizers = make_optimizers(self.workload, self.model.parameters())
         self._make_data, self._options = DATA[self.workload.data]

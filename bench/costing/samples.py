@@ -38,10 +38,17 @@ def _hugging_face(count: int) -> Any:
     return datasets.Dataset.from_dict({"input_ids": tokens, "label": tokens[:, 0] % CLASSES}).with_format("torch")
 
 
-def _sequences(count: int) -> list[tuple[Tensor, int]]:
-    return [
-        (torch.full([FEATURES + index % 449], index % CLASSES / CLASSES), index % CLASSES) for index in range(count)
-    ]
+class Sequences(Dataset[tuple[Tensor, int]]):
+    """Sequences of 64 to 512 values."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        return torch.full([FEATURES + index % 449], index % CLASSES / CLASSES), index % CLASSES
 
 
 def _own_collate(samples: list[Any]) -> Any:
@@ -64,5 +71,5 @@ DATA: Final[dict[str, tuple[Callable[[int], Any], dict[str, Any]]]] = {
     "images": (Images, {"num_workers": 1}),
     "collated images": (Images, {"num_workers": 1, "collate_fn": _own_collate}),
     "hugging face": (_hugging_face, {"collate_fn": _columns}),
-    "sequences": (_sequences, {"num_workers": 1, "collate_fn": _padded}),
+    "sequences": (Sequences, {"num_workers": 1, "collate_fn": _padded}),
 }
