@@ -129,7 +129,7 @@ class SkippedState:
 
     def _command(self) -> int:
         """Return a checksum of the arguments and the batch size. Other hosts get it, and the arguments may contain a token."""
-        return zlib.crc32(json.dumps([self._request.words, self._reads.first_batch_size]).encode())
+        return zlib.crc32(f"{[*self._request.words]} {self._reads.first_batch_size}".encode())
 
     def _check_data(self, saved: dict[str, Any]) -> None:
         """Raise ClusterError if the steps of a checkpoint mean another position in these data. A site's own data may grow."""
