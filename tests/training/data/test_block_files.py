@@ -110,6 +110,16 @@ def test_the_training_process_neither_unpacks_nor_copies_a_batch_of_the_expected
     assert any(int(first, 16) <= images.data_ptr() < int(end, 16) for first, end in ranges)
 
 
+@pytest.mark.parametrize("first", [(2,), (8, 8, 3)], ids=["a chunk at the start", "a partial batch"])
+def test_workers_return_to_whole_batches(first: tuple[int, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    read, order = reader(Mixed(), num_workers=2)
+    for number, order.chunk_samples in enumerate((*first, *[8] * 10)):
+        if number == len(first) + 6:
+            monkeypatch.setattr(reading, "unpacked", mock.Mock(side_effect=AssertionError))
+        position, indices = order.position, order.next()
+        assert read(indices, position).targets["nested"]["label"].tolist() == indices.tolist()
+
+
 def test_slots_are_reused_despite_kept_labels_and_restarts_and_vanish_with_the_reader() -> None:
     gc.collect()
     before = memory_files()

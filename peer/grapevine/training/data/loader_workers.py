@@ -79,6 +79,7 @@ class Prefetched:
         if list(islice(requested, len(indices))) != indices:
             self._sampler.restart(indices, position)
             self._blocks, self._left = iter(self._loader), []
+        self._sampler.pass_samples = len(indices)
         samples, batch = self._left, None
         while len(samples) < len(indices):
             block = next(self._blocks)
@@ -144,11 +145,13 @@ class _Sampler:
 
     Attributes:
         requested: The indices that the DataLoader has taken. Its user removes those whose samples it has consumed.
+        pass_samples: The expected size of the following passes. New blocks end where these do, so that their batches are usable.
     """
 
     def __init__(self, order: SampleStream, *, has_positions: bool) -> None:
         self._order, self._has_positions, self._position = order, has_positions, 0
         self._first: list[int] = []
+        self.pass_samples = 1
         self.requested: deque[int] = deque()
 
     def restart(self, indices: list[int], position: int) -> None:
@@ -156,7 +159,7 @@ class _Sampler:
         order.seek(position)
         order.chunk_samples = len(indices)
         order.next()
-        self._first, self._position = indices, position
+        self._first, self._position, self.pass_samples = indices, position, len(indices)
         self.requested.clear()
 
     def __iter__(self) -> Iterator[list[Any]]:
@@ -165,6 +168,8 @@ class _Sampler:
             self.requested.extend(indices)
             yield with_positions(indices, position) if self._has_positions else indices
             position = self._order.position
+            if self._order.stride is None:
+                self._order.chunk_samples = self.pass_samples - len(self.requested) % self.pass_samples
             indices = self._order.next().tolist()
 
 
