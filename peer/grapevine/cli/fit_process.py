@@ -20,9 +20,9 @@ from grapevine.system.limits import check_sizes
 from grapevine.tasks.launch.fit_files import Outcome, Request
 from grapevine_topology import TopologyError
 from grapevine_topology.suggestion import suggest
-lazy from grapevine.tasks.launch.fit_results import (
-    FitResults,
-)  # it imports torch, for which the fork server must not wait
+
+# This module imports torch, for which the fork server must not wait.
+lazy from grapevine.tasks.launch.fit_results import FitResults
 
 
 def main() -> None:

@@ -3,7 +3,6 @@ peer would write to the half million objects of torch, and so each peer would ge
 
 from grapevine.system.quick_imports import quick_imports
 
-with (
-    quick_imports()
-):  # its end freezes the objects and enables the collector, and it ends the freeze in time for Triton
+# The end of this block freezes the objects and enables the collector. It also arranges that the freeze ends in time for Triton.
+with quick_imports():
     pass

@@ -298,9 +298,8 @@ class LocalPeer:
 
 async def _run(slot: Slot, end: socket.socket) -> ExitCode:
     def prepare(peer: TaskPeer) -> None:
-        with suppress(
-            OSError
-        ):  # the channel would send this first message only after the checks, which block its event loop
+        # The channel would send this first message only after the checks, which block its event loop.
+        with suppress(OSError):
             end.sendall(encoded("fingerprint", peer.parts.identity.fingerprint))
         peer.prepare()
 
