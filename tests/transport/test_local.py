@@ -20,6 +20,7 @@ import pytest
 import torch
 import uvloop
 
+from grapevine.system.memory_file import CAN_SHARE, create_memory_file
 from grapevine.transport import local
 from grapevine.transport.base import ExchangeKey
 from grapevine.transport.grpc import GrpcTransport
@@ -38,7 +39,7 @@ from grapevine.transport.message_stream import SlowNetwork, StreamClosed
 from .proxy import Proxy
 from .rig import KEYRING, PATIENCE_SECONDS, Member, Recorder, Rig, StubService, identity, loss_reasons
 
-pytestmark = pytest.mark.skipif(not local.CAN_SHARE, reason="local connections need Linux")
+pytestmark = pytest.mark.skipif(not CAN_SHARE, reason="local connections need Linux")
 
 K = ExchangeKey
 CLONE_NEWNET = 0x40000000
@@ -290,7 +291,7 @@ async def test_memory_of_another_process_is_refused(monkeypatch: pytest.MonkeyPa
     link: asyncio.Future[LocalConnection] = asyncio.get_running_loop().create_future()
     local_socket = LocalSocket({7: link})
     await local_socket.start()
-    files = iter(local.create_memory_file() for _ in range(2))
+    files = iter(create_memory_file() for _ in range(2))
 
     def open_other(path: str, flags: int) -> int:
         file = next(files)
