@@ -11,3 +11,8 @@ def median(values: Iterable[float]) -> float:
 def median_low[N: float](values: Iterable[N]) -> N:
     ordered = sorted(values)
     return ordered[(len(ordered) - 1) // 2]
+
+
+def median_high[N: float](values: Iterable[N]) -> N:
+    ordered = sorted(values)
+    return ordered[len(ordered) // 2]

@@ -5,12 +5,12 @@ The log keeps the last MAX_EVENTS events. If the same event happens again within
 event. So an event that is repeated often does not push the other events out of the log. All methods get the time as an argument.
 """
 
-import statistics
 from collections import Counter, deque
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any
 
+from grapevine.balancing.medians import median_high
 from grapevine.members.records import Member, State
 from grapevine.members.script_status import ScriptStatus
 
@@ -228,10 +228,7 @@ class EventLog:
             members: The latest records of the peers that compute gradients.
         """
         rates = {m.slot: m.digest.samples_per_second for m in members if m.state is State.TRAINING and m.digest.samples}
-        usual, validating = (
-            statistics.median_high(rates.values() or [0.0]),
-            {m.slot for m in members if m.is_validating},
-        )
+        usual, validating = median_high(rates.values() or [0.0]), {m.slot for m in members if m.is_validating}
         slow = {peer for peer, rate in rates.items() if rate < STRAGGLES_BELOW * usual} - validating
         self._slow.update(
             slow, {peer for peer in self._slow.reported if rates.get(peer, usual) >= KEEPS_UP_ABOVE * usual}
