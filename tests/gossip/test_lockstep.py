@@ -6,9 +6,9 @@ from collections.abc import Callable
 import pytest
 
 from grapevine.gossip.ending import RETURN_SECONDS
-from grapevine.members.loop_progress import LoopProgress, Reason, packed_positions
+from grapevine.members.loop_progress import LEAD, LoopProgress, Reason, packed_positions
 from grapevine.members.site_lengths import Lengths, SitePlan
-from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
+from grapevine.sites.protocol.lockstep import Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.rates import Rates
 
 AT_TEN = LoopProgress(steps=10, rounds=10)

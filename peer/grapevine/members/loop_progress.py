@@ -11,6 +11,8 @@ MAX_RATES: Final = 4
 MAX_SCHEDULERS: Final = 8
 #: The `total` of a loop that has no end of its own.
 ENDLESS: Final = MAX_COUNT
+#: The maximum number of rounds by which a site may be ahead of another live site (sites/protocol/lockstep.py).
+LEAD: Final = 2
 
 
 class Reason(IntEnum):

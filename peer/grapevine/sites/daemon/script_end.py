@@ -13,11 +13,10 @@ from grapevine.daemon.round_runner import RoundRunner
 from grapevine.daemon.watches.partition_watch import PartitionWatch
 from grapevine.gossip.ending import RETURN_SECONDS, Ending, trains_on
 from grapevine.members.absence import Absence
-from grapevine.members.loop_progress import LoopProgress
+from grapevine.members.loop_progress import LEAD, LoopProgress
 from grapevine.members.records import Member, State
 from grapevine.options.config import Config
 from grapevine.sites.channel.gossip import MeanReport
-from grapevine.sites.protocol.lockstep import LEAD
 
 #: The pause between two checks of the records.
 CHECK_SECONDS: Final = 0.05

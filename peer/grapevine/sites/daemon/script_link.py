@@ -22,7 +22,7 @@ from grapevine.daemon.peer import Peer
 from grapevine.daemon.watches.link_watch import longest_round_trip
 from grapevine.gossip.allreduce.ring import RingAlgorithm
 from grapevine.members.digest import publish_every
-from grapevine.members.loop_progress import ENDLESS, LoopProgress, Reason, batch_sizes
+from grapevine.members.loop_progress import ENDLESS, LEAD, LoopProgress, Reason, batch_sizes
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.sites.channel.connection import Message
 from grapevine.sites.channel.gossip import (
@@ -45,7 +45,7 @@ from grapevine.sites.daemon.script_connection import ScriptConnection
 from grapevine.sites.daemon.script_end import STUCK_SECONDS, ScriptEnd, all_loops, other_loops
 from grapevine.sites.daemon.script_trainer import ScriptTrainer
 from grapevine.sites.protocol.chunk_pace import Pacemakers
-from grapevine.sites.protocol.lockstep import LEAD, Lockstep, displacement_weight, last_step
+from grapevine.sites.protocol.lockstep import Lockstep, displacement_weight, last_step
 from grapevine.sites.protocol.pacing import Pacing
 from grapevine.sites.protocol.rates import Rates
 from grapevine.sites.protocol.site_standing import (

@@ -9,11 +9,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from grapevine.gossip.ending import RETURN_SECONDS, ends
-from grapevine.members.loop_progress import NO_LOOP, LoopProgress
+from grapevine.members.loop_progress import LEAD, NO_LOOP, LoopProgress
 from grapevine.members.site_lengths import SitePlan, longest_of
 
-#: The maximum number of rounds by which a site may be ahead of another live site.
-LEAD: Final = 2
 #: With local steps, the mean weight of all sites exceeds 1 by at most this much. From a mean of 2, the rounds can diverge.
 MAX_OVERSHOOT: Final = 0.5
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from grapevine.members.absence import Absence
-from grapevine.members.loop_progress import LoopProgress, Reason
-from grapevine.sites.protocol.lockstep import LEAD
+from grapevine.members.loop_progress import LEAD, LoopProgress, Reason
 
 #: A site that can be reached is missing only when the others have made more than this many rounds without it.
 SLACK_ROUNDS: Final = 2 * LEAD

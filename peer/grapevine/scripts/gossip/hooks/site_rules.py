@@ -7,6 +7,7 @@ from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
+from grapevine.members.loop_progress import LEAD
 from grapevine.members.site_lengths import Lengths, SitePlan
 from grapevine.options.request import ClusterRequest
 from grapevine.scripts.gossip.hooks.first_inputs import FirstInputs
@@ -18,7 +19,6 @@ from grapevine.scripts.runtime.loader.position import Phase
 from grapevine.scripts.runtime.step_gradients.site_hooks import SiteGradients
 from grapevine.sites.channel.gossip import OLD_RUN
 from grapevine.sites.core.daemon_connection import ClusterError
-from grapevine.sites.protocol.lockstep import LEAD
 from grapevine.system.exit_codes import ExitCode
 from grapevine.system.own_process import print_notice, print_warning
 
