@@ -129,7 +129,12 @@ def test_the_metrics_reach_all_pages_and_the_panels(group: StartGroup, browser: 
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
     page.goto(f"http://127.0.0.1:{port}/")
-    for text in ("test loss3.0000", "test accuracy50.0", f"test {NAME}0.2500", "validation of the mean modelstep 40"):
+    for text in (
+        "test loss3.0000",
+        "test accuracy50.0",
+        f"test {NAME}0.25validation",
+        "validation of the mean modelstep 40",
+    ):
         expect(page.locator("#facts")).to_contain_text(text, timeout=TIMEOUT_MS)
     expect(page.locator("#loss path.test")).to_be_visible()
     assert not errors
@@ -147,7 +152,7 @@ def test_the_metrics_reach_all_pages_and_the_panels(group: StartGroup, browser: 
 
     (tmp_path / "seen").touch()
     assert all(each.results() and "has no effect" in each.output for each in sites)
-    expect(page.locator("#facts")).to_contain_text("test last7.0000", timeout=TIMEOUT_MS)
+    expect(page.locator("#facts")).to_contain_text("test last7", timeout=TIMEOUT_MS)
 
 
 @pytest.mark.slow
