@@ -146,3 +146,14 @@ def test_a_broken_connection_between_running_peers_is_one_event() -> None:
     for broken in ([(1, 2)], [(1, 2)], [(1, 2)], list[tuple[int, int]]()):
         log.check_connections({}, {}, {}, broken, 0.0)
     assert texts(log) == ["peers 1 and 2 lost their connection", "peers 1 and 2 are connected again"]
+
+
+def test_a_peer_that_waits_for_another_one_is_not_slow() -> None:
+    def member(slot: int, rate: float, waits_for: tuple[int, ...]) -> Member:
+        return record(slot, round=5, samples=100, samples_per_second=rate, waits_for=waits_for)
+
+    log, members = EventLog(), [member(0, 90, (3,)), member(1, 10, (3,)), member(2, 10, (3,)), member(3, 90, ())]
+    for at in range(3):
+        log.check_waiting(members, at)
+        log.check_speeds(members)
+    assert log.slow_peers() == {3: "awaited"}

@@ -105,6 +105,7 @@ class EventLog:
         # For each peer, the number of consecutive records that disagree with its current straggler status.
         self._changed: dict[int, int] = {}
         self._stragglers: set[int] = set()
+        self._waiting: set[int] = set()  # their throughput is low because another peer is slow
         self._steps: dict[int, _NewestRound] = {}
         self._script_states: dict[int, str] = {}
         self._lost = _Lasting()
@@ -214,12 +215,13 @@ class EventLog:
 
     def slow_peers(self) -> dict[int, str]:
         """Return the peers that are slow now, each with the strongest sign: "stalled", "awaited", "straggler" or "throughput"."""
-        return {
+        signs = {
             **dict.fromkeys(self._slow.reported, "throughput"),
             **dict.fromkeys(self._stragglers, "straggler"),
             **dict.fromkeys(self._blocking.reported, "awaited"),
             **{peer: "stalled" for peer, step in self._steps.items() if step.is_stalled},
         }
+        return {peer: sign for peer, sign in signs.items() if peer not in self._waiting}
 
     def check_speeds(self, members: Collection[Member]) -> None:
         """Find the peers with a low throughput. With sharded batches, or without common rounds, that is the only sign of a straggler.
@@ -243,6 +245,7 @@ class EventLog:
         Args:
             members: The latest records of all peers.
         """
+        self._waiting = {member.slot for member in members if member.digest.waits_for}
         waits = {
             slot: {*digest.waits_for, *(j for j, share in digest.waited_for.items() if share > WAITS_ABOVE)}
             for slot, digest in ((member.slot, member.digest) for member in members)
