@@ -183,7 +183,7 @@ def test_a_paused_machine_costs_the_others_little_and_makes_the_same_steps(pause
 
 
 def test_the_leader_is_not_lost_while_its_messages_wait_behind_a_large_vector() -> None:
-    cluster = Cluster([0.5] * 4, num_steps=10, exchange_seconds=3.0)
+    cluster = Cluster([0.5] * 4, num_steps=10, exchange_seconds=3.0, can_rest=False)
     cluster.run(until=200)
     cluster.check()
     assert [(machine.step, machine.steps.term) for machine in cluster.machines.values()] == [(10, 1)] * 4

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from grapevine.options.config import Config, validated
+from grapevine.shared_batch.leading.shard_trial import TRIAL_STEPS
 from grapevine.sim.simulate import simulate
 from grapevine.sim.simulator import Simulation
 from tests.nightly import nightly_except
@@ -106,7 +107,8 @@ def test_on_slow_links_simulated_peers_send_8_bits_by_default(
     file.write_text('[network]\nbandwidth = "40Mbit/s"\n')
     settings = timing(2, straggler=(), chunk_seconds=2.0, scenario=str(file), wire_dtype=wire_dtype)
     report = simulate(settings, num_parameters=1_000_000)
-    assert report["wall_seconds"] / 200 == pytest.approx(2.0 + seconds, abs=0.02)
+    trial_seconds = (TRIAL_STEPS + 1) * 1.0  # one peer computes three quarters of these batches
+    assert (report["wall_seconds"] - trial_seconds) / 200 == pytest.approx(2.0 + seconds, abs=0.02)
 
 
 @pytest.mark.slow

@@ -10,8 +10,9 @@ sends heartbeats.
 
 The protocol uses no clock, socket or thread: it gets messages and the time as arguments, and returns messages.
 
-The leader also sizes the shards, and keeps peers idle if one alone is faster (leading/resting.py). Each model state has an id, so a peer
-with a different state copies the right one. A single peer decides, because consensus would need several messages per step.
+The leader also sizes the shards, and keeps peers idle if one alone is faster (leading/resting.py, leading/shard_trial.py). Each model state
+has an id, so a peer with a different state copies the right one. A single peer decides, because consensus would need several messages per
+step.
 
 This engine has its own failure detector (heartbeats.py), besides the membership records of the daemon. Its drivers are
 daemon/step_driver.py for a task, and scripts/loader/daemon for a script.

@@ -97,15 +97,17 @@ class Planner:
         if not present:
             return None
         speeds = dict.fromkeys(present, 1.0) if self._has_equal_shards else roster.speeds.of(present)
+        was_trial = roster.resting.trial.peer is not None
         resting = self._choose_resting(step, speeds, now)
         resting = tuple(slot for slot in resting if slot in roster.peers and speeds.keys() - resting)
         speeds = {slot: speed for slot, speed in speeds.items() if slot not in resting}
         too_far = dict(roster.resting.too_far)
         batch_size = max(0, *(gradient.about.batch_size for gradient in gradients.values()))
-        best = assign_shards(speeds, batch_size, self._min_samples, roster.speeds.to_measure(speeds))
-        chosen = self._divisions.choose(
-            parts, best, partial(imbalance, best=best, speeds=speeds, batch_size=batch_size)
-        )
+        planned = roster.resting.trial.speeds_to_plan(speeds)
+        chosen = best = assign_shards(planned, batch_size, self._min_samples, roster.speeds.to_measure(speeds))
+        if not was_trial and roster.resting.trial.peer is None:
+            excess = partial(imbalance, best=best, speeds=speeds, batch_size=batch_size)
+            chosen = self._divisions.choose(parts, best, excess)
         if not resting and self.plan is not None and self.plan.too_far == too_far and chosen == parts:
             return None
         delay, fastest = max(gradient.num_ahead for gradient in gradients.values()), max(speeds.values())

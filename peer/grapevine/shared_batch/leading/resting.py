@@ -9,6 +9,7 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from grapevine.balancing.shards import WHOLE
+from grapevine.shared_batch.leading.shard_trial import ShardTrial
 from grapevine.shared_batch.leading.team import USEFUL, Team, fastest_of
 from grapevine.shared_batch.messages import Gradient, Join, Message, Plan, Rest, Wake
 from grapevine.shared_batch.probing import Links
@@ -57,6 +58,7 @@ class IdlePeers:
         too_far: The peers that were made idle on joining, each with the seconds that its link needs for a gradient (0 if the steps are too
             short).
         secondaries: The additional processes of a host, whose output is hidden.
+        trial: Estimates the time of a step alone if no peer has measured it.
     """
 
     def __init__(
@@ -71,6 +73,7 @@ class IdlePeers:
         self.links = Links()
         self.too_far: dict[int, float] = {}
         self.secondaries: set[int] = set()
+        self.trial = ShardTrial()
         self._slot = slot
         self._working = working
         self._send = send
@@ -213,6 +216,9 @@ class IdlePeers:
             self._wake()
             self._resting.clear()
             return ()
+        if self.trial.peer is not None:
+            self._team.alone_seconds |= self.trial.add_smaller(gradients)
+            return ()
         self._team.num_prefetched = max(self._team.num_prefetched, *(each.num_ahead for each in gradients.values()), 0)
         samples = sum(gradient.samples for gradient in gradients.values())
         growth = self._growth(step, samples)
@@ -231,12 +237,14 @@ class IdlePeers:
             return ()  # this step is not representative
         self._team.can_shrink = not self._depends_on_copies(speeds)
         size = self._team.add(len(speeds), num_all, step.seconds, now, step.exchanging, step.repeats)
+        fastest = fastest_of(speeds, self.secondaries)
         if size is None:
+            if len(speeds) > 1 and not self._team.alone_seconds:
+                self.trial.add_usual(gradients, step.seconds, step.exchanging, fastest)
             return ()
         if size > len(speeds):
             self._wake()
             return ()
-        fastest = fastest_of(speeds, self.secondaries)
         return tuple(slot for slot in self._working if slot != fastest)
 
     def _growth(self, step: EndedStep, samples: float) -> float:
