@@ -28,7 +28,7 @@ def _after_model(recording: Recording) -> Amount:
 
 
 def _after_steps(recording: Recording) -> Amount:
-    """Return the time until the exit. For the plain loop, it ends with the save, because Python needs a second to unload torch."""
+    """Return the time until the exit. For a Python program, it ends with its last line, because Python needs a second to unload torch."""
     return recording.between(
         recording.marks()[-1].wall, next((each.wall for each in recording.marks("saved")), recording.ended)
     )

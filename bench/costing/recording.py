@@ -172,4 +172,4 @@ def up(workload: Workload, options: str) -> str:
 
 def fit(workload: Workload) -> str:
     call = f"grapevine.fit('costing.task:Timed', peers=2, max_rounds={workload.steps})"
-    return f"{PYTHON} -c {shlex.quote(f'import grapevine; {call}')}"
+    return f"{PYTHON} -c {shlex.quote(f'import grapevine, costing.workload as w; {call}; w.mark("saved")')}"

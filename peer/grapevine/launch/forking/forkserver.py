@@ -43,6 +43,8 @@ OPTIMIZER_MODULE = "grapevine.launch.forking.load_compiler"
 MAX_FOLDER: Final = 72
 #: The fork server imports this module first.
 PAUSE_MODULE = "grapevine.launch.forking.pause_gc"
+#: This module changes how a process exits, so no other one may import it.
+EXIT_MODULE = "grapevine.launch.forking.quick_exit"
 #: The fork server must import this module last, because it affects all objects that exist at this time.
 FREEZE_MODULE = "grapevine.launch.forking.freeze_gc"
 
@@ -59,7 +61,7 @@ def context(config: Config | None = None) -> ForkServerContext:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     makes_optimizers = config is not None and (config.optimizer != "sgd" or is_own_task(config.task))
     made.set_forkserver_preload(
-        [PAUSE_MODULE, *PRELOAD, *([OPTIMIZER_MODULE] if makes_optimizers else []), FREEZE_MODULE]
+        [PAUSE_MODULE, *PRELOAD, *([OPTIMIZER_MODULE] if makes_optimizers else []), EXIT_MODULE, FREEZE_MODULE]
     )
     if METHOD == "forkserver":
         # Otherwise the fork server would search the current folder for the modules of Python, and could find a file of the user.
