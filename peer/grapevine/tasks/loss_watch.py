@@ -3,6 +3,7 @@
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -17,9 +18,12 @@ from grapevine.system.user_errors import describe_error
 from grapevine.tasks.peer import TaskPeer
 from grapevine.tasks.results import loss_of
 from grapevine.tasks.validation.evaluation import EvaluationThread
+from grapevine.training.evaluate import Cancelled
 
 #: How often a peer checks whether its run has got a target, because the vote changes when hosts restart.
 VOTE_SECONDS: Final = 1.0
+#: An evaluation of at most this many seconds runs when the training begins. A longer one waits until it fits its share of the time.
+FIRST_SECONDS: Final = 1.0
 
 
 async def watch_loss(
@@ -37,8 +41,14 @@ async def watch_loss(
             return member.slot < config.peers and not peer.monitor.rests(member.slot)
         return member.slot == peer.peer or not config.method.shares_batches
 
+    def share() -> float:
+        return REQUESTED_SHARE if peer.limits.agreed.target_loss else SHARE
+
+    def is_too_early() -> bool:
+        return evaluator.loss_seconds > max(FIRST_SECONDS, share() * peer.seconds())
+
     async def evaluate(model: Tensor, outcome: Outcome) -> float:
-        loss = await thread.run(partial(loss_of, evaluator, model))
+        loss = await thread.run(lambda cancelled: loss_of(evaluator, model, lambda: cancelled() or is_too_early()))
         if on_loss is not None:
             await thread.run(partial(on_loss, model, outcome, loss))
         return loss
@@ -54,12 +64,12 @@ async def watch_loss(
         evaluator = peer.make_evaluator()
         while not peer.stop_reason:
             began = time.monotonic()
-            share = REQUESTED_SHARE if (target := peer.limits.agreed.target_loss) else SHARE
-            if (target or on_loss is not None) and peer.end.is_evaluator(is_able):
-                await peer.end.check_target(evaluate, peer.seconds())
+            if (peer.limits.agreed.target_loss or on_loss is not None) and peer.end.is_evaluator(is_able):
+                with suppress(Cancelled):
+                    await peer.end.check_target(evaluate, peer.seconds())
             before, elapsed = elapsed, time.monotonic() - began
             usual = min(before, elapsed)  # one wait for a lost peer must not cause a long pause
-            await asyncio.sleep(pause_after(usual, usual, config.eval_every, share))
+            await asyncio.sleep(pause_after(usual, max(usual, evaluator.loss_seconds), config.eval_every, share()))
     except Fatal:
         raise
     except Exception as error:

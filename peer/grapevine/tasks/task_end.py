@@ -428,7 +428,7 @@ class TaskEnd(FinalModel):
         master, integers = self._runner.master, pack_integers(self._parts.replica.integers)
 
         def copy() -> Tensor:
-            model = zeros(self._size + len(integers))
+            model = torch.empty(self._size + len(integers), dtype=torch.float32, device="cpu")
             model[self._size :] = integers
             with master.lock:
                 model[: self._size] = self._parts.algorithm.state.evaluated(master.params, 0)

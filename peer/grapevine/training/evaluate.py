@@ -37,6 +37,8 @@ from grapevine.training.task import Batch, Task, TaskError, num_samples, overrid
 BATCH = 128
 #: After this time, an evaluation lets the training of its peer take a step, so that the neighbours do not time out.
 TURN_SECONDS = 0.5
+#: The duration of an evaluation is estimated from at least this many batches.
+TIMED_BATCHES = 3
 
 log = logging.getLogger("grapevine.evaluation")
 
@@ -105,6 +107,7 @@ class Evaluator:
         self._max_samples, self._may_interrupt = max_samples, False
         self.held_seconds = 0.0  # how long it has kept the module from the training
         self.num_batches = 0  # shows another thread that an evaluation makes progress
+        self._sample_seconds = math.inf  # in the fastest batch so far
 
     @cached_property
     def _train(self) -> _Samples:
@@ -128,6 +131,11 @@ class Evaluator:
             "evaluated_train_samples": len(self._train.indices),
             "evaluated_test_samples": len(self._test.indices),
         }
+
+    @property
+    def loss_seconds(self) -> float:
+        """How long `loss` takes at the speed of the fastest batch so far, or 0 during the first batches, which are slower."""
+        return self._sample_seconds * len(self._train.indices) if self.num_batches >= TIMED_BATCHES else 0.0
 
     def loss(self, vector: Tensor, cancelled: Callable[[], bool] = _never) -> float:
         """Return the mean loss of the model `vector` [d] on the samples of the training set."""
@@ -292,7 +300,9 @@ class Evaluator:
                 copying, samples = time.monotonic() - began, subset()
                 until = time.monotonic() + max(TURN_SECONDS, copying)  # a large model needs longer to be copied
                 while start < len(samples.indices):
+                    began = time.monotonic()
                     mean, accuracy, size = self._next_batch(samples, start, with_accuracy=with_accuracy)
+                    self._sample_seconds = min(self._sample_seconds, (time.monotonic() - began) / size)
                     if mean is not None:  # like the training, skip a batch without labels
                         loss, num_labelled = loss + mean * size, num_labelled + size
                     with_accuracy, right, start = accuracy is not None, right + size * (accuracy or 0.0), start + size

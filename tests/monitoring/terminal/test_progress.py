@@ -30,6 +30,14 @@ def test_a_plain_line_has_the_epoch_and_the_time_left() -> None:
     assert "epoch 1.50/3  50%  1 min 10 s left" in output.getvalue()
 
 
+def test_a_plain_line_has_the_batch_loss_until_the_model_is_evaluated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("grapevine.monitoring.terminal.live.SILENT_SECONDS", 0.0)
+    view = ProgressView(LiteralConsole(file=(output := io.StringIO())), CONFIG)
+    view.ready("here")
+    view.show([], [StatusReply(round=3, seconds=12.0, train_loss=loss) for loss in (2.0, 3.0, float("nan"))])
+    assert output.getvalue().splitlines()[-1] == "   12.0 s  round      3  batch loss 2.5000"
+
+
 def test_the_slowest_peer_counts_if_each_has_its_own_rounds() -> None:
     config = validated({"peers": 2, "algorithm": "ad-psgd", "max_rounds": 10})
     assert RunProgress.of([SLOW, FAST], config).words(config) == ["epoch 0.75", "25%", "3 min 30 s left"]

@@ -122,7 +122,9 @@ class ProgressView(Reporter):
         seconds = max(status.seconds for status in statuses)
         words = RunProgress.of(statuses, self._config).words(self._config)
         words += BestProgress.of(statuses).words(self._config)
-        self.note("  ".join([f"{seconds:7.1f} s  round {mean_round:6.0f}", *words, "evaluating the loss ..."]))
+        if losses := [status.train_loss for status in statuses if math.isfinite(status.train_loss)]:
+            words.insert(0, f"batch loss {value_text('loss', fmean(losses))}")
+        self.note("  ".join([f"{seconds:7.1f} s  round {mean_round:6.0f}", *words]))
 
     def show_summary(self, report: Mapping[str, Any]) -> None:
         """Print the summary of a run, or log all values of the report that describe the whole run."""
@@ -229,7 +231,7 @@ def headline(config: Config, curve: Curve) -> Text:
 def progress_text(config: Config, curve: Curve, alone: Curve = ()) -> Text:
     """Return the time, loss and sparkline of the cluster, and of the single-machine baseline on the same axes."""
     if not curve:
-        return Text("evaluating the loss ...", style="not dim")
+        return Text("the model is not evaluated yet", style="not dim")
     name, points = model_name(config.algorithm), [*curve, *alone]
     target = f"  target {config.target_loss:g}" if config.target_loss is not None else ""
     width = max(len(name), len(ALONE)) if alone else 0
