@@ -45,8 +45,9 @@ class SourceDigests:
         configurations = {name: digest_of(self._working_directory / name) for name in config_files - self._seen}
         self.digests = {name: digest for name, digest in configurations.items() if digest} | self.digests
         script = original(self._working_directory / (file_of_module(sys.modules["__main__"]) or "__main__"))
-        own = self._working_directory, script.parent
-        for path in (_beside(script, original(self._working_directory / name)) for name in module_files - self._seen):
+        own, new = (self._working_directory, script.parent), module_files - self._seen
+        names = new if new and script.is_symlink() else filter(is_user_file, new)  # libraries have thousands
+        for path in (_beside(script, original(self._working_directory / name)) for name in names):
             if not (any(map(path.is_relative_to, own)) and is_user_file(str(path))):
                 continue
             if digest := digest_of(path):
