@@ -7,7 +7,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 
-.PHONY: run test test-fast test-rest test-processes test-all lint types types-all contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study bench-scripts clean
+.PHONY: run test test-fast test-rest test-virtual test-processes test-all lint types types-all contracts unit unit-fast test-docker test-scripts test-clusters test-trackers explore soak soak-script proto docs options api dashboards race agreement study bench-scripts clean
 
 DEMO := $(BIN)/grapevine up --config examples/straggler.toml
 run: $(VENV)/run-ready
@@ -28,7 +28,7 @@ test-fast: $(VENV)/test-ready
 
 # The trackers are installed last, because the frameworks import those that they find.
 test-all:
-	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test types-all test-rest test-processes test-scripts test-clusters test-trackers
+	$(MAKE) --keep-going --jobs 1 $(if $(shell command -v npm),grafana-packages) test types-all test-rest test-virtual test-processes test-scripts test-clusters test-trackers
 
 lint: $(VENV)/test-ready
 	$(BIN)/ruff check .
@@ -43,7 +43,7 @@ contracts: $(VENV)/test-ready
 	$(BIN)/lint-imports
 
 # Always cache bytecode. Otherwise every process that the tests start recompiles all modules.
-unit unit-fast test-rest test-processes test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
+unit unit-fast test-rest test-virtual test-processes test-scripts test-clusters test-trackers: export PYTHONDONTWRITEBYTECODE =
 QUICK := not (slow or processes or docker or scripts)
 unit: $(VENV)/compiled
 	$(BIN)/pytest -n 3 -m "$(QUICK) or smoke"
@@ -51,9 +51,14 @@ unit: $(VENV)/compiled
 unit-fast: $(VENV)/compiled
 	$(BIN)/pytest -n 3 -m "$(QUICK)"
 
-# The slow tests that start no peer as a process
+# The slow tests that start no peer as a process, except for those of the next target
+SLOW := slow and not (processes or docker or scripts or smoke)
 test-rest: $(VENV)/test-ready
-	$(BIN)/pytest -m "slow and not (processes or docker or scripts or smoke)"
+	$(BIN)/pytest -m "$(SLOW) and not virtual"
+
+# These never wait, so they need no more workers than cores. The time limit is long, because .ci/run gives them a low priority
+test-virtual: $(VENV)/test-ready
+	$(BIN)/pytest -n auto --maxprocesses 4 --timeout 900 -m "$(SLOW) and virtual"
 
 # Real runs. Each test starts several peers, so there are few workers; but one more than cores, because the peers often wait
 WORKERS ?= 3

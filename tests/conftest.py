@@ -3,6 +3,7 @@ logging."""
 
 import atexit
 import gc
+import inspect
 import logging
 import multiprocessing
 import os
@@ -13,6 +14,7 @@ import threading
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
 import hypothesis
 import pytest
@@ -51,7 +53,12 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Let the marker `nightly` imply `scripts`, and the fixture `machine` imply `processes`."""
+    """Let the marker `nightly` imply `scripts`, and the fixture `machine` imply `processes`. Mark the simulations as `virtual`."""
+    # A coroutine runs on the real clock, and Hypothesis reads that clock too.
+    function = getattr(item, "function", None)
+    is_timed = inspect.iscoroutinefunction(function) or hasattr(function, "hypothesis")
+    if item.nodeid.startswith(("tests/sim/", "tests/virtual/")) and not is_timed:
+        item.add_marker("virtual")
     if "machine" in getattr(item, "fixturenames", ()):
         item.add_marker("processes")
     if item.get_closest_marker("nightly"):
@@ -85,6 +92,16 @@ def own_variables(request: pytest.FixtureRequest) -> Iterator[None]:
         # The `__loader__` of a test module and each `request` lead to the whole session.
         patch.setattr(references, "_CLOSED", references._CLOSED | of_pytest)
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def untraced_seeds() -> None:
+    """Keep `torch.manual_seed` from formatting the call stack for each kind of accelerator, which torch shows only if the accelerator fails
+    later. With the deep stack of pytest, this would take 7 % of the time of the tests with peers."""
+    import torch
+
+    for backend in (torch.cuda, torch.mtia, torch.xpu):
+        vars(backend)["traceback"] = SimpleNamespace(format_stack=list)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -13,6 +13,7 @@ from grapevine.options.default_graph import MAX_RING_PEERS
 from grapevine.tasks.peer import TaskPeer
 from grapevine.transport.base import Transport
 from grapevine.transport.grpc import GrpcTransport
+from tests.daemon.fingerprints import cached_fingerprints
 from tests.transport.memory import MemoryNetwork
 from tests.transport.rig import KEYRING
 
@@ -69,7 +70,10 @@ class Rig:
     def build(self) -> Rig:
         torch.set_num_threads(1)  # as in the process of a peer
         make_transport = self.network.transport_of if self.over == "memory" else grpc_transport
-        self.peers += [TaskPeer(self.configs.get(i, self.config), i, make_transport) for i in range(self.config.peers)]
+        with cached_fingerprints():
+            self.peers += [
+                TaskPeer(self.configs.get(i, self.config), i, make_transport) for i in range(self.config.peers)
+            ]
         return self
 
     async def run(self, *, delays: Sequence[float] | None = None) -> list[PeerSummary]:

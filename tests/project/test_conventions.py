@@ -133,10 +133,10 @@ def test_each_make_target_in_the_documentation_exists() -> None:
 
 
 def test_the_targets_together_run_each_test_once() -> None:
-    targets = ["unit", "test-rest", "test-processes", "test-scripts"]
+    targets = ["unit", "test-rest", "test-virtual", "test-processes", "test-scripts"]
     commands = subprocess.check_output(["make", "-n", *targets, "MARKERS=scripts"], cwd=ROOT, text=True, timeout=30)
     expressions = re.findall(r"""pytest .*-m ["'](.*?)["']""", commands)
-    names = ("slow", "processes", "docker", "scripts", "smoke")
+    names = ("slow", "processes", "docker", "scripts", "smoke", "virtual")
     for values in itertools.product((False, True), repeat=len(names)):
         marks = dict(zip(names, values, strict=True))
         assert sum(eval(each, {}, marks) for each in expressions) == 1 or (marks["smoke"] and marks["scripts"]), marks

@@ -8,12 +8,14 @@ from contextlib import AbstractContextManager
 from typing import Any, ClassVar
 from unittest import mock
 
+import pytest
 import torch
 from torch import Tensor
 
 from grapevine.daemon import round_runner
 from grapevine.gossip.core.effects import Accumulated
 from grapevine.training.chunks.trainer import Trainer, _Work
+from tests.daemon.fingerprints import cached_fingerprints
 from tests.daemon.tasks import Linear
 from tests.virtual import loop as virtual
 from tests.virtual.loop import VirtualLoop
@@ -105,6 +107,7 @@ def run_peers[T](main: Callable[[VirtualLoop], Coroutine[Any, Any, T]], seed: in
     torch.set_num_threads(1)
     inline = 0 if off_loop else round_runner.INLINE
     with (
+        cached_fingerprints(),
         mock.patch("grapevine.tasks.parts.Trainer", LoopTrainer),
         mock.patch.object(round_runner, "INLINE", inline),
         # The random numbers must be the same if a run is repeated.
@@ -122,4 +125,5 @@ def in_virtual_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callab
     def run(*args: P.args, **kwargs: P.kwargs) -> None:
         run_peers(lambda loop: test(*args, **kwargs))
 
+    pytest.mark.virtual(run)
     return run
