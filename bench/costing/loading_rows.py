@@ -31,6 +31,7 @@ ROWS: Final = [
     _read("images", "images from a loader worker", measure=partial(_reading, "images"), is_main=True),
     _read("images-collate", "the same with `collate_fn`", measure=partial(_reading, "collated images"), is_main=True),
     _read("hugging-face", "a Hugging Face dataset", measure=partial(_reading, "hugging face"), is_main=True),
+    _read("image-stream", "a stream of images from a loader worker", measure=partial(_reading, "image stream")),
     _read("sequences", "padded sequences from a loader worker", measure=partial(_reading, "sequences")),
     _train("up-images", "a batch of `up` with images and a tiny model", measure=partial(_training, "images")),
     _train("up-hugging-face", "the same with a Hugging Face dataset", measure=partial(_training, "hugging face")),

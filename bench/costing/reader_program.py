@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterator
 
 import numpy as np
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 from costing.samples import DATA, TRAIN_SAMPLES
 from costing.workload import Workload, mark
@@ -17,15 +17,16 @@ from grapevine.training.data.sampling import SampleStream
 def of_task(workload: Workload) -> Iterator[object]:
     make_data, options = DATA[workload.data]
     ahead, order = (SampleStream(np.arange(TRAIN_SAMPLES), 0, 0, workload.batch_size) for _ in range(2))
-    read = batch_reader(make_data(TRAIN_SAMPLES), options, ahead)
+    read = batch_reader(data := make_data(TRAIN_SAMPLES), options, ahead)
     while True:
-        position = order.position
-        yield read(order.next(), position)
+        position, indices = order.position, order.next()
+        yield read(position + np.arange(len(indices)) if isinstance(data, IterableDataset) else indices, position)
 
 
 def of_loader(workload: Workload) -> Iterator[object]:
     make_data, options = DATA[workload.data]
-    loader = DataLoader(make_data(TRAIN_SAMPLES), workload.batch_size, shuffle=True, **options)
+    data = make_data(TRAIN_SAMPLES)
+    loader = DataLoader(data, workload.batch_size, shuffle=not isinstance(data, IterableDataset), **options)
     return itertools.chain.from_iterable(itertools.repeat(loader))
 
 

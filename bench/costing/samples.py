@@ -1,12 +1,12 @@
 """The datasets of the workloads, each with the options of its DataLoader."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import Dataset, TensorDataset, default_collate
+from torch.utils.data import Dataset, IterableDataset, TensorDataset, default_collate
 
 from costing.models import CLASSES, FEATURES
 
@@ -29,6 +29,14 @@ class Images(Dataset[tuple[Tensor, int]]):
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
         return self._image * (index % CLASSES / CLASSES), index % CLASSES
+
+
+class ImageStream(IterableDataset[tuple[Tensor, int]]):
+    def __init__(self, count: int) -> None:
+        self._images = Images(count)
+
+    def __iter__(self) -> Iterator[tuple[Tensor, int]]:
+        return map(self._images.__getitem__, range(len(self._images)))
 
 
 def _hugging_face(count: int) -> Any:
@@ -70,6 +78,7 @@ DATA: Final[dict[str, tuple[Callable[[int], Any], dict[str, Any]]]] = {
     "tensors": (_tensors, {}),
     "images": (Images, {"num_workers": 1}),
     "collated images": (Images, {"num_workers": 1, "collate_fn": _own_collate}),
+    "image stream": (ImageStream, {"num_workers": 1}),
     "hugging face": (_hugging_face, {"collate_fn": _columns}),
     "sequences": (Sequences, {"num_workers": 1, "collate_fn": _padded}),
 }

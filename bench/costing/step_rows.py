@@ -69,7 +69,10 @@ _DPSGD, _MUON, _MASTER = "--peers 2 --algorithm dpsgd", "muon and adamw", "maste
 ROWS: Final = [
     _row("up-1", "a batch of `up`, one peer", measure=_up("--peers 1"), is_main=True),
     _row("up-2", "a batch of `up`, two peers", measure=_up("--peers 2"), is_main=True),
-    _row("up-dpsgd", "the same with `dpsgd`", measure=_up(_DPSGD), is_main=True),
+    _row(
+        "up-large-batch", "the same with 512 samples", measure=_up("--peers 2", batch_size=512, steps=40), is_main=True
+    ),
+    _row("up-dpsgd", "a batch of `dpsgd`", measure=_up(_DPSGD), is_main=True),
     _row("up-ring", "the same with the ring", measure=_up("--peers 2 --algorithm ring-all-reduce"), is_main=True),
     _row("up-fixed-rate", "a batch of `dpsgd` with `--no-scale-lr`", measure=_up(f"{_DPSGD} --no-scale-lr")),
     _row("up-optimizers", "a batch of `up` with Muon and AdamW", measure=_up("--peers 2", optimizer=_MUON)),

@@ -136,6 +136,16 @@ def test_slots_are_reused_despite_kept_labels_and_restarts_and_vanish_with_the_r
     assert memory_files().keys() == before.keys()
 
 
+def test_a_stream_passes_through_slots_for_its_kept_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reading, "KEPT_SAMPLES", 16)
+    before = memory_files()
+    read, order = reader(Stream())
+    labels = [label for _ in range(75) for label in next_batch(read, order)["nested"]["label"].tolist()]
+    assert labels == [*range(100)] * 3
+    (size,) = (size for name, size in memory_files().items() if name not in before)
+    assert 16 * IMAGE_BYTES < size < 8 * 8 * IMAGE_BYTES * 1.25, "the kept blocks, a new one and those ahead"
+
+
 def test_the_default_batch_needs_no_room_in_dev_shm(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.UntypedStorage, "_new_shared", mock.Mock(side_effect=RuntimeError("no space left")))
     monkeypatch.setattr(reading, "unpacked", mock.Mock(side_effect=AssertionError))

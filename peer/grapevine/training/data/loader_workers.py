@@ -1,7 +1,7 @@
 """Prefetches the samples of a task with persistent DataLoader workers.
 
 The workers send single samples, because the size of a pass is known only when the peer starts it. With a map-style dataset, they also
-collate a batch of the expected size, and send both through memory (block_files.py).
+collate a batch of the expected size. Both travel through memory (block_files.py).
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, count, islice
+from itertools import count, islice
 from multiprocessing import parent_process
 from multiprocessing.reduction import ForkingPickler
 from operator import methodcaller
@@ -27,7 +27,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
 
 from grapevine.system.generators import SECRET_BIT, seed_cpu_generators
-from grapevine.training.data.block_files import BlockFile, Loaded, Rows, block_files, by_value
+from grapevine.training.data.block_files import BlockFile, Loaded, Rows, block_files, by_value, unpacked
 from grapevine.training.data.map_epochs import MapEpochs, with_positions
 from grapevine.training.data.samplers import SELECTING
 from grapevine.training.data.sampling import SampleStream
@@ -112,10 +112,15 @@ class _InWorker(Dataset[Any]):
 def _with_batch(collate: Callable[[list[Any]], Any] | None, files: list[BlockFile], samples: list[Any]) -> object:
     """Collate the samples in a worker. The result arrives as `Loaded`."""
     batch, rows = (collate(samples), {}) if collate is not None else _default_batch(samples)
+    return _sent(files, samples, batch, rows)
+
+
+def _sent(files: list[BlockFile], samples: list[Any], batch: Any = None, rows: Rows | None = None) -> object:
+    """Return what a worker puts into its pipe for a block. It arrives as `Loaded`."""
     loaded, worker = Loaded(samples, batch), get_worker_info()
     if files and worker is not None:
         with suppress(OSError):  # the pipe is only slower
-            return files[worker.id].write(loaded, rows)
+            return files[worker.id].write(loaded, rows or {})
     return loaded
 
 
@@ -183,11 +188,12 @@ def stream_epochs(epochs: Epochs, options: Mapping[str, Any], seed: int, batch_s
     ahead = (options.get("prefetch_factor") or 2) * math.ceil(batch_samples / BLOCK)
     if not epochs.are_alike:
         stream, options = _InTurn(epochs, options.get("worker_init_fn")), {**options, "worker_init_fn": None}
+    send = partial(_sent, block_files(num_workers))
     loader = _loader(
-        stream, options, seed, batch_size=BLOCK, collate_fn=list, num_workers=num_workers, prefetch_factor=ahead
+        stream, options, seed, batch_size=BLOCK, collate_fn=send, num_workers=num_workers, prefetch_factor=ahead
     )
     for following in count(1):
-        yield chain.from_iterable(loader)
+        yield (unpacked(sample) for block in loader for sample in block.samples)
         # Hugging Face increments an epoch in shared memory. If it were not set here first, two workers could both increment it.
         epochs.start(following)
 
