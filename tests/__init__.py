@@ -14,8 +14,9 @@ same way (`HeldDigits` in tasks/launch/tasks.py).
   virtual time (virtual/). `make explore EXPLORE=--scripts` and `EXPLORE=--gossip-scripts` explore those of scripts.
 - CI runs few seeds and graphs of a costly test, but all those that are known to have found a fault. The others are `nightly`
   (nightly.py). If the seed selects an engine or a kind of fault, keep a seed for each.
-- `.ci/run` runs the slow tests with the marker `virtual` beside the real processes, with a low priority. `in_virtual_time` sets it, and
-  the tests in sim/ and virtual/ have it unless they are coroutines. Such a test must not depend on the real clock.
+- `.ci/run` runs the slow tests with the marker `virtual` beside the real processes, with a low priority. They must not depend
+  on the real clock. `in_virtual_time` sets the marker. So do the folders shared_batch/, sim/ and virtual/ and an import of `run_peers`,
+  except for coroutines.
 - A test that lacks a program fails in CI; add the program to .ci/install.
 - Hypothesis draws the same examples in each run, except with `.ci/run --all` or `TEST_RANDOM=1`. `TEST_ROUNDS=16` runs each layer of
   scripts/forward/test_properties.py in all gradient modes.

@@ -52,12 +52,17 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def _is_simulation(test: pytest.Function) -> bool:
+    # A coroutine runs on the real clock, and Hypothesis reads that clock too.
+    if inspect.iscoroutinefunction(test.function) or hasattr(test.function, "hypothesis"):
+        return False
+    is_of_folder = test.nodeid.startswith(("tests/shared_batch/", "tests/sim/", "tests/virtual/"))
+    return (is_of_folder or hasattr(test.module, "run_peers")) and not test.get_closest_marker("timeout")
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Let the marker `nightly` imply `scripts`, and the fixture `machine` imply `processes`. Mark the simulations as `virtual`."""
-    # A coroutine runs on the real clock, and Hypothesis reads that clock too.
-    function = getattr(item, "function", None)
-    is_timed = inspect.iscoroutinefunction(function) or hasattr(function, "hypothesis")
-    if item.nodeid.startswith(("tests/sim/", "tests/virtual/")) and not is_timed:
+    if isinstance(item, pytest.Function) and _is_simulation(item):
         item.add_marker("virtual")
     if "machine" in getattr(item, "fixturenames", ()):
         item.add_marker("processes")

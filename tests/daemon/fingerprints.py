@@ -36,7 +36,9 @@ def _is_plain(tensor: Tensor) -> bool:
 
 
 def _hash_of(tensor: Tensor) -> int:
-    return hash(tensor.detach().flatten().contiguous().view(torch.uint8).numpy().tobytes())
+    return hash(
+        tensor.detach().flatten().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes()
+    )
 
 
 def _cached_code_sketches(task: type, layers: Iterable[type], *, is_private: bool = False) -> CodeSketches:
