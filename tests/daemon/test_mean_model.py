@@ -93,6 +93,25 @@ async def test_each_healthy_model_has_its_weight(quarantined: tuple[int, ...]) -
 
 
 @in_virtual_time
+async def test_only_the_named_peers_take_part() -> None:
+    network, named = Network("complete", 9, size=9), [1, 2, 5, 7]
+    mean = await network.peers[2].compute([1, 5, 7], 0)
+    torch.testing.assert_close(mean, network.models[named].mean(0))
+    assert {peer for link in network.num_bytes for peer in link} == {*named}
+
+
+@in_virtual_time
+async def test_the_request_of_a_survey_does_not_grow_with_the_cluster() -> None:
+    """It is flooded, and most links carry nothing else."""
+    least = []
+    for num_peers in (12, 60):
+        network = Network("torus", num_peers, size=1)
+        await network.peers[0].gather(range(1, num_peers), torch.zeros(0))
+        least.append(min(network.num_bytes.values()))
+    assert least[1] < 1.1 * least[0]
+
+
+@in_virtual_time
 async def test_a_peer_with_a_negative_weight_is_left_out() -> None:
     network = Network("star", 4, size=9)
     network.weights[2] = -1.0

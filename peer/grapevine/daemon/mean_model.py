@@ -54,6 +54,12 @@ def spanning_tree(root: int, links: Mapping[int, Collection[int]]) -> Rows:
     return tuple(edges)
 
 
+def _ranges(peers: set[int]) -> Rows:
+    """Return the rows (start, stop) of consecutive ids. Their number grows with the missing peers, and not with the cluster."""
+    starts, stops = (j for j in peers if j - 1 not in peers), (j + 1 for j in peers if j + 1 not in peers)
+    return tuple(zip(sorted(starts), sorted(stops), strict=True))
+
+
 def _subtree(root: int, tree: Rows) -> Rows:
     edges, reached = [], {root}
     for edge in tree:
@@ -161,7 +167,7 @@ class MeanModel:
         faults = Counter[int]()
         while True:
             members = {self._peer, *(j for j in others if faults[j] < MAX_FAULTS)}
-            rows = await self._survey(secrets.randbits(31), members)
+            rows = await self._survey(secrets.randbits(31), _ranges(members))
             links = {row[0]: members.intersection(row[1:]) for row in rows if row and row[0] in members}
             if unheard := set[int]().union(*links.values()) - links.keys():  # their replies may have passed a lost peer
                 faults.update(unheard)
@@ -189,7 +195,7 @@ class MeanModel:
     async def _serve(self, stream: Stream, request: Message) -> None:
         if request.kind == "survey":
             if request.rows and request.number not in self._surveys:
-                await stream.write(rows=await self._survey(request.number, set(request.rows[0])))
+                await stream.write(rows=await self._survey(request.number, request.rows))
         elif request.kind in ("reduce", "gather", "interim"):
             await self._reduce(stream, request)
         elif (mean := self.mean) is not None:
@@ -197,12 +203,17 @@ class MeanModel:
                 await stream.write(mean[place])
             await stream.drain()
 
-    async def _survey(self, number: int, members: set[int]) -> Rows:
-        """Return a row (peer, *its neighbours) for this peer, and for each member that the survey reaches through it first."""
+    async def _survey(self, number: int, members: Rows) -> Rows:
+        """Return a row (peer, *its neighbours) for this peer, and for each member that the survey reaches through it first.
+
+        Args:
+            members: The result of `_ranges`.
+        """
         self._surveys.append(number)
-        neighbors, rows = sorted(members.intersection(self._transport.linked())), list[tuple[int, ...]]()
+        ranges, rows = [range(*row) for row in members if len(row) == 2], list[tuple[int, ...]]()
+        neighbors = sorted(j for j in self._transport.linked() if any(j in each for each in ranges))
         with ExitStack() as stack:
-            asked = [stack.enter_context(self._streams.request(j, "survey", number, ((*members,),))) for j in neighbors]
+            asked = [stack.enter_context(self._streams.request(j, "survey", number, members)) for j in neighbors]
             for stream in asked:
                 with suppress(StreamBroken):
                     rows += await stream.read_rows()
