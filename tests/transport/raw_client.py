@@ -11,6 +11,7 @@ from grapevine.system.version import __version__
 from grapevine.transport import grpc as grpc_transport
 from grapevine.transport.base import ExchangeKey, Identity
 from grapevine.transport.codec import encode_header
+from grapevine.transport.deflate import Inflater
 from grapevine.transport.handshake import PROTOCOL
 from grapevine.wire import gossip_pb2 as wire
 
@@ -38,6 +39,8 @@ class RawClient:
         self.identity = identity(0) if me is None else me
         self.channel = channel_to(address, self.identity.peer)
         self.tag = 0
+        self._inflater = Inflater()
+        self._unread: list[bytes] = []
 
     async def connect(self) -> None:
         """Perform the handshake, and open the stream for frames. Frames contain the parts of a vector."""
@@ -65,9 +68,17 @@ class RawClient:
         await self.control.write(message.SerializeToString())
 
     async def receive_control(self) -> wire.ControlMessage:
-        message = await self.control.read()
-        assert isinstance(message, bytes)
-        return wire.ControlMessage.FromString(message)
+        """Return the next message, also if it has arrived in a bundle or compressed."""
+        if not self._unread:
+            data = await self.control.read()
+            assert isinstance(data, bytes)
+            self._unread += wire.ControlMessage.FromString(data).bundle.messages or [data]
+        message = wire.ControlMessage.FromString(self._unread.pop(0))
+        if message.deflated:
+            inflated = self._inflater.inflate(message.deflated)
+            assert inflated is not None
+            message.ParseFromString(inflated)
+        return message
 
     def frame(self, round: int, values: list[float], total: int | None = None, offset: int = 0) -> bytes:
         """Return a frame with these values, for the exchange of this round.

@@ -119,6 +119,14 @@ async def test_only_valid_tallies_arrive(rig: Rig) -> None:
     assert b.recorder.tallies == [valid]
 
 
+async def test_a_closed_message_arrives_with_its_other_peers_unless_one_does_not_exist(rig: Rig) -> None:
+    a, b = await rig.pair()
+    for others in ((0, 1 << 16), (0,)):
+        assert a.transport.send_closed(1, Closed(1, 4, others=others))
+    await b.recorder.until(lambda: bool(b.recorder.closed))
+    assert (b.recorder.closed, b.recorder.dropped) == ([(0, Closed(1, 4, others=(0,)))], ["closed"])
+
+
 async def test_a_batch_of_closed_messages_arrives_up_to_an_invalid_one(rig: Rig) -> None:
     a, b = await rig.pair()
     with mock.patch.object(b.recorder, "on_closed") as on_closed:

@@ -23,7 +23,7 @@ DOWN_SECONDS = 3.0
 
 
 class Result(NamedTuple):
-    """The losses are those of the worst peer. Traffic is in bytes of control messages per peer and second.
+    """The losses are those of the worst peer. Traffic is in bytes of control messages per peer and second, as links send them.
 
     num_agreeing: the peers that train on the graph of all peers at the end."""
 
@@ -65,8 +65,9 @@ def replace_a_fifth(num_peers: int, seconds: float) -> Result:
 
     def counting_put(sender: ControlSender, message: ControlMessage) -> None:
         nonlocal num_bytes
-        num_bytes += message.ByteSize()
+        queued = len(sender.queue)
         put(sender, message)
+        num_bytes += len(sender.queue[-1]) if len(sender.queue) > queued else 0
 
     async def traffic(seconds: float) -> float:
         before = num_bytes

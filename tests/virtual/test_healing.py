@@ -173,7 +173,10 @@ async def test_a_custom_graph_does_not_grow(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_fifth_of_the_peers_is_replaced() -> None:
-    result = replace_a_fifth(10, seconds=5)
-    assert result.num_agreeing == 10
+@pytest.mark.parametrize("num_peers", [10, pytest.param(36, marks=pytest.mark.nightly)])
+def test_a_fifth_of_the_peers_is_replaced(num_peers: int) -> None:
+    """With 36 peers, the barrier merges its messages. The budget for the control traffic is that of 128 peers."""
+    result = replace_a_fifth(num_peers, seconds=5)
+    assert result.num_agreeing == num_peers
+    assert max(result.traffic_before, result.traffic_after) < 960
     assert result.last_loss < 0.1 * result.first_loss

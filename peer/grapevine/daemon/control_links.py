@@ -168,6 +168,7 @@ class ControlLinks:
             on_view_change=self.view_changed.set,
             wake_at=self._send_records_at,
             needs_all_heartbeats=owner.needs_all_heartbeats,
+            call_later=loop.call_later,
         )
         self.neighbors = Neighbors(self.coordination, transport, owner.metrics, owner.uses_link)
         self.evictions = Evictions(

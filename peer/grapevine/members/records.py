@@ -123,11 +123,13 @@ class Closed(NamedTuple):
 
     Attributes:
         seconds: How long the batch took; 0 if that is unknown, or the batch is unfinished.
+        others: Further peers that have closed this round, of which the sender learned earlier (gossip/round_closing/held_messages.py).
     """
 
     peer: int
     round: int
     seconds: float = 0.0
+    others: tuple[int, ...] = ()
 
 
 class Tally(NamedTuple):

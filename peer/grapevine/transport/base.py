@@ -31,7 +31,7 @@ from grapevine.transport.link import Link
 from grapevine.transport.link import Listener as Listener
 from grapevine.transport.message_stream import MessageStream, SlowNetwork, SlowStream, StreamClosed
 from grapevine.transport.model_difference import pack
-from grapevine.transport.records import to_wire
+from grapevine.transport.records import encode_closed, to_wire
 from grapevine.transport.release import RELEASED as RELEASED
 from grapevine.wire import gossip_pb2 as wire
 from grapevine.wire.slice_header import SliceHeader
@@ -201,7 +201,7 @@ class Transport(ABC):
         return self._links.keys()
 
     def send_closed(self, peer: int, *closed: Closed) -> bool:
-        batch = [wire.Closed(peer=each.peer, round=each.round, seconds=each.seconds) for each in closed]
+        batch = [*map(encode_closed, closed)]
         if len(batch) == 1:
             return self._offer(peer, wire.ControlMessage(closed=batch[0]))
         return self._offer(peer, wire.ControlMessage(closed_batch=wire.ClosedBatch(closed=batch)))

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from itertools import accumulate, islice, takewhile
 from typing import Final
 
+from grapevine.transport.deflate import Deflater
 from grapevine.transport.message_stream import MessageStream
 from grapevine.wire import gossip_pb2 as wire
 
@@ -68,17 +69,25 @@ class ControlSender:
     Args:
         down: A future that is done when the link has ended.
         close: Ends the link with a reason.
+        compresses: Whether to compress the messages (deflate.py). Between the peers of one host, that would only cost time.
 
     Attributes:
         frames_needed: The number of sent frames up to the end of the last vector of an exchange that is not atomic.
     """
 
     def __init__(
-        self, stream: MessageStream, down: asyncio.Future[str], traffic: Traffic, close: Callable[[str], None]
+        self,
+        stream: MessageStream,
+        down: asyncio.Future[str],
+        traffic: Traffic,
+        close: Callable[[str], None],
+        *,
+        compresses: bool = False,
     ) -> None:
         self.queue: deque[bytes] = deque()
         self.frames_needed = 0
         self._stream = stream
+        self._deflater = Deflater() if compresses else None
         self._down = down
         self._traffic = traffic
         self._close = close
@@ -97,7 +106,7 @@ class ControlSender:
         if len(self.queue) >= 2 * MAX_QUEUED:
             self._loop.call_soon(self._close, "the remote peer does not read its control messages")
             return
-        self.queue.append(message.SerializeToString())
+        self.queue.append(message.SerializeToString() if self._deflater is None else self._deflater.serialize(message))
         self._has_messages.set()
 
     def offer(self, message: wire.ControlMessage, *, at_once: bool) -> bool:

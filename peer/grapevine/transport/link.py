@@ -43,10 +43,11 @@ from grapevine.transport.codec import (
     encode_header,
 )
 from grapevine.transport.control import ControlSender, Traffic
+from grapevine.transport.deflate import Inflater
 from grapevine.transport.exchange import ExchangeHandle, LossReason
 from grapevine.transport.handshake import Handshake, parse_control
 from grapevine.transport.message_stream import MessageStream, StreamClosed
-from grapevine.transport.records import from_wire
+from grapevine.transport.records import decode_closed, from_wire
 from grapevine.transport.release import Release
 from grapevine.wire import gossip_pb2 as wire
 from grapevine.wire.slice_header import SliceHeader
@@ -145,7 +146,9 @@ class Link:
         self.peer = session.peer
         self.down: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self.is_faulty = False
-        self.control = ControlSender(local_control or control, self.down, traffic, self.close)
+        self.control = ControlSender(
+            local_control or control, self.down, traffic, self.close, compresses=local_control is None
+        )
         self.release = Release(self.control.put, self.close, session.grace_seconds)
         self._controls_in = (control,) if local_control is None else (control, local_control)
         self._frames = frames
@@ -382,12 +385,19 @@ class Link:
     # control stream
 
     async def _read_control(self, control: MessageStream) -> None:
+        inflater = Inflater()
         while True:
             message = await control.read()
             self._traffic.bytes_received += len(message)
             parsed = parse_control(message)
             is_bundle = parsed is not None and parsed.HasField("bundle")
             for each in map(parse_control, parsed.bundle.messages) if parsed and is_bundle else [parsed]:
+                if each is not None and each.HasField("deflated"):
+                    if (inflated := inflater.inflate(each.deflated)) is None:
+                        self._listener.on_dropped(self.peer, "control")
+                        self.close("it sent an invalid compressed message", is_faulty=True)
+                        return
+                    each = parse_control(inflated)
                 if (refusal := "control" if each is None else self._handle(each)) is not None:
                     self._refuse(refusal)
                 if self.down.done():
@@ -436,10 +446,10 @@ class Link:
         return None
 
     def _handle_closed(self, batch: Sequence[wire.Closed]) -> str | None:
-        for closed in batch:
-            if closed.peer >= self.session.num_peers or not 0 <= closed.seconds < math.inf:
+        for message in batch:
+            if (closed := decode_closed(message, self.session.num_peers)) is None:
                 return "closed"
-            self._listener.on_closed(self.peer, Closed(closed.peer, closed.round, closed.seconds))
+            self._listener.on_closed(self.peer, closed)
         return None
 
     def _handle_begin(self, begin: wire.Begin) -> str | None:

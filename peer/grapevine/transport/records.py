@@ -1,5 +1,6 @@
-"""Converts membership records (grapevine/members/records.py) to protobuf messages and back."""
+"""Converts membership records and CLOSED messages (grapevine/members/records.py) to protobuf messages and back."""
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -11,7 +12,7 @@ from grapevine.members.links import LinkStatus
 from grapevine.members.loop_progress import NO_LOOP, LoopProgress
 from grapevine.members.offer import NO_OFFER, Offer
 from grapevine.members.outcome import NO_OUTCOME, Outcome
-from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Member, Proposal, State, invalid_member_field
+from grapevine.members.records import MAX_IN_MESSAGE, Checkpoint, Closed, Member, Proposal, State, invalid_member_field
 from grapevine.members.script_status import ScriptStatus
 from grapevine.members.validation import Best, Validation
 from grapevine.wire import gossip_pb2 as wire
@@ -192,6 +193,21 @@ def decode_script(message: wire.Digest | wire.StatusReply) -> ScriptStatus | Non
     recomputed, time_parts = dict(script.recomputed), dict(script.time_parts)
     missing = tuple(_to_tuple(Absence, each) for each in script.missing)
     return _to_tuple(ScriptStatus, script, recomputed=recomputed, time_parts=time_parts, missing=missing)
+
+
+def encode_closed(closed: Closed) -> wire.Closed:
+    bits = sum(1 << peer for peer in closed.others)
+    others = bits.to_bytes((bits.bit_length() + 7) // 8, "little")
+    return wire.Closed(peer=closed.peer, round=closed.round, seconds=closed.seconds, others=others)
+
+
+def decode_closed(message: wire.Closed, num_peers: int) -> Closed | None:
+    """Return a received CLOSED message, or None if it is invalid."""
+    bits = int.from_bytes(message.others, "little")
+    if message.peer >= num_peers or bits.bit_length() > num_peers or not 0 <= message.seconds < math.inf:
+        return None
+    others = tuple(peer for peer in range(bits.bit_length()) if bits >> peer & 1)
+    return Closed(message.peer, message.round, message.seconds, others)
 
 
 def _shares(shares: Mapping[int, float]) -> list[wire.Share]:

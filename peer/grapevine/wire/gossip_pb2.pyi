@@ -451,22 +451,26 @@ class Closed(_message.Message):
     PEER_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
     SECONDS_FIELD_NUMBER: _builtins.int
+    OTHERS_FIELD_NUMBER: _builtins.int
     peer: _builtins.int
     """The peer that finished its batch or closed the round."""
     round: _builtins.int
     """The round."""
     seconds: _builtins.float
     """How long the batch took; 0 if that is unknown, or the batch is unfinished."""
+    others: _builtins.bytes
+    """Further peers that have closed the round, of which the sender learned before `peer`. Bit i of byte k stands for the peer 8k + i."""
     def __init__(
         self,
         *,
         peer: _builtins.int = ...,
         round: _builtins.int = ...,
         seconds: _builtins.float = ...,
+        others: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["peer", b"peer", "round", b"round", "seconds", b"seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["others", b"others", "peer", b"peer", "round", b"round", "seconds", b"seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2146,6 +2150,9 @@ class ControlMessage(_message.Message):
     PART_FIELD_NUMBER: _builtins.int
     BEGIN_FIELD_NUMBER: _builtins.int
     BUNDLE_FIELD_NUMBER: _builtins.int
+    DEFLATED_FIELD_NUMBER: _builtins.int
+    deflated: _builtins.bytes
+    """A compressed ControlMessage that is neither a bundle nor compressed itself; see peer/grapevine/transport/deflate.py."""
     @_builtins.property
     def hello(self) -> Global___Hello:
         """The first message."""
@@ -2200,12 +2207,13 @@ class ControlMessage(_message.Message):
         part: Global___Part | None = ...,
         begin: Global___Begin | None = ...,
         bundle: Global___Bundle | None = ...,
+        deflated: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "bundle", b"bundle", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "tally", b"tally", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "bundle", b"bundle", "closed", b"closed", "closed_batch", b"closed_batch", "deflated", b"deflated", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "tally", b"tally", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "bundle", b"bundle", "closed", b"closed", "closed_batch", b"closed_batch", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "tally", b"tally", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort", b"abort", "begin", b"begin", "body", b"body", "bundle", b"bundle", "closed", b"closed", "closed_batch", b"closed_batch", "deflated", b"deflated", "goodbye", b"goodbye", "hello", b"hello", "members", b"members", "part", b"part", "ping", b"ping", "release", b"release", "tally", b"tally", "trace", b"trace", "verdict", b"verdict", "vote", b"vote"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["hello", "verdict", "closed", "closed_batch", "tally", "vote", "abort", "ping", "release", "members", "trace", "goodbye", "part", "begin", "bundle"]  # noqa: Y015
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["hello", "verdict", "closed", "closed_batch", "tally", "vote", "abort", "ping", "release", "members", "trace", "goodbye", "part", "begin", "bundle", "deflated"]  # noqa: Y015
     _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 

@@ -4,7 +4,8 @@ The daemon and the simulator pass in each event with the time, and a `Sender` fo
 
 - Records (members/records.py). From the records and its own links, a peer computes which peers participate in a round, and which it can
   reach.
-- CLOSED messages. Peers forward the first one of each round, and those others that the closing policy needs.
+- CLOSED messages. Peers forward the first one of each round, and those others that the closing policy needs. A large
+  cluster merges them (round_closing/held_messages.py).
 - Tallies of samples (sample_clock.py).
 """
 
@@ -18,11 +19,12 @@ from grapevine.gossip.core.catching_up import CatchingUp
 from grapevine.gossip.core.healer import Healer
 from grapevine.gossip.core.progress import Progress
 from grapevine.gossip.round_closing.allowance import Allowance
+from grapevine.gossip.round_closing.held_messages import MAX_HOLD_SECONDS, HeldMessages, sides_of_tree
 from grapevine.gossip.round_closing.policies import LEFT_BEHIND, ClosedRounds, CloseReason, ClosingPolicy
 from grapevine.members.anomaly import Anomaly, Screened
 from grapevine.members.deadlines import Suspects
 from grapevine.members.digest import Digest
-from grapevine.members.dissemination import Dissemination, RecordSender, WakeAt
+from grapevine.members.dissemination import MAX_SMALL_IF_FLOODED, Dissemination, RecordSender, WakeAt
 from grapevine.members.loop_progress import LoopProgress
 from grapevine.members.records import (
     MAX_BROKEN_LINKS,
@@ -73,6 +75,7 @@ class Coordination:
         process: The id of this peer's process.
         all_train: Whether peers without a record count as training, which simulations assume.
         wake_at, needs_all_heartbeats: See `Dissemination`.
+        call_later: Calls a function after some seconds. Without it, as in simulations, no CLOSED message is held back.
         healer: Keeps the graph in line with the live members. None if the graph is fixed.
         catching_up: Gets the rounds of the other peers, and decides whether this one is behind.
         on_view_change: Called after a change of the records or links. The driver must then call `heal` soon.
@@ -96,6 +99,7 @@ class Coordination:
     all_train: InitVar[bool] = False
     wake_at: InitVar[WakeAt | None] = None
     needs_all_heartbeats: InitVar[bool] = True
+    call_later: Callable[[float, Callable[[], None]], object] | None = None
 
     allowance: Allowance = field(init=False)
     progress: Progress = field(init=False)
@@ -121,6 +125,7 @@ class Coordination:
     is_late: bool = False
 
     _has_rounds: bool = field(init=False)
+    _held: HeldMessages = field(init=False)
     _without_link: set[int] = field(default_factory=set)  # peers to which there should be a link
     _own_closed: int = -1
     _reachable_at: dict[int, float] = field(default_factory=dict)
@@ -135,6 +140,7 @@ class Coordination:
     _view_of: int = -1
     _reached: set[int] | None = None  # the peers that participate and are reachable
     _missing: set[int] | None = None  # the reachable peers that the round waits for
+    _sides: dict[int, set[int]] | None = None  # see `sides_of_tree`
     _connected: set[int] | None = None  # the members that are not lost
     _connected_in: int = -1  # the round whose links gave `_connected`
 
@@ -153,6 +159,7 @@ class Coordination:
         self.allowance = Allowance(self.round_timeout / 2)
         self.progress = Progress(self.round_timeout, self._report_progress)
         self._has_rounds = self.closing.closed_sent_at != "never"
+        self._held = HeldMessages(self.sender.send_closed, self._wake_for_held)
 
     # the round
 
@@ -188,6 +195,7 @@ class Coordination:
         has_waited = self._sent_closed
         if own_done and not has_waited and self.closing.closed_sent_at == "batch":
             self._send_own_closed(now)
+        self._send_due_closed(0)
         reason = self.closing.decide(self, now)
         is_cut = reason in (CloseReason.PEER_CLOSED, CloseReason.QUORUM) and self.closing.grants_allowance
         # A peer that is far behind has to skip rounds, even if its suspension has counted as a wait.
@@ -211,6 +219,7 @@ class Coordination:
             self.allowance.observe_round(now - self.opened_at)
         if not self._sent_closed and reason is not CloseReason.PEER_CLOSED and self._has_rounds:
             self._send_own_closed(now)
+        self._held.send_all()
         self.is_open = False
         first = self.closed.first(self.round)
         self.closed_by = self.peer if first is None or self._was_first else first
@@ -228,6 +237,7 @@ class Coordination:
             self.allowance.observe_batch(self.round, closed.seconds)
             if self._is_forwarded(closed) or self.closing.needs_neighbors:
                 self._forward(closed, self.peer)
+                self._held.send_all()
 
     # the RoundView
 
@@ -256,6 +266,7 @@ class Coordination:
         if self._missing is None:
             expected = reached if reached is not None else set(range(self.members.num_slots)) - {self.peer}
             self._missing = expected.difference(self.closed.closed(self.round), self.idle)
+            self._sides = None
         return self._missing
 
     def _update_reached(self) -> set[int] | None:
@@ -391,6 +402,7 @@ class Coordination:
     def _publish(self, member: Member, now: float) -> None:
         change = self.members.publish(member._replace(round=self.round), now)
         if change.is_urgent:
+            self._held.send_all()
             self.dissemination.send_changes([change], now)
 
     def _update_links(self, now: float, *, may_wait: bool = True) -> None:
@@ -552,8 +564,16 @@ class Coordination:
     def receive_closed(self, sender: int, closed: Closed, now: float) -> str:
         """Handle a CLOSED message from a neighbour. Return its kind (`ClosedRounds.record`), or "own" if it is about this peer."""
         self._message_arrived(sender)
-        if closed.peer == self.peer:
-            return "own"
+        self._held.discard(sender, closed)
+        others = (Closed(peer, closed.round) for peer in closed.others if peer != self.peer)
+        kinds = [self._record_closed(each, sender, now) for each in others]
+        kinds.append(
+            "own" if closed.peer == self.peer else self._receive_one_closed(sender, closed._replace(others=()), now)
+        )
+        self._send_due_closed(kinds.count("new") if closed.round == self.round else 0)
+        return next((kind for kind in kinds if kind in MAY_END_ROUND), kinds[-1])
+
+    def _receive_one_closed(self, sender: int, closed: Closed, now: float) -> str:
         # The answer to an old message can be as old. So a repeated one gets none, or two peers would answer each other forever.
         is_old, rounds = closed.peer == sender and closed.round + STALE_ROUNDS < self.round, (closed.round, self.round)
         if is_old and self._answered.get(sender) != rounds:
@@ -576,6 +596,7 @@ class Coordination:
                 if self.catching_up is not None:
                     self.catching_up.forget(after.slot)
         if urgent:
+            self._held.send_all()
             self.num_changes += 1
             self._view_changed()
             self._update_links(now)
@@ -601,7 +622,11 @@ class Coordination:
             self.requests[sender] = round
             return None
         implied = round if self.payload_means_closed else round - 1
-        return None if implied < self.round else self._record_closed(Closed(sender, implied), sender, now)
+        if implied < self.round:
+            return None
+        kind = self._record_closed(Closed(sender, implied), sender, now)
+        self._send_due_closed(0)
+        return kind
 
     def _message_arrived(self, peer: int) -> None:
         if self.suspects and self.suspects.mark_alive(peer):
@@ -610,7 +635,7 @@ class Coordination:
     # `Closed` messages
 
     def _record_closed(self, closed: Closed, sender: int, now: float, *, is_message: bool = True) -> str:
-        peer, round, seconds = closed
+        peer, round, seconds, _ = closed
         self._see_round(peer, round + 1, now)
         self.allowance.observe_batch(round, seconds)
         is_new, why = self.closed.record(peer, round, self.round)
@@ -638,9 +663,37 @@ class Coordination:
 
     def _forward(self, closed: Closed, sender: int) -> None:
         """Send a CLOSED message to the neighbours in the graph of its round. With another graph, it might not reach all peers."""
-        for j in self._neighbors(closed.round):
-            if j not in (sender, closed.peer):
+        links = [j for j in self._neighbors(closed.round) if j not in (sender, closed.peer)]
+        if self._holds_closed:
+            self._held.add(closed, links)
+        else:
+            for j in links:
                 self.sender.send_closed(j, closed)
+
+    @property
+    def _holds_closed(self) -> bool:
+        members = self.members
+        is_costly = self.closing.needs_every_message and members.num_slots > MAX_SMALL_IF_FLOODED
+        return is_costly and self.call_later is not None and members.own.state is State.TRAINING
+
+    def _wake_for_held(self) -> None:
+        """Even on the longest path, the delays must not add up to a timeout, which would leave out a peer that has finished."""
+        assert self.call_later is not None
+        self.call_later(min(MAX_HOLD_SECONDS, self.round_timeout / 2 / self.members.num_slots), self._held.wake)
+
+    def _send_due_closed(self, num_new: int) -> None:
+        if not self._held:
+            return
+        missing = self._update_missing()
+        if self._sides is None:
+            members, graph = self.members, self._graph_of(self.round)
+            peers = range(members.num_slots) if self._reached is None else {self.peer, *self._reached}
+            self._sides = sides_of_tree(
+                self.peer, peers, lambda i: (j for j in graph(i) if not members.is_broken(i, j))
+            )
+        if self._own_closed < self.round and self.peer not in self.idle:
+            missing = missing | {self.peer}
+        self._held.send_due(self.round, missing, num_new, self._sides)
 
     def forward_tally(self, tally: Tally, sender: int) -> None:
         """Send a tally along the graph of its round, like a CLOSED message."""
