@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from torch import Tensor, nn
-from torch.utils.data import Dataset, Subset
+from torch.utils.data import Dataset, Subset, default_collate
 
 from grapevine.options.config import validated
 from grapevine.sim.simulate import simulate
@@ -52,6 +52,11 @@ class Collated(Negated):
         return torch.tensor(indices), torch.tensor(indices)
 
 
+class DefaultCollated(Negated):
+    def __getitems__(self, indices: list[int]) -> Any:
+        return default_collate([(i, i % 2) for i in indices])  # a list of two tensors
+
+
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1, "multiprocessing_context": "fork"}])
 @pytest.mark.parametrize(("table", "last"), [(Table(), [[4, 0]] * 4), (WithEpochs(), [[2, 0]] * 2 + [[2, 1]] * 2)])
 def test_a_batch_is_one_call_for_each_of_its_epochs(table: Table, last: list[Any], options: dict[str, Any]) -> None:
@@ -64,9 +69,18 @@ def test_a_batch_is_one_call_for_each_of_its_epochs(table: Table, last: list[Any
         assert (rows[:, 0].tolist(), rows[:, 1:].tolist()) == ((indices + 10).tolist(), expected)
 
 
-@pytest.mark.parametrize("data", [Negated(), Wrapper(), Collated()])
+@pytest.mark.parametrize("data", [Negated(), Wrapper(), Collated(), DefaultCollated()])
 def test_getitem_is_used_if_getitems_would_skip_it_or_returns_no_samples(data: Dataset[Any]) -> None:
     assert fetch(data, [1, 2]) == fetch(Subset(data, range(3)), [1, 2]) == [-1, -2]
+
+
+class Rows(Table):
+    def __getitems__(self, indices: list[int]) -> Any:
+        return [torch.full([2], i) for i in indices]
+
+
+def test_two_samples_of_length_two_are_not_taken_for_a_batch() -> None:
+    assert [each.tolist() for each in fetch(Rows(), [3, 4])] == [[3, 3], [4, 4]]
 
 
 class OnTable(Task):
