@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import re
+import select
 import shutil
 import signal
 import socket
@@ -423,17 +424,23 @@ def test_the_page_shows_the_epoch_the_time_left_the_best_value_and_the_test_loss
 
 @pytest.mark.slow
 def test_the_page_of_a_dead_peer_leads_to_a_page_that_answers_without_revealing_the_token(browser: Browser) -> None:
-    monitor, page = make_monitor(), browser.new_page()
+    monitor, page = make_monitor(5), browser.new_page()
     monitor.every = 1.0
     urls: list[str] = []
-    with server_thread(make_monitor(), ("secret",)) as other, socket.socket() as closed:
+    with (
+        server_thread(make_monitor(), ("secret",)) as other,
+        socket.socket() as closed,
+        socket.create_server(("127.0.0.2", 0)) as foreign,
+    ):
         closed.bind(("127.0.0.1", 0))
+        named = f"http://127.0.0.2:{foreign.getsockname()[1]}/"  # for the browser, this is another host
         here, there = f"127.0.0.1:{other.port}", f"127.0.0.1:{closed.getsockname()[1]}"
         receive_records(
             monitor,
             member(1, version=11, address="127.0.0.1:1", page=there),
             member(2, version=11, address="bob.invalid:1", page=here),  # the same port on the loopback of another host
             member(3, version=11, address="127.0.0.1:1", page=here),
+            member(4, version=11, address="bob.invalid:1", page=named),
         )
         with server_thread(monitor, ("secret",)) as server:
             page.goto(f"http://127.0.0.1:{server.port}/?token=secret")
@@ -444,12 +451,14 @@ def test_the_page_of_a_dead_peer_leads_to_a_page_that_answers_without_revealing_
             )
         for _ in range(2):
             expect(page.locator("#offline")).to_contain_text("Peer 0 does not answer.", timeout=TIMEOUT_MS)
-            expect(page.locator("#offline a")).to_have_text(["peer 3"], timeout=TIMEOUT_MS)
+            expect(page.locator("#offline a")).to_have_text(["peer 3", "peer 4"], timeout=TIMEOUT_MS)
             page.reload()
-        expect(page.locator("#offline a")).to_have_attribute("href", f"http://{here}/")
+        expect(page.locator("#offline a").first).to_have_attribute("href", f"http://{here}/")
+        expect(page.locator("#offline")).to_contain_text(f"peer 4 ({named})")
+        assert not select.select([foreign], [], [], 0)[0], "the browser has contacted an address that a member named"
         assert urls
         assert "secret" not in str(urls)
-        page.locator("#offline a").click()
+        page.locator("#offline a").first.click()
         expect(page.locator("#live")).to_have_text("live")
     page.close()
 

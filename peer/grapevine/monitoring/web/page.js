@@ -260,7 +260,7 @@ function drawWarnings() {
 
 const MAX_PROBES = 8, MAX_PAGE_LINKS = 3, PROBE_MS = 3000;
 const isLoopback = (host) => /^(127\.[\d.]+|\[::1\]|(.+\.)?localhost)$/.test(host);
-let answering = null; /* the other pages that have answered this browser; null before the first attempt */
+let pageLinks = null; /* the other pages to which this one leads; null before the first probes have ended */
 /* The peers that were training at the last update. */
 const survivors = () => current.end?.how === "finished" ? []
   : current.peers.filter((row) => row.peer !== about.peer && row.membership === "alive" && row.state === "training");
@@ -271,31 +271,34 @@ function addressOf({ page }) {
   if (url.hostname === URL.parse(ownRow()?.page?.url)?.hostname) url.hostname = location.hostname; /* this name has the cookie */
   return isLoopback(url.hostname) && !isLoopback(location.hostname) ? null : url;
 }
-/* Only the browser can tell which pages it reaches, as through an SSH tunnel. The probe needs no token, and sends none. */
+/* Any member can name any address. So the browser contacts only other ports of this host by itself, and shows the other addresses in full. */
+const isOtherPort = (url) => url.hostname === location.hostname && url.pathname === "/";
+/* Only the browser can tell which ports it reaches, as through an SSH tunnel. The probe needs no token, and sends none. */
 async function probePages() {
-  if (!current || isLive()) { answering = null; return; }
-  const isHere = ({ url }) => url.hostname === location.hostname;
-  const pages = survivors().map((row) => ({ peer: row.peer, url: addressOf(row) })).filter(({ url }) => url)
-    .sort((a, b) => isHere(b) - isHere(a)).slice(0, MAX_PROBES);
-  const results = await Promise.allSettled(pages.map(({ url }) =>
+  if (!current || isLive()) { pageLinks = null; return; }
+  const pages = survivors().map((row) => ({ peer: row.peer, url: addressOf(row) })).filter(({ url }) => url);
+  const probed = pages.filter(({ url }) => isOtherPort(url)).slice(0, MAX_PROBES);
+  const results = await Promise.allSettled(probed.map(({ url }) =>
     fetch(new URL("healthz", url), { mode: "no-cors", credentials: "omit", signal: AbortSignal.timeout(PROBE_MS) })));
-  answering = pages.filter((_, i) => results[i].status === "fulfilled").slice(0, MAX_PAGE_LINKS);
+  const answering = probed.filter((_, i) => results[i].status === "fulfilled");
+  pageLinks = [...answering, ...pages.filter(({ url }) => !isOtherPort(url))].slice(0, MAX_PAGE_LINKS);
   drawOffline();
 }
 function otherPages() {
-  if (answering?.length) {
-    const links = answering.flatMap(({ peer, url }, i) => [i ? ", " : "", element("a", { href: url, rel: "noreferrer" }, `peer ${peer}`)]);
-    const mayNeedToken = answering.some(({ url }) => url.hostname !== location.hostname);
+  if (pageLinks?.length) {
+    const links = pageLinks.flatMap(({ peer, url }, i) =>
+      [i ? ", " : "", element("a", { href: url, rel: "noreferrer" }, `peer ${peer}`), isOtherPort(url) ? "" : ` (${url})`]);
+    const mayNeedToken = pageLinks.some(({ url }) => url.hostname !== location.hostname);
     return ["Follow the run on the page of ", ...links, mayNeedToken ? ". A page on another host asks for its read token." : "."];
   }
-  const other = answering && survivors().find((row) => row.page);
+  const other = pageLinks && survivors().find((row) => row.page);
   if (!other) return [];
   const where = other.page.only_on ? `, which opens only on its host ${other.page.only_on}` : "";
   return [`This browser reaches no other page of the run. That of peer ${other.peer} was ${other.page.url}${where}.`];
 }
 function drawOffline() {
   const parts = isLive() ? [] : otherPages(), line = element("p", {}, ...parts), shown = $("other-pages");
-  $("offline").hidden = !isStale() && !(parts.length && answering.length);
+  $("offline").hidden = !isStale() && !(parts.length && pageLinks.length);
   document.body.classList.toggle("is-stale", isStale());
   const at = new Date(Date.now() - performance.now() + receivedAt).toTimeString().slice(0, 8);
   setText($("silence"), isStale() ? `Peer ${about.peer} does not answer. This page shows its last update, from ${at}.` : "");
@@ -644,7 +647,7 @@ function showOffline(text) {
   const end = current && current.end, wasLive = isLive();
   showConnection(end && end.how !== "failed" ? "over" : "off", end ? end.how : text);
   draw();
-  if (wasLive || !answering) probePages();
+  if (wasLive || !pageLinks) probePages();
 }
 
 /* A reload after the peer has exited: worker.js serves a copy of the page, and this tab has stored the last state. */
@@ -668,7 +671,7 @@ function restore() {
 }
 addEventListener("pagehide", store);
 /* Browsers allow no service worker with plain HTTP to another host. There the browser asks before it discards a result. */
-addEventListener("beforeunload", (event) => { if (current?.end && !canReload && !isLive() && !answering?.length) event.preventDefault(); });
+addEventListener("beforeunload", (event) => { if (current?.end && !canReload && !isLive() && !pageLinks?.length) event.preventDefault(); });
 
 function connect() {
   const source = new EventSource("events");

@@ -18,7 +18,8 @@ from grapevine.monitoring.report.figures import CLOSE_REASONS, PeerSummary
 class Page(NamedTuple):
     """The web page, its service worker, and its Content-Security-Policy.
 
-    The policy allows only the page's own scripts and style, requests to its peer, and the liveness probe of other peers.
+    The policy allows only the page's own scripts and style, requests to its peer, and the liveness probe of other peers. A
+    policy can't name an IPv6 host, so the script itself limits that probe to the host of the page.
     """
 
     html: bytes
