@@ -1,8 +1,9 @@
 """Estimates how long a step of the fastest peer alone would take, from its times for two sizes of its shard.
 
 A pass has a fixed cost, as on a GPU that a shard does not fill. The throughput of a shard then understates that of a whole batch, and the
-peers would keep exchanging gradients although one alone is faster. The trial makes a shard smaller, because a larger one may not fit into
-memory, and would look like that of a straggler. If the estimate is too low, `Team` notices that, and the idle peers return.
+peers would keep exchanging gradients although one alone is faster. The trial makes the shard of that peer smaller, and the others divide
+the rest. A whole batch might not fit into its memory, and would make it look like a straggler. If the estimate is too low, `Team` notices
+that, and the idle peers return.
 """
 
 from collections.abc import Mapping, Sequence
