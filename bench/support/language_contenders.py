@@ -5,13 +5,11 @@ import math
 import os
 import subprocess
 import sys
-import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from workloads.language.model import BATCH, PEERS, Transformer, flatten
+from workloads.language.model import BATCH, PEERS, SLOWNESS, Transformer, flatten
 
 from support.language_installs import HIVEMIND, TORCHFT, rivals_python
 from support.runs import HERE, ROOT
@@ -21,8 +19,11 @@ type Settings = Mapping[str, Any]
 STEP_SECONDS, ROUND_TRIP_SECONDS = 0.15, 0.08
 #: How many steps it takes to send the fp32 model to both neighbours on a ring.
 TRANSFER_STEPS = 500
+#: The same on the faster links. GPT-2 needs this many at 1 Gbit/s (support/settings.py).
+FAST_TRANSFER_STEPS = 24
 #: The bandwidth of each host, in each direction.
 MBIT = round(2 * flatten(Transformer(0)).nbytes * 8e-6 / (TRANSFER_STEPS * STEP_SECONDS), 2)
+FAST_MBIT = round(MBIT * TRANSFER_STEPS / FAST_TRANSFER_STEPS, 2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class Script:
         return [*self.python(), "-m", f"workloads.language.{self.module}", json.dumps(settings), *hosts]
 
     def trial(self, settings: Settings, seed: int, steps: int) -> float:
-        """Return the final held-out loss of peer 0 without faults."""
+        """Return the final held-out loss of peer 0, with IID data and without faults."""
         words = ["-m", "workloads.language.stand_ins", self.module, str(seed), str(steps), json.dumps(settings)]
         loss = float(subprocess.check_output([*self.python(), *words]))
         return loss if math.isfinite(loss) else math.inf
@@ -58,42 +59,23 @@ class Script:
 
 @dataclass(frozen=True, slots=True)
 class Grapevine:
-    """Trains the task with `--algorithm dpsgd`. Its trials run in the simulator."""
+    """Trains the task with `--algorithm dpsgd`. It has no trials, because it gets the settings of one machine."""
 
     title: str
     cores: float
     peers: int = PEERS
-    variants: Sequence[Settings] = ({},)
     mbit: float = MBIT
 
-    def _command(self, words: str, settings: Settings, *variables: str) -> list[str]:
-        path = os.pathsep.join(map(str, (ROOT / "peer", ROOT / "topology", HERE)))
-        words += f" --peers {PEERS} --algorithm dpsgd --optimizer adamw --batch-size {BATCH} --lr {settings['lr']}"
-        return ["env", f"PYTHONPATH={path}", *variables, sys.executable, "-m", "grapevine", *words.split()]
-
     def command(self, peer: int, hosts: Sequence[str], settings: Settings, is_iid: bool) -> list[str]:
+        path = os.pathsep.join(map(str, (ROOT / "peer", ROOT / "topology", HERE)))
         words = [
-            f"peer --peer {peer} --task workloads.language.task:Emulated --secret-file secret --save none",
+            f"peer --peer {peer} --peers {PEERS} --task workloads.language.task:Emulated --secret-file secret --save none",
+            f"--algorithm dpsgd --optimizer adamw --batch-size {BATCH} --lr {settings['lr']}",
             f"--preset wan --min-peers {PEERS} --start-timeout 300 --log-level info",
             *(f"--address {host}:7000" for host in hosts),
             "" if is_iid else "--partition sorted",
         ]
-        return self._command(" ".join(words), settings)
-
-    def trial(self, settings: Settings, seed: int, steps: int) -> float:
-        """Return the final loss of peer 0 without faults. The simulator evaluates it on random windows of the training set."""
-        words = [
-            f"simulate --task workloads.language.task:Simulated --seed {seed} --max-samples {PEERS * steps * BATCH}",
-            f"--chunks 1 --chunk-seconds {STEP_SECONDS} --scenario links.toml",
-            "--eval-every 1e6 --eval-samples 1024 --report report.json",
-        ]
-        with tempfile.TemporaryDirectory() as folder:
-            links = f'[network]\nlatency = {ROUND_TRIP_SECONDS / 2}\nbandwidth = "{self.mbit}Mbit/s"\n'
-            Path(folder, "links.toml").write_text(links)
-            command = self._command(" ".join(words), settings, f"SEED={seed}")
-            subprocess.run(command, cwd=folder, stdout=subprocess.DEVNULL, check=True)
-            loss = json.loads(Path(folder, "report.json").read_text())["peers"][0]["train_loss"]
-        return math.inf if loss is None else round(loss, 4)
+        return ["env", f"PYTHONPATH={path}", sys.executable, "-m", "grapevine", *" ".join(words).split()]
 
 
 type Contender = Script | Grapevine
@@ -111,13 +93,26 @@ def _streams(*variants: tuple[int, int, float, float]) -> list[Settings]:
     ]
 
 
+def _with_slow_peers(fragments: int, delay: int) -> list[Settings]:
+    """Return the variants for slow peers with smaller batches. Half the rate gives each of their samples the weight of a fast peer's."""
+    first, second = _streams((fragments, delay, 1.0, 0.6), (fragments, delay, 0.7, 0.9))
+    return [{**first, "slow_rate": 1.0}, {**first, "slow_rate": 0.5}, {**second, "slow_rate": 0.5}]
+
+
+_TORCHFT = f"torchft {TORCHFT}, Streaming DiLoCo"
+ALONE = Script("one machine", "alone", cores=0.05, peers=1)
 CONTENDERS: dict[str, Contender] = {
     "grapevine": Grapevine("Grapevine", cores=0.55),
+    "grapevine-fast": Grapevine("Grapevine", cores=0.8, mbit=FAST_MBIT),
     "torchft": Script(
-        f"torchft {TORCHFT}, Streaming DiLoCo",
+        _TORCHFT,
         "with_torchft",
         cores=0.35,
         variants=_streams((12, 36, 0.7, 0.9), (12, 36, 1.0, 0.6), (6, 71, 0.7, 0.9)),
+    ),
+    "torchft-uneven": Script(_TORCHFT, "with_torchft", cores=0.3, variants=_with_slow_peers(12, 36)),
+    "torchft-uneven-fast": Script(
+        _TORCHFT, "with_torchft", cores=0.45, variants=_with_slow_peers(2, 17), mbit=FAST_MBIT
     ),
     # Its int8 needs a GPU. This is a bound on what that gains.
     "torchft-4x": Script(
@@ -128,7 +123,10 @@ CONTENDERS: dict[str, Contender] = {
         mbit=4 * MBIT,
     ),
     "hivemind": Script(f"hivemind {HIVEMIND}", "with_hivemind", cores=0.55, variants=({"bits": 8}, {"bits": 16})),
-    "alone": Script("one machine", "alone", cores=0.05, peers=1),
+    "alone": ALONE,
     # One machine that computes the batches of all peers in the time of one step.
     "oracle": Script("oracle", "alone", cores=0.15, peers=1, variants=({"batch_size": PEERS * BATCH},)),
+    "oracle-uneven": Script(
+        "oracle", "alone", cores=0.1, peers=1, variants=({"batch_size": BATCH + (PEERS - 1) * BATCH // SLOWNESS},)
+    ),
 }

@@ -1,4 +1,4 @@
-"""The table and the picture of bench/language_model.py."""
+"""The tables and the picture of bench/language_model.py."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -8,23 +8,35 @@ from statistics import fmean
 
 import matplotlib
 from matplotlib.figure import Figure
+from workloads.language.model import SLOWNESS
 
-from support.language_contenders import CONTENDERS
-from support.language_runs import FAULTS, HEALTHY, KILLED_AFTER, NON_IID, SLOWNESS
+from support.language_contenders import CONTENDERS, FAST_TRANSFER_STEPS, TRANSFER_STEPS
+from support.language_runs import FAULTS, HEALTHY, NON_IID, UNEVEN, UNEVEN_FAST
 from support.runs import Result
 
-#: The runs of each scenario, by contender. The runs of one machine and of the oracle are in all of them.
+#: The runs of each scenario, by contender. The run of one machine is in all of them.
 type Scenarios = Mapping[str, Mapping[str, Result]]
 
-TITLES = {HEALTHY: "four healthy peers", NON_IID: "non-IID data", FAULTS: f"a {SLOWNESS}x straggler and a kill"}
-#: The colour and the line style of each contender.
+#: The peers of each scenario, and the steps of a transfer.
+TITLES = {
+    UNEVEN_FAST: f"1 fast + 3 slow peers, transfer {FAST_TRANSFER_STEPS}",
+    UNEVEN: f"1 fast + 3 slow peers, transfer {TRANSFER_STEPS}",
+    HEALTHY: f"4 fast peers, transfer {TRANSFER_STEPS}",
+    NON_IID: "the same, non-IID",
+    FAULTS: f"a {SLOWNESS}x straggler and a kill",
+}
+PICTURED = UNEVEN_FAST, UNEVEN, HEALTHY
+#: The colour and the line style of each contender, by its title.
 STYLES = {
-    "grapevine": ("#0072b2", "-"),
-    "torchft": ("#d55e00", "-"),
-    "torchft-4x": ("#d55e00", ":"),
-    "hivemind": ("#009e73", "-"),
-    "alone": ("#5c6470", "--"),
-    "oracle": ("#5c6470", ":"),
+    CONTENDERS[name].title: style
+    for name, style in {
+        "oracle": ("#5c6470", ":"),
+        "grapevine": ("#0072b2", "-"),
+        "torchft": ("#d55e00", "-"),
+        "torchft-4x": ("#d55e00", ":"),
+        "hivemind": ("#009e73", "-"),
+        "alone": ("#5c6470", "--"),
+    }.items()
 }
 
 
@@ -50,9 +62,8 @@ def speedup_at_end(loss: float, alone: Mapping[float, float]) -> str:
 
 def table(scenarios: Scenarios, alone: Mapping[float, float]) -> str:
     """Return one Markdown table for all scenarios. The target is the final loss of one machine."""
-    date = max(run["date"] for runs in scenarios.values() for run in runs.values())
-    head = [f"one run each, {date}", f"to loss {alone[1]:.3f}", "speedup", "final loss", "of the mean model"]
-    head += ["speedup for the final loss", "device utilization", "busy cores"]
+    head = ["one run each", f"to loss {alone[1]:.3f}", "speedup", "final loss", "of the mean model"]
+    head += ["speedup for the final loss", "device utilization", "busy cores", "date"]
     lines = [f"| {' | '.join(head)} |", "|---|" + "--:|" * (len(head) - 1)]
     for scenario, runs in scenarios.items():
         lines.append(f"| **{TITLES[scenario]}** |" + " |" * (len(head) - 1))
@@ -62,28 +73,36 @@ def table(scenarios: Scenarios, alone: Mapping[float, float]) -> str:
             loss, seconds = run["losses"][0], times[name]
             cells = [f"{seconds:.0f} s", f"{baseline / seconds:.2f}"] if seconds else ["not reached", ""]
             cells += [f"{loss:.3f}", f"{run['mean_loss']:.3f}", speedup_at_end(loss, alone)]
-            cells += [f"{fmean(run['utilization']):.2f}", f"{run['busy_cores']:.1f}"]
+            cells += [f"{fmean(run['utilization']):.2f}", f"{run['busy_cores']:.1f}", run["date"]]
             lines.append(f"| {CONTENDERS[name].title} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
+def summary(scenarios: Scenarios, alone: Mapping[float, float]) -> str:
+    """Return a Markdown table of the speedups for the final loss, with one row for each scenario."""
+    columns = [title for title in STYLES if title != CONTENDERS["alone"].title]
+    lines = [["speedup", *columns], ["---", *["--:"] * len(columns)]]
+    for scenario, runs in scenarios.items():
+        cells = {CONTENDERS[name].title: speedup_at_end(run["losses"][0], alone) for name, run in runs.items()}
+        lines.append([TITLES[scenario], *(cells.get(title, "") for title in columns)])
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
 def draw(scenarios: Scenarios, seconds: float, path: Path) -> None:
-    """Plot the held-out loss of peer 0 over time, with one panel for each scenario."""
+    """Plot the held-out loss of peer 0 over time, with one panel for each scenario of PICTURED."""
+    scenarios = {scenario: scenarios[scenario] for scenario in PICTURED}
     finals = [run["losses"][0] for runs in scenarios.values() for run in runs.values()]
     with matplotlib.rc_context({"svg.hashsalt": "0", "axes.spines.top": False, "axes.spines.right": False}):
         figure = Figure((10, 4.2), layout="constrained")
         panels = figure.subplots(1, len(scenarios), sharey=True, squeeze=False)[0]
         for axes, (scenario, runs) in zip(panels, scenarios.items(), strict=True):
             for name, run in runs.items():
-                (times, _, losses), (color, style) = zip(*run["curve"], strict=True), STYLES[name]
-                order = 3 if name == "grapevine" else 2
-                axes.plot(times, losses, style, color=color, lw=1.8, label=CONTENDERS[name].title, zorder=order)
+                (times, _, losses), title = zip(*run["curve"], strict=True), CONTENDERS[name].title
+                (color, style), order = STYLES[title], 3 if name.startswith("grapevine") else 2
+                axes.plot(times, losses, style, color=color, lw=1.8, label=title, zorder=order)
             axes.set(title=TITLES[scenario], xlabel="seconds since the first step", xlim=(0, 1.01 * seconds))
             axes.grid(axis="y", color="#e5e7eb", lw=0.6)
-            if scenario == FAULTS:
-                axes.axvline(at := KILLED_AFTER * seconds, color="#1b1f24", lw=0.7, ls=":")
-                axes.text(at, 0.02, " kill", transform=axes.get_xaxis_transform())
-        panels[0].set(ylabel="held-out loss of one peer's model", ylim=(min(finals) - 0.04, max(finals) + 0.45))
+        panels[0].set(ylabel="held-out loss of the first peer's model", ylim=(min(finals) - 0.04, max(finals) + 0.45))
         lines = {line.get_label(): line for axes in panels for line in axes.get_legend_handles_labels()[0]}
         figure.legend(handles=list(lines.values()), loc="outside lower center", ncols=3, frameon=False)
         figure.savefig(path, metadata={"Date": None})

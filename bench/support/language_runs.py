@@ -16,14 +16,17 @@ from statistics import fmean
 
 import torch
 from workloads.language.device import INTERVALS
-from workloads.language.model import BATCH, PEERS, held_out_loss, windows
+from workloads.language.model import BATCH, PEERS, SLOWNESS, held_out_loss, windows
 
 from support import slow_links
 from support.language_contenders import ROUND_TRIP_SECONDS, STEP_SECONDS, Contender, Settings
 from support.runs import Result, Run, kill, start
 
 HEALTHY, NON_IID, FAULTS = "healthy", "non-iid", "faults"
-STRAGGLER, SLOWNESS, VICTIM = 1, 4, 3
+UNEVEN, UNEVEN_FAST = "uneven", "uneven-fast"
+#: The peers that are SLOWNESS times slower, by scenario.
+SLOW_PEERS = {FAULTS: range(1, 2), UNEVEN: range(1, PEERS), UNEVEN_FAST: range(1, PEERS)}
+VICTIM = 3
 #: The fraction of a run after which the victim is killed.
 KILLED_AFTER = 0.4
 START_SECONDS = 300.0
@@ -41,6 +44,7 @@ class Cluster:
 
     Attributes:
         scenario: With FAULTS, one peer is a straggler, and another one is killed. With NON_IID, each peer has the speeches of one era.
+            With UNEVEN and UNEVEN_FAST, all peers but the first are slow.
     """
 
     name: str
@@ -66,7 +70,7 @@ class Cluster:
 
     def step_seconds(self, peer: int) -> float:
         """Return how long a peer needs for BATCH samples."""
-        return STEP_SECONDS * BATCH / self.batch_size * (SLOWNESS if self.has_faults and peer == STRAGGLER else 1)
+        return STEP_SECONDS * BATCH / self.batch_size * (SLOWNESS if peer in SLOW_PEERS.get(self.scenario, ()) else 1)
 
     def start(self, hosts: Sequence[list[str]], addresses: Sequence[str], logs: Path, stack: ExitStack) -> None:
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -7,15 +7,17 @@ import time
 from pathlib import Path
 from typing import Any
 
+import language_model
 import pytest
 import torch
 from support import slow_links
 from support.language_contenders import CONTENDERS
-from support.language_report import TITLES, crossing, draw, speedup_at_end, table
-from support.language_runs import HEALTHY, Cluster, waves
+from support.language_report import TITLES, crossing, draw, speedup_at_end, summary, table
+from support.language_runs import FAULTS, HEALTHY, UNEVEN, Cluster, waves
 from support.language_tuning import tune
+from support.result_file import ResultFile
 from workloads.language.device import Device
-from workloads.language.model import BATCH, CONTEXT, PEERS, Transformer, backward, batches, flatten
+from workloads.language.model import BATCH, CONTEXT, PEERS, Transformer, backward, batches, flatten, rate_and_batch
 
 
 def test_the_variants_count_as_trials_and_the_best_one_gets_the_others() -> None:
@@ -65,10 +67,33 @@ def run(loss: float) -> dict[str, Any]:
 def test_the_table_ranks_the_contenders_by_their_final_loss() -> None:
     runs = {"hivemind": run(5.5), "alone": run(5.0), "grapevine": run(4.0)}
     assert table({"healthy": runs}, {0.5: 6.0, 1: 5.0, 4: 4.0}).splitlines()[3:] == [
-        "| Grapevine | 50 s | 2.00 | 4.000 | 4.000 | 4.00 | 0.90 | 1.2 |",
-        "| one machine | 100 s | 1.00 | 5.000 | 5.000 | 1.00 | 0.90 | 1.2 |",
-        "| hivemind 1.1.12 | not reached |  | 5.500 | 5.500 | 0.71 | 0.90 | 1.2 |",
+        "| Grapevine | 50 s | 2.00 | 4.000 | 4.000 | 4.00 | 0.90 | 1.2 | 2000-01-01 |",
+        "| one machine | 100 s | 1.00 | 5.000 | 5.000 | 1.00 | 0.90 | 1.2 | 2000-01-01 |",
+        "| hivemind 1.1.12 | not reached |  | 5.500 | 5.500 | 0.71 | 0.90 | 1.2 | 2000-01-01 |",
     ]
+
+
+def test_the_summary_has_one_column_for_all_settings_of_a_contender() -> None:
+    scenarios = {UNEVEN: {"torchft-uneven": run(4.5)}, HEALTHY: {"torchft": run(4.0), "grapevine": run(5.0)}}
+    head, _, *rows = (line.split(" | ") for line in summary(scenarios, {0.5: 6.0, 1: 5.0, 4: 3.0}).splitlines())
+    columns = [head.index(CONTENDERS[name].title) for name in ("grapevine", "torchft")]
+    assert [[row[column] for column in columns] for row in rows] == [["", "1.41"], ["1.00", "2.00"]]
+
+
+def test_a_run_of_grapevine_counts_only_with_the_rate_of_one_machine(tmp_path: Path) -> None:
+    file = ResultFile(tmp_path / "runs.json", {})
+    file.runs["trials: alone, 10 steps"] = {"trials": [[{"lr": 1.0}, 4.0], [{"lr": 2.0}, 5.0]]}
+    file.runs |= {"grapevine, healthy": {"settings": {"lr": 1.0}}, "grapevine, faults": {"settings": {"lr": 2.0}}}
+    assert language_model.has_run(file, "grapevine", HEALTHY, 10)
+    assert not language_model.has_run(file, "grapevine", FAULTS, 10)
+
+
+def test_the_slow_peers_of_torchft_keep_pace_and_the_oracle_has_their_samples() -> None:
+    cluster = Cluster("", CONTENDERS["torchft-uneven"], {}, UNEVEN, 0, 1.0)
+    sizes = [rate_and_batch(peer, 1.0, 0.5)[1] for peer in range(PEERS)]
+    assert sizes[0] == BATCH > sizes[1]
+    assert len({size * cluster.step_seconds(peer) for peer, size in enumerate(sizes)}) == 1
+    assert getattr(CONTENDERS["oracle-uneven"], "variants", None) == ({"batch_size": sum(sizes)},)
 
 
 @pytest.mark.slow

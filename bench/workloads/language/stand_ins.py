@@ -18,6 +18,7 @@ from workloads.language.model import (
     batches,
     flatten,
     held_out_loss,
+    rate_and_batch,
     schedule,
 )
 
@@ -28,15 +29,15 @@ QUORUM_STEPS = 0.55
 
 
 def local_steps(
-    models: Sequence[nn.Module], seed: int, steps: int, lr: float, batch_size: int = BATCH
+    models: Sequence[nn.Module], seed: int, steps: int, rates_and_batches: Sequence[tuple[float, int]]
 ) -> Iterator[int]:
     """Train each model on its shard, and yield the number of each finished step."""
     peers = [
-        (model, adamw(model.parameters(), lr), batches(seed, peer, size=batch_size))
-        for peer, model in enumerate(models)
+        (model, lr, adamw(model.parameters(), lr), batches(seed, peer, size=batch_size))
+        for peer, (model, (lr, batch_size)) in enumerate(zip(models, rates_and_batches, strict=True))
     ]
     for step in range(steps):
-        for model, optimizer, shard in peers:
+        for model, lr, optimizer, shard in peers:
             backward(model, next(shard))
             optimizer.param_groups[0]["lr"] = lr * schedule(step / steps)
             optimizer.step()
@@ -45,7 +46,7 @@ def local_steps(
 
 def alone(seed: int, steps: int, *, lr: float, batch_size: int = BATCH) -> Tensor:
     model = Transformer(seed)
-    for _ in local_steps([model], seed, steps, lr, batch_size):
+    for _ in local_steps([model], seed, steps, [(lr, batch_size)]):
         pass
     return flatten(model)
 
@@ -61,12 +62,14 @@ def with_torchft(
     fragments: int,
     period: int,
     delay: int,
+    slow_rate: float | None = None,
 ) -> Tensor:
     models = [Transformer(seed) for _ in range(PEERS)]
     vectors, slot = [flatten(model) for model in models], period // fragments
     shared = [part.clone() for part in vectors[0].chunk(fragments)]
     outer = torch.optim.SGD(shared, outer_lr, momentum, nesterov=True)
-    for step in local_steps(models, seed, round(steps * slot / (slot + QUORUM_STEPS)), lr):
+    peers = [rate_and_batch(peer, lr, slow_rate) for peer in range(PEERS)]
+    for step in local_steps(models, seed, round(steps * slot / (slot + QUORUM_STEPS)), peers):
         number = (step - 1) // slot % fragments
         parts = [vector.chunk(fragments)[number] for vector in vectors]
         if (step - 1) % slot + 1 == slot - delay:
@@ -80,9 +83,9 @@ def with_torchft(
 
 
 def with_hivemind(seed: int, steps: int, *, lr: float, bits: int) -> Tensor:
+    from workloads.language.with_hivemind import compression  # isort: skip, it must be the first to import hivemind
     from hivemind.compression import deserialize_torch_tensor
     from hivemind.compression.base import CompressionInfo
-    from workloads.language.with_hivemind import compression
 
     def sent(tensor: Tensor) -> Tensor:
         message = compression(bits).compress(tensor.detach(), CompressionInfo.from_tensor(tensor))
@@ -91,7 +94,7 @@ def with_hivemind(seed: int, steps: int, *, lr: float, bits: int) -> Tensor:
 
     models = [Transformer(seed) for _ in range(PEERS)]
     changes: list[tuple[Tensor, Tensor]] = []
-    for step in local_steps(models, seed, steps, lr):
+    for step in local_steps(models, seed, steps, PEERS * [(lr, BATCH)]):
         if step % HIVEMIND_PERIODS[bits] == 0:
             while changes:
                 parameter, change = changes.pop()

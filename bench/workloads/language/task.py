@@ -1,28 +1,23 @@
 """The language model as a task."""
 
-import os
 from typing import Any
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.utils.data import Dataset, TensorDataset
 from workloads.language.device import device, model_on_device
-from workloads.language.model import Transformer, cross_entropy, eras, schedule, windows
+from workloads.language.model import cross_entropy, eras, windows
 
-from grapevine.training.task import Task
+from grapevine import Task
 
 
-class Simulated(Task):
-    """The task for `grapevine simulate`. The variable SEED sets the initial weights."""
-
-    repeatable = True
-    eval_batch_size = 16
+class Emulated(Task):
+    """Its schedule follows the clock, as that of the other contenders does."""
 
     def model(self) -> nn.Module:
-        torch.set_flush_denormal(True)
-        return Transformer(int(os.environ["SEED"]))
+        device().wait_for_others()
+        return model_on_device()
 
     def train_data(self) -> TensorDataset:
         return TensorDataset(windows()[0][:, :-1], windows()[0][:, 1:])
@@ -35,17 +30,6 @@ class Simulated(Task):
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return cross_entropy(outputs, targets)
-
-    def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
-        return schedule(samples / planned) if planned else 1.0
-
-
-class Emulated(Simulated):
-    """The task for real peers. Its schedule follows the clock, as that of the other contenders does."""
-
-    def model(self) -> nn.Module:
-        device().wait_for_others()
-        return model_on_device()
 
     def learning_rate_factor(self, samples: int, planned: int | None = None) -> float:
         return device().learning_rate_factor() if samples else 0.0

@@ -13,13 +13,18 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
-import hivemind
-from hivemind.compression import Float16Compression, SizeAdaptiveCompression, Uniform8BitQuantization
-from hivemind.optim.state_averager import TrainingStateAverager
-from hivemind.p2p import P2P
+import torch
 from workloads.language.device import device, model_on_device
 from workloads.language.model import PEERS, adamw, backward, batches
+
+# hivemind's import compiles a layer that is not used here, with a function that PyTorch has removed.
+with patch.object(torch.jit, "script", lambda function: function, create=True):
+    import hivemind
+    from hivemind.compression import Float16Compression, SizeAdaptiveCompression, Uniform8BitQuantization
+    from hivemind.optim.state_averager import TrainingStateAverager
+    from hivemind.p2p import P2P
 
 #: A complete group starts at once. After a kill, each group waits this long for the missing peer.
 MATCHMAKING_SECONDS = 5.0

@@ -16,7 +16,7 @@ from torchft.checkpointing.http_transport import HTTPTransport
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo
 from workloads.language.device import device, model_on_device
-from workloads.language.model import adamw, backward, batches, flatten
+from workloads.language.model import adamw, backward, batches, flatten, rate_and_batch
 
 LIGHTHOUSE_PORT, STORE_PORT = 7000, 7001
 #: These are shorter than torchft's defaults, so that it continues soon after a kill. Two peers that recover from a third need 25 s.
@@ -41,8 +41,10 @@ def main(
     fragments: int,
     period: int,
     delay: int,
+    slow_rate: float | None = None,
 ) -> None:
     peer, model = device().peer, model_on_device()
+    lr, batch_size = rate_and_batch(peer, lr, slow_rate)
     # Fragments of equal size keep the link evenly busy, and each needs only one all-reduce.
     parts = [nn.ParameterList([part]) for part in flatten(model).chunk(fragments)]
     inner = adamw(model.parameters(), lr)
@@ -70,7 +72,7 @@ def main(
     )
     device().wait_for_others()
     with DiLoCo(manager, parts, inner, outer, period, fragment_sync_delay=delay, fragment_update_alpha=alpha):
-        for batch in batches(device().seed, peer, is_iid=device().is_iid):
+        for batch in batches(device().seed, peer, is_iid=device().is_iid, size=batch_size):
             backward(model, batch)
             inner.param_groups[0]["lr"] = lr * device().learning_rate_factor()
             inner.step()
