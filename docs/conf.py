@@ -2,6 +2,7 @@
 
 import re
 import shutil
+from itertools import batched
 from pathlib import Path
 
 from sphinx.application import Sphinx
@@ -23,54 +24,16 @@ smartquotes = False  # they would change -- in options
 pygments_style = "default"
 pygments_dark_style = "github-dark"
 
-#: The navigation of the site. Sphinx needs it in a page, where GitHub would show it as code.
-NAVIGATION = {
-    "": ["getting-started", "tutorial", "gossip-tutorial"],
-    "Guides": [
-        "federated",
-        "own-task",
-        "epochs",
-        "friends",
-        "standalone-peers",
-        "restarts",
-        "security",
-        "networks",
-        "faulty-peers",
-        "docker",
-        "monitoring",
-        "failed-runs",
-        "troubleshooting",
-        "non-blocking-dpsgd",
-        "comparing",
-        "paper",
-        "plug-ins",
-    ],
-    "Scripts": ["own-script", "start-a-cluster", "speed", "gossip", "sites", "restarts", "limits"],
-    "Reference": [
-        "options",
-        "api",
-        "limits",
-        "algorithms",
-        "results",
-        "metrics",
-        "alerts",
-        "report",
-        "log-events",
-        "exit-codes",
-        "patches",
-        "glossary",
-    ],
-    "Contributing": ["architecture", "add-an-algorithm"],
-}
-
 
 def add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
-    """Add the navigation to the first page."""
-    if page == root_doc:
-        for caption, pages in NAVIGATION.items():
-            folder = f"{caption.lower()}/" if caption else ""
-            lines = [f":caption: {caption}"] * bool(caption) + [":hidden:", "", *(folder + name for name in pages)]
-            source[0] += "\n".join(["\n```{toctree}", *lines, "```\n"])
+    """Build the sidebar from the groups of links on the first page. Sphinx needs it in a page, where GitHub would show it as code."""
+    if page != root_doc:
+        return
+    introduction, *groups = re.split(r"^\*\*(.+?),?\*\*", source[0].partition("\n## ")[0], flags=re.MULTILINE)
+    for caption, text in [("", introduction), *batched(groups, 2, strict=True)]:
+        pages = dict.fromkeys(re.findall(r"\]\(([\w/-]+)\.md\)", text))
+        options = [f":caption: {caption.replace('`', '')}"] * bool(caption) + [":hidden:"]
+        source[0] += "\n".join(["\n```{toctree}", *options, "", *pages, "```\n"])
 
 
 def add_methods(app: Sphinx, page: str, source: list[str]) -> None:
