@@ -36,7 +36,7 @@ def project(image: str, request: pytest.FixtureRequest) -> Iterator[Project]:
         made.remove()
 
 
-def test_the_image_runs_without_privileges(image: str) -> None:
+def test_the_image_runs_without_privileges(image: str, tmp_path: Path) -> None:
     """The commands must work in a container with few rights: with a read-only file system, and without root rights, a network or Linux
     capabilities. The image must not contain a compiler or pip, which an attacker could use."""
     (about,) = json.loads(docker("image", "inspect", image))
@@ -47,7 +47,11 @@ def test_the_image_runs_without_privileges(image: str) -> None:
     confined += ["--tmpfs", "/tmp:size=64m"]
     assert docker("run", *confined, image, "--version").startswith("grapevine ")
     words = ["up", "--peers", "2", "--max-rounds", "5", "--trainer", "process", "--algorithm", "ring-all-reduce"]
-    assert "wall time" in docker("run", *confined, image, *words, timeout=120)
+    with pytest.raises(AssertionError, match="the final model would be lost"):
+        docker("run", *confined, image, *words, timeout=120)
+    tmp_path.chmod(0o777)
+    assert "wall time" in docker("run", *confined, "--volume", f"{tmp_path}:/tasks", image, *words, timeout=120)
+    assert [each.name for each in tmp_path.iterdir()] == ["grapevine-model.safetensors"]
     compared = ["compare", "--simulate", "--seeds", "1", "--max-rounds", "3", "--peers", "3", "--out", "/tmp/out"]
     docker("run", *confined, image, *compared, timeout=200)
     found = docker(
