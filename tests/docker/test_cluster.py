@@ -85,6 +85,8 @@ def test_four_peers_train_and_stop(project: Project) -> None:
     assert "page of peer 2: http://127.0.0.1:9102/" in project.compose("logs", "peer")
     assert "token=" not in project.compose("logs", "peer")
     assert json.loads(project.fetch("http://pages:9102/state"))["about"]["peer"] == 2
+    program = "import http.client as h; c = h.HTTPConnection('pages:9102'); c.request('GET', '/'); print(c.getresponse().read())"
+    assert "docker exec CONTAINER cat /token/read" in project.execute(0, "python", "-I", "-c", program)
 
     project.compose("--profile", "cpu", "stop", timeout=60)
     # Docker kills a peer that outlasts the grace period, which gives exit code 137.
