@@ -19,7 +19,7 @@ from costing.workload import Workload
 
 #: The passes of the joining peer before both are stopped.
 PASSES: Final = 60
-#: The goal for the control traffic of a peer, in bytes per second.
+#: The control traffic of a peer among 128, in bytes per second. The goal is at most 1.2 times as much.
 TRAFFIC_BUDGET: Final = 800.0
 
 
