@@ -126,7 +126,7 @@ class Recording:
         return Amount(last - first, float(after - before))
 
     def per_batch(self, *, with_helpers: bool = True) -> Amount:
-        """Return the time in which one peer computes a batch, after the warm-up.
+        """Return the time in which one peer computes a batch, after the warm-up. A peer that goes idle counts only until then.
 
         Args:
             with_helpers: Whether the CPU time includes launchers, daemons and workers. If not, there must be only one peer.
@@ -135,9 +135,11 @@ class Recording:
         passes = [each for each in self.marks() if each.wall >= max(first_passes.values())]
         first, *measured = passes[int(WARM_UP * len(passes)) :]
         batches = sum(each.samples for each in measured) / self._workload.batch_size
-        total, peers = self.between(first.wall, measured[-1].wall), len({each.pid for each in measured})
-        cpu = total.cpu if with_helpers else measured[-1].cpu - first.cpu
-        return Amount(peers * total.value / batches, cpu and cpu / batches)
+        by_peer = [[each for each in measured if each.pid == pid] for pid in {each.pid for each in measured}]
+        seconds = sum(own[-1].wall - own[0].wall for own in by_peer)
+        samples = sum(each.samples for own in by_peer for each in own[1:])
+        cpu = self.between(first.wall, measured[-1].wall).cpu if with_helpers else measured[-1].cpu - first.cpu
+        return Amount(seconds * self._workload.batch_size / samples, cpu and cpu / batches)
 
     def _read_marks(self) -> list[Mark]:
         lines = self._marks.read_text().split("\n")[:-1]

@@ -51,6 +51,8 @@ def test_the_time_for_a_batch_omits_the_warm_up_and_the_wait_for_a_late_peer(mon
         monkeypatch.setattr(recording, "_read_marks", lambda: [*alone, *checks, *shared])
     monkeypatch.setattr(recording, "_cpu_curve", [(0.0, 0.0), (200.0, 300.0)])
     assert recording.per_batch() == pytest.approx((4.0, 3.0))
+    recording._recorded += [Mark("pass", 1, 110.0 + 2 * number, 0.0, 16) for number in range(20)]
+    assert recording.per_batch().value == pytest.approx(4.0), "peer 2 is idle"
 
 
 @pytest.mark.nightly
