@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from grapevine.daemon.control_links import ControlLinks
-from grapevine.members.records import Member, State
+from grapevine.members.records import Closed, Member, State
 from grapevine.tasks.peer import TaskPeer
 from tests.daemon.rig import config
 
@@ -21,6 +21,9 @@ class Links:
 
     def send_members(self, peer: int, members: Sequence[Member], *, at_once: bool) -> bool:
         self.sent += [(peer, member) for member in members]
+        return True
+
+    def send_closed(self, peer: int, *closed: Closed) -> bool:
         return True
 
 
