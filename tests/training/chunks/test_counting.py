@@ -26,6 +26,7 @@ from grapevine.training.task import Batch, Task, build_model
 from tests.training.chunks import split_tasks
 from tests.training.chunks.clocks import SkippingClock
 from tests.training.chunks.split_tasks import COUNTED, Bfloat16, Language, Masked, Normalized, Streamed
+from tests.training.chunks.test_gradient_process import run_in_new_process
 from tests.training.chunks.test_splitting import simulation, worker_of
 
 
@@ -106,8 +107,13 @@ def test_the_check_opens_only_the_own_shard_of_a_stream() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.processes
 def test_a_gradient_process_reports_the_counts() -> None:
+    """This process can't fork it. After a compiled model of another test, autograd has threads, and fails in a fork."""
+    run_in_new_process(check_counts_of_gradient_process)
+
+
+def check_counts_of_gradient_process() -> None:
     task = Language()
     model = FlatModel(build_model(task, 0), shared_vector)
     process = GradientProcess(LocalGradientWorker(task, model, task.train_data()), model, np.arange(2))
