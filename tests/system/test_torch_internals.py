@@ -28,6 +28,7 @@ OF_OTHERS = {
     *("_processes", "_result_queue", "_writer", "_forkserver", "_forkserver_pid", "_stop", "_resource_tracker"),
     *("_default_context", "_field_defaults", "_combined_loader", "_data_fetcher", "_ex_iterable", "_distributed"),
     *("_load_distributed_checkpoint", "_average_model", "_swap_models", "_latest_update_step", "_load_best_model"),
+    "_run_finalizers",
 }
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 #: The private names that torch is known to have.

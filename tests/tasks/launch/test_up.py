@@ -512,6 +512,15 @@ def test_a_standalone_worker_writes_its_report_when_the_parameter_server_is_kill
     assert result["samples_started"] >= result["samples"]
 
 
+def test_a_task_with_a_lock_like_that_of_tqdm_ends_without_a_warning(tmp_path: Path) -> None:
+    task = "import multiprocessing\nfrom grapevine.training.tasks import digits\nclass Job(digits.DigitsMLP):\n"
+    task += "    def model(self):\n        digits.lock = multiprocessing.RLock()\n        return super().model()\n"
+    (tmp_path / "job.py").write_text(task)
+    command = [sys.executable, "-m", "grapevine", *("up", "--peers", "1", "--task", "job:Job", "--max-rounds", "2")]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=True)
+    assert "leaked" not in done.stderr
+
+
 def test_an_occupied_port_has_exit_code_3() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))

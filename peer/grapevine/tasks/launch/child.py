@@ -7,6 +7,7 @@ connection breaks, the launcher has ended, and the peer stops too.
 
 import asyncio
 import logging
+import multiprocessing.util
 import os
 import signal
 import socket
@@ -356,4 +357,6 @@ def child_main(slot: Slot, end: socket.socket, solved: Solutions) -> None:
     finally:
         end.close()
         logging.shutdown()
+        # This removes the task's semaphores, such as the lock of tqdm. Otherwise Python would warn that they have leaked.
+        multiprocessing.util._run_finalizers(0)  # type: ignore[attr-defined]
         exit_at_once(code)  # the regular shutdown of torch and the interpreter would take long
