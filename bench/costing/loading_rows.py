@@ -11,7 +11,11 @@ READER: Final = f"{PYTHON} -m costing.reader_program"
 
 
 def _workload(data: str, batch_size: int) -> Workload:
-    return Workload(data=data, batch_size=batch_size, steps=min(max(6400 // batch_size, 20), 100))
+    """Return a workload that reads for seconds. A batch that is too small for a row only tests it."""
+    num_samples = 128_000 if data == "hugging face" else 6400
+    return Workload(
+        data=data, batch_size=batch_size, steps=max(num_samples // batch_size, 20) if batch_size > 8 else 100
+    )
 
 
 def _reading(data: str, batch_size: int) -> Cost:
