@@ -1,5 +1,6 @@
-"""Let the fork server exit without unloading torch. That would take a second, and whoever reads the command's output would wait for it.
+"""Let the fork server exit without unloading torch, which takes a second.
 
+The server holds the command's standard output open, so `fit` and pipelines wait for its exit.
 The server runs no code of the user, and its children forget this handler.
 """
 
