@@ -1,11 +1,12 @@
 """Follows the training loss of the run's model, for `--target-loss` and for the curve of `grapevine up`."""
 
 import asyncio
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from torch import Tensor
 
@@ -26,15 +27,27 @@ VOTE_SECONDS: Final = 1.0
 FIRST_SECONDS: Final = 1.0
 
 
+class Keeper(Protocol):
+    """Stores recent models of the run."""
+
+    def due(self, peer: TaskPeer) -> float:
+        """Return the training time from which it wants the next model."""
+
+    def write(self, peer: TaskPeer, model: Tensor, outcome: Outcome, cancelled: IsCancelled) -> None:
+        """Store a model [d], if that is due. This blocks."""
+
+
 async def watch_loss(
-    peer: TaskPeer, on_loss: Callable[[Tensor, Outcome, float, IsCancelled], None] | None = None
+    peer: TaskPeer, on_loss: Callable[[Outcome, float], None] | None = None, keeper: Keeper | None = None
 ) -> None:
     """Evaluate the run's model whenever this peer is its evaluator, and end the run at the target. Cancel it to stop. Raises Fatal.
 
     Args:
-        on_loss: Gets each model, its description and its loss, on the evaluation's thread. All first peers of a run give it, or none.
+        on_loss: Gets the description and the loss of each model. All first peers of a run give it, or none.
+        keeper: Gets each model before its evaluation, and further ones between slow evaluations. So there is one copy at a time.
     """
     config, thread, has_started = peer.config, EvaluationThread(), asyncio.Event()
+    keep_every = config.eval_every
 
     def is_able(member: Member) -> bool:
         if on_loss is not None:
@@ -47,11 +60,28 @@ async def watch_loss(
     def is_too_early() -> bool:
         return evaluator.loss_seconds > max(FIRST_SECONDS, share() * peer.seconds())
 
+    async def keep(model: Tensor, outcome: Outcome) -> float:
+        nonlocal keep_every
+        if keeper is not None:
+            await thread.run(partial(keeper.write, peer, model, outcome))
+            keep_every = max(config.eval_every, (peer.seconds() - outcome.seconds) / SHARE)  # a mean needs the links
+        return math.inf  # without an evaluation, the model can't reach a target
+
     async def evaluate(model: Tensor, outcome: Outcome) -> float:
+        await keep(model, outcome)
         loss = await thread.run(lambda cancelled: loss_of(evaluator, model, lambda: cancelled() or is_too_early()))
         if on_loss is not None:
-            await thread.run(partial(on_loss, model, outcome, loss))
+            on_loss(outcome, loss)
         return loss
+
+    async def pause(seconds: float) -> None:
+        until = time.monotonic() + seconds
+        while keeper and (wait := max(keeper.due(peer) - peer.seconds(), keep_every)) < until - time.monotonic():
+            await asyncio.sleep(wait)
+            if peer.runner.master.rounds and not peer.stop_reason and peer.end.is_evaluator(is_able):
+                with suppress(Cancelled):
+                    await peer.end.check_target(keep, peer.seconds())
+        await asyncio.sleep(max(until - time.monotonic(), 0.0))
 
     peer.on_start.append(has_started.set)
     elapsed = 0.0
@@ -69,7 +99,7 @@ async def watch_loss(
                     await peer.end.check_target(evaluate, peer.seconds())
             before, elapsed = elapsed, time.monotonic() - began
             usual = min(before, elapsed)  # one wait for a lost peer must not cause a long pause
-            await asyncio.sleep(pause_after(usual, max(usual, evaluator.loss_seconds), config.eval_every, share()))
+            await pause(pause_after(usual, max(usual, evaluator.loss_seconds), config.eval_every, share()))
     except Fatal:
         raise
     except Exception as error:

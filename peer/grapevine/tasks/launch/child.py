@@ -131,15 +131,11 @@ class LocalPeer:
             self._channel.send("validation", seen.as_dict())
 
     async def _watch_loss(self) -> None:
-        loop = asyncio.get_running_loop()
-
-        def send(model: torch.Tensor, outcome: Outcome, loss: float, cancelled: IsCancelled) -> None:
-            point = outcome.seconds, outcome.rounds, loss, outcome.samples
-            loop.call_soon_threadsafe(self._channel.send, "point", point)
-            self._last_model.write(self._peer, model, outcome, cancelled)
+        def send(outcome: Outcome, loss: float) -> None:
+            self._channel.send("point", (outcome.seconds, outcome.rounds, loss, outcome.samples))
 
         try:
-            await watch_loss(self._peer, send)
+            await watch_loss(self._peer, send, self._last_model)
         except Fatal as fatal:
             self._channel.send("fatal", (int(fatal.code), fatal.message))
 

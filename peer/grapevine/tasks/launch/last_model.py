@@ -5,6 +5,7 @@ It has the model's `state_dict()`, because a task's `saved_state` may need the e
 
 import glob
 import logging
+import math
 import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -37,12 +38,14 @@ class LastModel:
         self._path = self._target and self._target.with_name(f".{self._target.name}.last")
         self._due = 0.0
 
-    def write(self, peer: TaskPeer, model: Tensor, outcome: Outcome, cancelled: IsCancelled) -> None:
-        """Write an evaluated model [d], if that is due. This blocks. If it fails, the file keeps the previous model."""
-        if self._path is None or not outcome.rounds or outcome.seconds < self._due:
-            return
+    def due(self, peer: TaskPeer) -> float:
+        """Return the training time of the next write."""
         num_bytes = sum(each.nbytes for each in peer.replica.module.parameters())
-        if SHARE * outcome.seconds < num_bytes / COPY_BYTES or not has_finite_values(model):
+        return math.inf if self._path is None else max(self._due, num_bytes / COPY_BYTES / SHARE)
+
+    def write(self, peer: TaskPeer, model: Tensor, outcome: Outcome, cancelled: IsCancelled) -> None:
+        """Write a model [d], if that is due. This blocks. If it fails, the file keeps the previous model."""
+        if self._path is None or not outcome.rounds or outcome.seconds < self.due(peer) or not has_finite_values(model):
             return
         began, temporary = time.monotonic(), Path(f"{self._path}.{peer.peer}")
         facts = {"model": "last", "rounds": outcome.rounds, "samples": outcome.samples, STATE_DICT: True}
