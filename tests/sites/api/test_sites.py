@@ -188,7 +188,7 @@ def _mistakes(address: str) -> list[str]:
 def test_a_loop_that_would_lose_its_steps_fails_on_all_ranks(group: StartGroup) -> None:
     first, second = group(2, _mistakes, free_address()).results()
     assert first == second
-    expected = ["different gradients", "trains other parameters", "has made no step"]
+    expected = ["different gradients", "now trains 2.weight", "has made no step"]
     assert [text for text, error in zip(expected, first, strict=True) if text in error] == expected
 
 
