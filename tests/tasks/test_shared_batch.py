@@ -1,5 +1,6 @@
 """Tests peers that share their batches: each computes a part, and all make the same steps."""
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -8,9 +9,11 @@ import torch
 from torch import Tensor
 
 from grapevine.options.config import Config
+from grapevine.shared_batch.leading.resting import EndedStep, IdlePeers
 from grapevine.tasks.parts import warm_up
 from grapevine.tasks.task_steps import TaskSteps
 from grapevine.training.step.optimizer import MasterOptimizer
+from grapevine.wire.gossip_pb2 import STATE_RESTING
 from tests.daemon.rig import Rig, config
 from tests.daemon.test_joining import Machines, run_in_virtual_time
 from tests.virtual.loop import VirtualLoop
@@ -185,6 +188,30 @@ def test_a_peer_that_has_lost_all_others_counts_its_steps_alone() -> None:
         assert first.status().rounds_alone == 0
         await machines.stop()
 
+    run_in_virtual_time(scene())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [{"max_rounds": 1000}, {"max_samples": 8000}, {"max_seconds": 200.0}])
+def test_an_idle_peer_shows_the_progress_of_the_run(limit: dict[str, float], monkeypatch: pytest.MonkeyPatch) -> None:
+    def after_step(self: IdlePeers, step: EndedStep, now: float, *, may_change: bool) -> tuple[int, ...]:
+        return (1,) if may_change and step.number >= 10 and 1 in self._working else ()
+
+    async def scene() -> None:
+        machines = Machines(algorithm="shared-batch", peers=3, topology="complete", closing="none", **limit)
+        working, idle, _ = map(machines.start, range(3))
+        await asyncio.sleep(10)
+        assert idle.status().state == STATE_RESTING
+        assert 5 * idle.runner.master.rounds < working.runner.master.rounds
+        assert idle.run_counts == pytest.approx(working.run_counts, rel=0.2)
+        assert working.monitor.progress().keys() == {"epoch", "progress", "seconds_left"}
+        assert idle.monitor.progress() == pytest.approx(working.monitor.progress(), rel=0.2)
+        assert idle.summary().gain == 1 < working.summary().gain
+        epoch = idle.monitor.progress()["epoch"]
+        await machines.stop()
+        assert idle.monitor.progress()["epoch"] >= epoch
+
+    monkeypatch.setattr(IdlePeers, "after_step", after_step)
     run_in_virtual_time(scene())
 
 

@@ -84,6 +84,7 @@ class Peer(BasePeer):
         self._fates: Counter[str] = Counter()  # chunks by what happened to them; only the trainer's thread writes it
         self._time_limit: asyncio.TimerHandle | None = None
         self._last_round: asyncio.TimerHandle | None = None  # cancels the current round after a request to stop
+        self._counts_of_others = 0, 0  # see `run_counts`
         self._length, self._estimate, peer = parts.algorithm.state.length, TimeLeft(), parts.identity.peer
 
         with ExitStack() as after_error:  # the caller can't clean up if the constructor fails
@@ -243,7 +244,7 @@ class Peer(BasePeer):
 
     def _check_limits(self) -> None:
         """Compare the progress with the limits after a round, and before its checkpoint."""
-        self._estimate.add(self.seconds(), (self.control.round, self.parts.algorithm.state.samples_clock))
+        self._estimate.add(self.seconds(), self.run_counts)
         self._check_samples()
         if self._checkpoints.are_written:
             self.fault_watch.check()  # before a new checkpoint replaces one that must be kept
@@ -299,18 +300,33 @@ class Peer(BasePeer):
         if self.parts.algorithm.state.samples_clock >= (limit := length.sample_limit):
             self._reach_limit(length.stop_reason(limit), "max_epochs" if length.ends_by_epochs else "max_samples")
 
+    @property
+    def run_counts(self) -> tuple[int, int]:
+        """The round and the sample clock of the run, for display. An idle or late peer of shared batches has them from the others."""
+        return max((self.control.round, self.parts.algorithm.state.samples_clock), self._counts_of_others)
+
+    def _follow_counts(self) -> None:
+        """Read how far the reachable peers are. After the training, keep the last values, because the others leave."""
+        if self.parts.algorithm.shares_batches and self._ended_at == math.inf:
+            newest = self.joining.newest
+            self._counts_of_others = max((each.round for each in newest.trainers()), default=0), newest.samples() or 0
+
     def _progress(self) -> dict[str, float]:
         """Return the `epoch`, the `progress` and the `seconds_left` of the run, as far as they are known."""
-        counts = self.control.round, self.parts.algorithm.state.samples_clock
-        limits = self._max_rounds, self._own_length.sample_limit
+        self._follow_counts()
+        counts, limits = self.run_counts, (self._max_rounds, self._own_length.sample_limit)
         seconds, max_seconds = self.snapshots.clock.seconds(), self.limits.applied.of("max_seconds")
         known = self._estimate.estimate(self.seconds(), counts, limits, seconds, max_seconds)
         return known if (epoch := self._length.epochs(counts[1])) is None else known | {"epoch": epoch}
 
     async def _follow_clock(self) -> None:
-        """Keep the time limit on the run's clock. Never returns."""
+        """Keep the time limit on the run's clock, and the time left on its progress. Never returns."""
+        added = self.run_counts
         while True:
             await asyncio.sleep(FOLLOW_SECONDS)
+            self._follow_counts()
+            if self.run_counts == self._counts_of_others != added:  # this peer may finish no rounds
+                self._estimate.add(self.seconds(), added := self.run_counts)
             if not self.stop_reason and self.snapshots.clock.follow():
                 self._set_time_limit()
 
@@ -373,6 +389,7 @@ class Peer(BasePeer):
         self._estimate.set_num_peers(self.num_ready())
         if self.state == "training":
             self._name_run()
+            self._follow_counts()
         if self.limits.update() and self.state == "training" and self._ended_at == math.inf and not self.stop_reason:
             self._set_time_limit()
         coordination = self.control.coordination

@@ -595,7 +595,7 @@ class TaskPeer(Peer):
         return progress if self.config.peers > 1 else progress._replace(gain=0.0)
 
     def _progress(self) -> dict[str, float]:
-        return super()._progress() | self.validator.best_progress()
+        return super()._progress() | self.validator.best_progress(*self.run_counts)
 
     def _validation(self) -> Validation | None:
         return self.validator.shown

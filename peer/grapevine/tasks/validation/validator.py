@@ -134,18 +134,17 @@ class Validator:
     def best(self) -> Best | None:
         return self.best_model.best
 
-    def best_progress(self) -> dict[str, float]:
-        """Return the values of `BestProgress` in monitoring/terminal/progress.py that are known."""
+    def best_progress(self, round_now: int, samples: int) -> dict[str, float]:
+        """Return the values of `BestProgress` in monitoring/terminal/progress.py that are known at this round and sample clock."""
         if (best := self.best) is None:
             return {}
         known = {"best_value": best.value, "best_round": best.round}
         if (patience := self._config.early_stopping_patience) and self.newest is not None:
-            round_now, samples, seconds = self._progress()
             end = round(self._position(best.improved_round, best.improved_samples)) + patience
             left = end - math.floor(self._position(self.newest.round, self.newest.samples))
             known["patience_left"] = min(max(left, 0), patience)
             if now := self._position(round_now, samples):
-                known["patience_seconds"] = max(end - now, 0.0) * seconds / now
+                known["patience_seconds"] = max(end - now, 0.0) * self._progress()[2] / now
         return known
 
     def current_work(self) -> int | None:
