@@ -16,6 +16,7 @@ import torch
 from rich.console import Console
 
 from grapevine.cli import standalone
+from grapevine.gossip.core.run_length import RunLength
 from grapevine.launch.slots.restarts import Restarts
 from grapevine.launch.slots.start import Slot
 from grapevine.members.limits import Limits
@@ -53,7 +54,9 @@ class Host:
 
     state = "training"
     parts = SimpleNamespace(
-        algorithm=SimpleNamespace(state=SimpleNamespace(plan=resolve({}, Workload()), samples_clock=0)),
+        algorithm=SimpleNamespace(
+            state=SimpleNamespace(plan=resolve({}, Workload()), samples_clock=0, length=RunLength())
+        ),
         memory=None,
         model_bytes=0,
     )

@@ -30,6 +30,7 @@ class Result:
     Attributes:
         facts: The metadata of its file: `model`, `rounds`, `samples` and others. Empty if the peer has not trained.
         path: That file, once it is written.
+        epochs: How far the run has trained.
         validation: Its results on the test set, as in the report's `validations`.
         best: The report's entry for the best model.
         sizes: `Evaluator.sizes`.
@@ -38,6 +39,7 @@ class Result:
 
     facts: dict[str, Any] = field(default_factory=dict)
     path: str | None = None
+    epochs: float | None = None
     train_loss: float | None = None
     validation: dict[str, Any] | None = None
     best: dict[str, Any] | None = None
@@ -58,7 +60,7 @@ class Result:
         """Show this result on the page of a peer."""
         paths = {"model": self.path, "best_model": self.best and self.best["path"]}
         about: dict[str, Any] = {name: str(Path(path).absolute()) for name, path in paths.items() if path}
-        about |= {"kind": self.facts.get("model"), "rounds": self.facts.get("rounds")}
+        about |= {"kind": self.facts.get("model"), "rounds": self.facts.get("rounds"), "epochs": self.epochs}
         if self.train_loss is not None and math.isfinite(self.train_loss):
             about["train_loss"] = self.train_loss
         seen = None if self.validation is None else Validation.from_dict(self.validation)
@@ -88,6 +90,8 @@ class Conclusion:
             results.seconds_to_target = peer.outcome.seconds
         if peer.seconds() or peer.outcome is not None:
             result.facts = self._facts() | {name: value for name, value in known.items() if value is not None}
+            state = peer.parts.algorithm.state
+            result.epochs = state.length.epochs(max(state.samples_clock, peer.outcome.samples if peer.outcome else 0))
             try:
                 async with asyncio.timeout(seconds := save_seconds(peer.parts.model_bytes)):
                     await Background().run(write)

@@ -94,6 +94,18 @@ def test_no_file_is_named_that_was_not_written(fault: str, tmp_path: Path) -> No
             assert (process.returncode, "model: " in out) == (2, False), out + err
 
 
+def test_the_samples_and_the_epoch_include_the_work_of_a_lost_peer(tmp_path: Path) -> None:
+    with watched(tmp_path, *HELD_TASK, "--algorithm", "shared-batch", "--max-rounds", "80") as (process, events):
+        with held(tmp_path):
+            os.kill(pids_of_peers(process.pid)[2], signal.SIGKILL)
+        page, (out, err) = last_state(events), process.communicate(timeout=DONE_WITHIN)
+    assert process.returncode == 0, out + err
+    report = json.loads((tmp_path / "report").read_text())
+    assert report["samples"] == int(metadata_of(tmp_path / "out/net")["samples"]) == 80 * report["config"]["batch_size"]
+    assert f"{report['samples']:,}  in 80 rounds" in out
+    assert page["progress"]["epoch"] == pytest.approx(report["epochs"], 1e-5)
+
+
 def test_the_rounds_after_a_resume_include_the_earlier_ones(grapevine: Grapevine, tmp_path: Path) -> None:
     common = ("--checkpoint", str(tmp_path / "saved"), "--eval-steps", "1000")
     assert grapevine("up", *GOSSIP, *common, "--max-rounds", "20", "--save", "none").code == 0

@@ -235,6 +235,8 @@ class ClusterMonitor:
     ) -> None:
         """Show the result of the run: further fields of `about`, the validation of its model, and the report's `best` and `error`."""
         progress, validation = dict(self.progress()), seen or self.validation()
+        if (epoch := about.get("epochs")) is not None:
+            progress["epoch"] = epoch
         if best is not None:
             progress |= {"best_value": best["value"], "best_round": best["round"]}
         end = self.end() if error is None else PeerEnd("failed", error)

@@ -254,6 +254,8 @@ class LocalPeer:
         with self._results as results:
             results.spare_path = None if spare is None else Path(spare)
             self._conclusion = Conclusion(self._peer, results)
+            if samples is None and self._peer.outcome is None:  # a replica also contains the samples of other peers
+                samples = self._peer.parts.algorithm.state.samples_clock
             await self._conclusion.save(samples=samples, **self._averaged)
         return self._concluded(self._conclusion)
 

@@ -529,8 +529,8 @@ def _add_result(
     report.update(result.test_results(), **result.sizes, train_loss=result.train_loss)
     report["worst_peer_test_accuracy"] = min(accuracies, default=None)
     report["consensus_distance"] = root_mean_square(distances.values()) if distances else None
-    if report["rounds"] is not None:
-        report["rounds"] = result.facts.get("rounds", report["rounds"])
+    if report["rounds"] is not None and result.facts:  # the sums over the peers lack the work of lost ones
+        report.update(rounds=result.facts["rounds"], samples=result.facts["samples"], epochs=result.epochs)
 
 
 def _stop_reason(reason: str, config: Config, launcher: Launcher) -> str:
